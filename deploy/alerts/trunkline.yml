@@ -402,6 +402,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} keeps deleted messages"
           runbook: docs/operations/alerts.md#trunklinepurgestalled
+      - alert: TrunklineOverloaded
+        expr: sum by (datacenter, bottleneck) (rate(trunkline_push_throttled_total[1m])) > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "Pushes in {{ $labels.datacenter }} are throttled; the bottleneck is {{ $labels.bottleneck }}"
+          runbook: docs/operations/alerts.md#trunklineoverloaded
       # A store rejects new generated producer IDs from half of its limit.
       - alert: TrunklineProducersFull
         expr: >-

@@ -237,7 +237,7 @@ class Dev(Cluster):
         """Starts the cluster, or starts it again on its data."""
         if wan == "none":
             # Such a cluster need not fail over as fast as a real one, and other tests compete with it for CPU and disk.
-            flags = ("--election-timeout", "2s", *flags)
+            flags = ("--election-timeout", "2s", "--queue-delay", "10s", *flags)
         for index, datacenter in enumerate(DATACENTERS):
             self.endpoints[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 1}"
             self.admins[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 20}"

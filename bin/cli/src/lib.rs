@@ -59,6 +59,7 @@ mod topics;
 mod upgrade;
 
 use clap::{ArgMatches, Subcommand};
+use futures::future::LocalBoxFuture;
 
 pub use admin::call_first as call_admin;
 pub use args::{
@@ -183,47 +184,49 @@ pub enum Command {
 }
 
 /// Runs `command`, which was parsed from `matches`, prints its error if it fails, and returns its exit code.
-pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -> Exit {
-    let result = match command {
-        Command::Push(args) => push::run(args, &mut context).await,
-        Command::Pop(args) => pop::run(args, &mut context).await,
-        Command::Consume(args) => consume::run(args, &mut context).await,
-        Command::Tail(args) => tail::run(args, &mut context).await,
-        Command::Get(args) => get::run(args, &mut context).await,
-        Command::Fetch(args) => fetch::run(args, &mut context).await,
-        Command::Subscribe(args) => subscribe::run(args, &mut context).await,
-        Command::Topics(command) => topics::run(command, &mut context).await,
-        Command::Seek(args) => seek::run(args, &mut context).await,
-        Command::Oldest(args) => oldest::run(args, &mut context).await,
-        Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
-        Command::ConsumerGroups(command) => consumer_groups::run(command, &mut context).await,
-        Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
-        Command::Delayed(command) => delayed::run(command, &mut context).await,
-        Command::Lag(args) => lag::run(args, &mut context).await,
-        Command::Acl(command) => acl::run(command, &mut context).await,
-        Command::Whoami(args) => acl::whoami(args, &mut context).await,
-        Command::Quota(command) => quota::run(command, &mut context).await,
-        Command::Revocations(command) => revocations::run(command, &mut context).await,
-        Command::Backup(command) => Box::pin(backup::run(command, &mut context)).await,
-        Command::Export(args) => Box::pin(backup::lines::export(args, &mut context)).await,
-        Command::Import(args) => Box::pin(backup::lines::import(args, &mut context)).await,
-        Command::Status(args) => status::run(args, &mut context).await,
-        Command::Slo(args) => slo::run(args, &mut context).await,
-        Command::Scrub(args) => scrub::run(args, &mut context).await,
-        Command::Stores(command) => stores::run(command, &mut context).await,
-        Command::Nodes(command) => nodes::run(command, &mut context).await,
-        Command::Upgrade(command) => upgrade::run(command, &mut context).await,
-        Command::Cut(args) => admin::cut(args, &mut context).await,
-        Command::Heal(args) => admin::heal(args, &mut context).await,
-        Command::Stop(args) => admin::stop(args, &mut context).await,
-        Command::Start(args) => admin::start(args, &mut context).await,
-        Command::CommitTime(command) => operator::commit_time(command, &mut context).await,
-        Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
-        Command::Bench(args) => bench::run(*args, &mut context).await,
-    };
-    let result = match result {
-        Ok(()) => Ok(()),
-        Err(failure) => Err(names::explain(failure, matches, &context).await),
-    };
-    context.out.finish(result)
+pub fn run(command: Command, matches: &ArgMatches, mut context: Context) -> LocalBoxFuture<'_, Exit> {
+    Box::pin(async move {
+        let result = match command {
+            Command::Push(args) => push::run(args, &mut context).await,
+            Command::Pop(args) => pop::run(args, &mut context).await,
+            Command::Consume(args) => consume::run(args, &mut context).await,
+            Command::Tail(args) => tail::run(args, &mut context).await,
+            Command::Get(args) => get::run(args, &mut context).await,
+            Command::Fetch(args) => fetch::run(args, &mut context).await,
+            Command::Subscribe(args) => subscribe::run(args, &mut context).await,
+            Command::Topics(command) => topics::run(command, &mut context).await,
+            Command::Seek(args) => seek::run(args, &mut context).await,
+            Command::Oldest(args) => oldest::run(args, &mut context).await,
+            Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
+            Command::ConsumerGroups(command) => consumer_groups::run(command, &mut context).await,
+            Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
+            Command::Delayed(command) => delayed::run(command, &mut context).await,
+            Command::Lag(args) => lag::run(args, &mut context).await,
+            Command::Acl(command) => acl::run(command, &mut context).await,
+            Command::Whoami(args) => acl::whoami(args, &mut context).await,
+            Command::Quota(command) => quota::run(command, &mut context).await,
+            Command::Revocations(command) => revocations::run(command, &mut context).await,
+            Command::Backup(command) => Box::pin(backup::run(command, &mut context)).await,
+            Command::Export(args) => Box::pin(backup::lines::export(args, &mut context)).await,
+            Command::Import(args) => Box::pin(backup::lines::import(args, &mut context)).await,
+            Command::Status(args) => status::run(args, &mut context).await,
+            Command::Slo(args) => slo::run(args, &mut context).await,
+            Command::Scrub(args) => scrub::run(args, &mut context).await,
+            Command::Stores(command) => stores::run(command, &mut context).await,
+            Command::Nodes(command) => nodes::run(command, &mut context).await,
+            Command::Upgrade(command) => upgrade::run(command, &mut context).await,
+            Command::Cut(args) => admin::cut(args, &mut context).await,
+            Command::Heal(args) => admin::heal(args, &mut context).await,
+            Command::Stop(args) => admin::stop(args, &mut context).await,
+            Command::Start(args) => admin::start(args, &mut context).await,
+            Command::CommitTime(command) => operator::commit_time(command, &mut context).await,
+            Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
+            Command::Bench(args) => bench::run(*args, &mut context).await,
+        };
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err(failure) => Err(names::explain(failure, matches, &context).await),
+        };
+        context.out.finish(result)
+    })
 }

@@ -1,19 +1,24 @@
 //! Measures how busy the CPUs are, which decides how long the nodes of this process batch their work.
 //!
-//! The load is the higher of two shares: the busy time of the whole machine, and the part of its CPU limit that the
-//! process's cgroup has used. A container can exhaust its limit on an idle machine.
+//! The load is the highest of three shares: the busy time of the whole machine, the part of its CPU limit that the
+//! process's cgroup has used, and the part of its own cores that the process has used. A container can exhaust its limit
+//! on an idle machine.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::Batching;
+use trunkline_ports::{Batching, Load, Resource};
 use trunkline_rpc::process::next_multiple;
 use trunkline_runtime::OsProcess;
+use trunkline_runtime::metrics::collector;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
+
+use crate::options::Options;
 
 /// The load that is assumed if the system reports none, in percent.
 const UNKNOWN_PERCENT: u32 = 50;
@@ -22,47 +27,98 @@ const PERIODS: usize = 4;
 /// The period after one with a load above [`QUIET_PERCENT`].
 const SHORT_PERIOD: Duration = Duration::from_millis(100);
 const QUIET_PERCENT: u32 = 25;
+/// The number of readings after which the limits are looked up again, because they can change while the process runs.
+const READINGS_PER_LOOKUP: usize = 10;
+/// The unit of the CPU times in `/proc`.
+const TICK_MICROS: u128 = 10_000;
 
-/// Passes the load to the batching policies of all nodes of the process.
-#[derive(Debug, Default)]
+/// The batching policy and the pressure on the CPU, which the nodes of a process share. With the same ticks, one wake-up
+/// serves them all.
+#[derive(Clone, Debug)]
 pub(crate) struct CpuLoad {
-    /// By the name of the node.
-    policies: Mutex<BTreeMap<String, Batching>>,
+    pub(crate) batching: Batching,
+    load: Load,
 }
 
 impl CpuLoad {
-    /// Starts a task that measures the load until the process exits. On a quiet machine, it shares its wake-ups with
+    /// Starts the tasks that measure the load until the process exits. On a quiet machine, they share their wake-ups with
     /// the heartbeats.
-    pub(crate) fn start() -> Arc<Self> {
-        let load = Arc::new(Self::default());
-        OsProcess::new(|_| ()).process().spawn("cpu-load", load.clone().run(PathBuf::from("/")));
-        load
+    pub(crate) fn start(options: &Options) -> Self {
+        let batching = Batching::new(options.batching.interval);
+        let cpu = Self { batching, load: Load::new(options.overload.queue_delay) };
+        let process = OsProcess::new(|_| ()).process();
+        process.spawn("cpu-load", cpu.clone().run(PathBuf::from("/")));
+        process.spawn("cpu-pressure", cpu.load.clone().measure_cpu());
+        cpu
     }
 
-    /// Keeps the load of `policy` current. Replaces the policy of an earlier start of `node`.
-    pub(crate) fn register(&self, node: &str, policy: Batching) {
-        self.policies().insert(node.to_owned(), policy);
+    /// Returns the load of a node that is starting.
+    pub(crate) fn node_load(&self) -> Load {
+        self.load.for_another_node()
     }
 
     /// `root` is the directory that contains `proc` and `sys`.
-    async fn run(self: Arc<Self>, root: PathBuf) {
-        let cgroup = limited_cgroup(&root);
-        let read = || Reading::take(&root, cgroup.as_deref());
-        let (mut readings, mut period) = (VecDeque::from([read(); PERIODS]), HEARTBEAT_INTERVAL);
+    async fn run(self, root: PathBuf) {
+        let first = Reading::take(&root, &Limits::find(&root));
+        let (mut readings, mut period) = (VecDeque::from([first; PERIODS]), HEARTBEAT_INTERVAL);
         loop {
-            sleep_until(next_multiple(period)).await;
-            let now = read();
-            let percent = now.percent_since(&readings[0]);
-            let is_quiet = now.percent_since(&readings[PERIODS - 1]) <= QUIET_PERCENT;
-            period = if is_quiet { HEARTBEAT_INTERVAL } else { SHORT_PERIOD };
-            readings.pop_front();
-            readings.push_back(now);
-            self.policies().values().for_each(|policy| policy.set_load(percent));
+            let limits = Limits::find(&root);
+            for _ in 0..READINGS_PER_LOOKUP {
+                sleep_until(next_multiple(period)).await;
+                let now = Reading::take(&root, &limits);
+                let percent = now.percent_since(&readings[0]);
+                let is_quiet = now.percent_since(&readings[PERIODS - 1]) <= QUIET_PERCENT;
+                period = if is_quiet { HEARTBEAT_INTERVAL } else { SHORT_PERIOD };
+                readings.pop_front();
+                readings.push_back(now);
+                // Reading the pressure also keeps it measured, on nodes that have no other use for it.
+                let is_congested =
+                    percent > UNKNOWN_PERCENT && self.load.pressure_on(Resource::Cpu).is_congested();
+                self.batching.set_load(if is_congested { 100 } else { percent });
+            }
         }
     }
+}
 
-    fn policies(&self) -> MutexGuard<'_, BTreeMap<String, Batching>> {
-        self.policies.lock().unwrap_or_else(PoisonError::into_inner)
+/// Adds the pressure on each resource of a node to its metrics.
+pub(crate) fn register_pressure(load: &Load, registry: &mut Registry) {
+    let load = load.clone();
+    registry.register_collector(collector(move |out| {
+        let ratios = Resource::ALL.map(|resource| ([("resource", resource.as_str())], load.average(resource) / 100.0));
+        let help = "How long work has recently waited for a resource, relative to the limit at which pushes are throttled";
+        out.gauges("pressure_ratio", help, ratios)
+    }));
+}
+
+/// The limits on the CPU time of this process.
+struct Limits {
+    /// The directory of the innermost cgroup (version 2) that contains this process and has a limit.
+    cgroup: Option<PathBuf>,
+    /// The cores that the process may run on, or its limit in cgroup version 1 if that is lower. In thousandths.
+    millicores: u128,
+}
+
+impl Limits {
+    fn find(root: &Path) -> Self {
+        let cgroups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+        // Version 2 has no controller's name in its line or its path.
+        let directories = |controller: &'static str| {
+            let own = cgroups.lines().find_map(|line| {
+                let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+                controllers.split(',').any(|name| name == controller).then_some(Path::new(path))
+            });
+            let ancestors = own.into_iter().flat_map(Path::ancestors);
+            ancestors.map(move |cgroup| root.join("sys/fs/cgroup").join(controller).join(cgroup))
+        };
+        let quotas = directories("cpu").filter_map(|directory| {
+            let read = |file| numbers(&fs::read_to_string(directory.join(file)).ok()?).map(|[number]| number);
+            (1_000 * read("cpu.cfs_quota_us")?).checked_div(read("cpu.cfs_period_us")?)
+        });
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Self {
+            cgroup: directories("").find(|directory| UsedTime::of_cgroup(directory).is_some()),
+            millicores: quotas.fold(1_000 * cores as u128, u128::min),
+        }
     }
 }
 
@@ -71,15 +127,17 @@ impl CpuLoad {
 struct Reading {
     at: Instant,
     machine: Option<MachineTicks>,
-    cgroup: Option<CgroupTime>,
+    cgroup: Option<UsedTime>,
+    process: Option<UsedTime>,
 }
 
 impl Reading {
-    fn take(root: &Path, cgroup: Option<&Path>) -> Self {
+    fn take(root: &Path, limits: &Limits) -> Self {
         Self {
             at: Instant::now(),
             machine: MachineTicks::read(root),
-            cgroup: cgroup.and_then(CgroupTime::read),
+            cgroup: limits.cgroup.as_deref().and_then(UsedTime::of_cgroup),
+            process: UsedTime::of_process(root, limits.millicores),
         }
     }
 
@@ -88,11 +146,12 @@ impl Reading {
         let machine = self.machine.zip(before.machine).and_then(|(now, then)| {
             share(now.busy.saturating_sub(then.busy), now.total.saturating_sub(then.total))
         });
-        let cgroup = self.cgroup.zip(before.cgroup).and_then(|(now, then)| {
-            let allowed = ((self.at - before.at).as_micros() * now.quota).checked_div(now.period)?;
-            share(now.used_micros.saturating_sub(then.used_micros), allowed)
-        });
-        machine.max(cgroup).unwrap_or(UNKNOWN_PERCENT)
+        let of_limit = |now: Option<UsedTime>, then: Option<UsedTime>| {
+            let allowed = (self.at - before.at).as_micros() * now?.millicores / 1_000;
+            share(now?.micros.saturating_sub(then?.micros), allowed)
+        };
+        let limited = of_limit(self.cgroup, before.cgroup).max(of_limit(self.process, before.process));
+        machine.max(limited).unwrap_or(UNKNOWN_PERCENT)
     }
 }
 
@@ -113,30 +172,28 @@ impl MachineTicks {
     }
 }
 
-/// The CPU time that a cgroup (version 2) has used. Its limit is `quota` in each `period`.
+/// The CPU time that a cgroup or a process has used, and its limit in thousandths of a core.
 #[derive(Clone, Copy)]
-struct CgroupTime {
-    used_micros: u128,
-    quota: u128,
-    period: u128,
+struct UsedTime {
+    micros: u128,
+    millicores: u128,
 }
 
-impl CgroupTime {
+impl UsedTime {
     /// Returns `None` if the cgroup has no limit.
-    fn read(directory: &Path) -> Option<Self> {
+    fn of_cgroup(directory: &Path) -> Option<Self> {
         let [quota, period] = numbers(&fs::read_to_string(directory.join("cpu.max")).ok()?)?;
         let stat = fs::read_to_string(directory.join("cpu.stat")).ok()?;
-        let [used_micros] = numbers(stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?)?;
-        Some(Self { used_micros, quota, period })
+        let [micros] = numbers(stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?)?;
+        Some(Self { micros, millicores: (1_000 * quota).checked_div(period)? })
     }
-}
 
-/// Returns the directory of the innermost cgroup that contains this process and has a CPU limit.
-fn limited_cgroup(root: &Path) -> Option<PathBuf> {
-    let cgroups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let own = Path::new(cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    let mut directories = own.ancestors().map(|cgroup| root.join("sys/fs/cgroup").join(cgroup));
-    directories.find(|directory| CgroupTime::read(directory).is_some())
+    /// Reads the fields 14 and 15 of proc_pid_stat(5). Field 2 is a name in parentheses.
+    fn of_process(root: &Path, millicores: u128) -> Option<Self> {
+        let stat = fs::read_to_string(root.join("proc/self/stat")).ok()?;
+        let [user, system] = numbers(stat.rsplit_once(") ")?.1.splitn(12, ' ').last()?)?;
+        Some(Self { micros: (user + system) * TICK_MICROS, millicores })
+    }
 }
 
 /// Parses the first `N` words of `text`.
@@ -173,7 +230,7 @@ mod tests {
         let read = |ticks: &str, used_ms: u64| {
             write(root, "proc/stat", &format!("cpu  {ticks} 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"));
             write(root, "sys/fs/cgroup/pod/cpu.stat", &format!("usage_usec {used_ms}000\nuser_usec 1\n"));
-            Reading::take(root, limited_cgroup(root).as_deref())
+            Reading::take(root, &Limits::find(root))
         };
         let before = read("100 0 0 100 0 0 0 0", 1_000);
         advance(Duration::from_secs(1)).await;
@@ -183,14 +240,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn registered_node_batches_if_the_system_reports_no_load() {
-        let (root, load) = (tempfile::tempdir().unwrap(), Arc::new(CpuLoad::default()));
-        let (stopped, running) = (Batching::default(), Batching::default());
-        for policy in [&stopped, &running] {
-            policy.record_round_trip(Duration::from_millis(70));
-            load.register("store", policy.clone());
+    async fn load_follows_the_limit_of_a_version_1_cgroup() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        write(root, "proc/self/cgroup", "2:cpuset:/other\n1:cpu,cpuacct:/pod/container\n0::/\n");
+        for (cgroup, quota) in [("pod", "5000"), ("pod/container", "-1")] {
+            write(root, &format!("sys/fs/cgroup/cpu/{cgroup}/cpu.cfs_quota_us"), quota);
+            write(root, &format!("sys/fs/cgroup/cpu/{cgroup}/cpu.cfs_period_us"), "20000");
         }
-        timeout(Duration::from_secs(10), load.run(root.path().to_owned())).await.unwrap_err();
-        assert_eq!([stopped, running].map(|policy| policy.interval().as_millis()), [0, 8]);
+        let read = |ticks: &str| {
+            write(root, "proc/self/stat", &format!("7 (a) b) S 1 7 7 0 -1 4194304 90 0 0 0 {ticks} 0 0 20"));
+            Reading::take(root, &Limits::find(root))
+        };
+        let before = read("100 50");
+        advance(Duration::from_secs(1)).await;
+        assert_eq!(read("115 55").percent_since(&before), 80);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_batch_if_the_system_reports_no_load() {
+        let (root, cpu) =
+            (tempfile::tempdir().unwrap(), CpuLoad { batching: Batching::default(), load: Load::default() });
+        cpu.batching.record_round_trip(Duration::from_millis(70));
+        timeout(Duration::from_secs(10), cpu.clone().run(root.path().to_owned())).await.unwrap_err();
+        assert_eq!(cpu.batching.interval().as_millis(), 8);
     }
 }

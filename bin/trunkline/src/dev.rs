@@ -83,10 +83,13 @@ pub struct Dev {
     /// or one duration for all pairs, such as 150ms.
     #[arg(long, default_value = "real")]
     wan: WanLatency,
-    /// Sets `consensus.election-timeout`. On a machine that is short of CPU or has a busy disk, a value such as 2s
-    /// prevents needless elections. In return, failover takes longer.
+    /// Sets `consensus.election-timeout`. A higher value tolerates longer pauses of a leader. In return, the failover
+    /// after a partition takes longer.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     election_timeout: Option<Duration>,
+    /// Sets `overload.queue-delay`. On a machine that other programs keep busy, a value such as 10s prevents throttling.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    queue_delay: Option<Duration>,
     /// Also run a probe in each datacenter. The probes measure the SLOs, which `trunkline slo` and the
     /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
@@ -121,9 +124,6 @@ pub struct Dev {
     /// Minimum size of each store's recent-records cache. For benchmarks with delayed readers.
     #[arg(long, hide = true, default_value = "0")]
     record_cache_bytes: ByteSize,
-    /// Sets `storage.flush-rate-limit`. For benchmarks with a known load.
-    #[arg(long, hide = true)]
-    flush_rate_limit: Option<ByteSize>,
     /// Export traces to this OTLP/gRPC endpoint, such as http://127.0.0.1:4317
     #[arg(long, env = "TRUNKLINE_OTLP_ENDPOINT")]
     otlp_endpoint: Option<String>,
@@ -171,8 +171,8 @@ impl Dev {
         options.consensus.election_timeout =
             self.election_timeout.unwrap_or(options.consensus.election_timeout);
         options.consensus.validate().map_err(StartupError::new)?;
-        options.storage.flush_rate_limit = self.flush_rate_limit;
-        options.storage.validate().map_err(StartupError::new)?;
+        options.overload.queue_delay = self.queue_delay.unwrap_or(options.overload.queue_delay);
+        options.overload.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
         allow_webhooks(&mut options.pop, self.allow_webhooks, &layout.data)?;
@@ -266,10 +266,10 @@ impl Cluster {
             memory: SharedMemory::new(&options.storage),
             probe_credentials: options.probe.credentials(None),
             webhooks: WebhookFiles::load(&options.pop, CLUSTER)?,
+            cpu_load: CpuLoad::start(&options),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
-            cpu_load: CpuLoad::start(),
             retirements: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),

@@ -49,7 +49,7 @@ pub(crate) struct Environment {
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
-    pub(crate) cpu_load: Arc<CpuLoad>,
+    pub(crate) cpu_load: CpuLoad,
     /// Notified when a node has stopped because it was retired. Its owner then releases its files.
     pub(crate) retirements: Arc<Notify>,
     pub(crate) wan: Option<Arc<Wan>>,

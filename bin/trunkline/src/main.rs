@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     trunkline.runtime().block_on(trunkline.run())
 }
 
-/// Disables transparent huge pages unless `MIMALLOC_ALLOW_THP` enables them (docs/benchmarks/README.md).
+/// Disables transparent huge pages unless `MIMALLOC_ALLOW_THP` enables them.
 ///
 /// Huge pages save CPU time with gigabytes of caches, but freeing a chunk of a large payload leaves the rest
 /// of its huge page resident.

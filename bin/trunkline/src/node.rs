@@ -217,13 +217,13 @@ async fn launch(
     let bound = BoundSocket::bind(&spec.listen).await?;
     let retired = CancellationToken::new();
     let process = os_process(&spec, env, retired.clone());
-    let opened = open::open(&spec, env, process.process()).await?;
-    let (directory, storage) = opened.unzip();
+    let (directory, storage) = open::open(&spec, env, process.process()).await?.unzip();
     let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
     if let Some(security) = &env.security {
         security.follow_revocations(spec.role, cache.watch(), &process.process());
     }
     let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
+    storage.iter().for_each(|storage| storage.yield_to(&ctx.load));
     let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 
     let healthy = {

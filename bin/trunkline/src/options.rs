@@ -26,6 +26,8 @@ pub struct Options {
     pub timeouts: Timeouts,
     /// The `[batching]` section.
     pub batching: Batching,
+    /// The `[overload]` section.
+    pub overload: Overload,
     /// The `[storage]` section.
     pub storage: trunkline_storage::Options,
     /// The `[consensus]` section.
@@ -56,6 +58,7 @@ impl Options {
         self.probe.validate().map_err(in_section("probe"))?;
         self.timeouts.validate().map_err(in_section("timeouts"))?;
         self.batching.validate().map_err(in_section("batching"))?;
+        self.overload.validate().map_err(in_section("overload"))?;
         self.storage.validate().map_err(in_section("storage"))?;
         self.http.validate().map_err(in_section("http"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
@@ -116,10 +119,31 @@ impl Batching {
         }
         Ok(())
     }
+}
 
-    /// Creates the policy of one node.
-    pub(crate) fn policy(&self) -> trunkline_ports::Batching {
-        trunkline_ports::Batching::new(self.interval)
+/// The `[overload]` section of the configuration file, which decides when a node counts as overloaded.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Overload {
+    /// How long a push may queue for the two disks before pushes are throttled. The limits for the CPU, the WAN and
+    /// ordering are multiples of it. A higher value tolerates longer bursts, and makes accepted pushes slower during an
+    /// overload. From 50 ms to 60 s. Default: 200 ms.
+    #[serde(with = "humantime_serde")]
+    pub queue_delay: Duration,
+}
+
+impl Default for Overload {
+    fn default() -> Self {
+        Self { queue_delay: trunkline_ports::Load::DEFAULT_QUEUE_DELAY }
+    }
+}
+
+impl Overload {
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if !(Duration::from_millis(50)..=Duration::from_secs(60)).contains(&self.queue_delay) {
+            return Err("queue-delay: must be from 50ms to 60s".to_owned());
+        }
+        Ok(())
     }
 }
 

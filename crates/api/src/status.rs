@@ -54,8 +54,8 @@ pub mod reason {
     /// `FAILED_PRECONDITION`, `UNAVAILABLE`: The call relied on outdated or inconsistent state, such as an
     /// older cluster map. Retry.
     pub const STALE: &str = "STALE";
-    /// `RESOURCE_EXHAUSTED`, `UNAVAILABLE`: A queue or memory budget is full. Retry after the delay in
-    /// `RetryInfo`. With `UNAVAILABLE`, the pop server has reached `pop.subscriptions-max`; use another
+    /// `RESOURCE_EXHAUSTED`, `UNAVAILABLE`: A queue or memory budget is full, or the cluster gets more pushes than it can
+    /// carry. Retry after the delay in `RetryInfo`. With `UNAVAILABLE`, the pop server has reached `pop.subscriptions-max`; use another
     /// server.
     pub const OVERLOADED: &str = "OVERLOADED";
     /// `RESOURCE_EXHAUSTED`: The producer has too many gaps in its sequence numbers, or the topic has too

@@ -10,7 +10,7 @@ use http::uri::Scheme;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
@@ -27,6 +27,7 @@ use crate::coalescer::coalesce_writes;
 use crate::error::{tls_failure, unreachable};
 use crate::executor::ClientExecutor;
 use crate::monitor::{FirstRead, MonitoredSocket};
+use crate::ping_timer::PingTimer;
 use crate::security::ServerNode;
 use crate::socket::Socket;
 
@@ -72,7 +73,7 @@ impl Connection {
         let keepalive_timeout = process.failure_timeout().saturating_sub(KEEPALIVE_INTERVAL);
         let mut builder = Builder::new(ClientExecutor::new(process.clone(), coalescer));
         builder
-            .timer(TokioTimer::new())
+            .timer(PingTimer { timeout: keepalive_timeout, last_read: last_read.clone() })
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_SIZE)

@@ -19,6 +19,7 @@ mod error;
 mod executor;
 mod link;
 mod monitor;
+mod ping_timer;
 mod security;
 mod socket;
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Ranks stores and voters by proximity, and fails over between them.
 
-use std::sync::{Arc, Mutex};
+mod attempts;
+
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
@@ -12,7 +14,10 @@ use trunkline_api::{Message, Status};
 use trunkline_placement::{BucketRole, holders, is_replica, role, voters_by_distance};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
+use trunkline_types::limits::{DEADLINE_MARGIN, SUSPECT_AFTER};
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Role};
+
+use attempts::{AfterTimeout, Attempt, AttemptHistory};
 
 /// Time allowed for a voter's response in addition to the network round trips.
 const VOTER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
@@ -30,6 +35,9 @@ pub struct PeerSelector {
     ranked: Arc<Mutex<Rankings>>,
     /// Recently unreachable nodes, each with the time until which it is ranked last.
     avoided: Arc<Mutex<FxHashMap<NodeId, Instant>>>,
+    /// The time of the last heartbeat of each node that has a healthy stream to this one.
+    heartbeats: Arc<Mutex<FxHashMap<NodeId, Instant>>>,
+    attempts: Arc<Mutex<AttemptHistory>>,
 }
 
 /// A store or voter to which a request can be sent, as selected by a [`PeerSelector`].
@@ -75,7 +83,13 @@ enum Target {
 impl PeerSelector {
     /// Creates a selector that ranks nodes by their distance from the node of `ctx`.
     pub fn new(ctx: NodeContext) -> Self {
-        Self { ctx, ranked: Arc::default(), avoided: Arc::default() }
+        Self {
+            ctx,
+            ranked: Arc::default(),
+            avoided: Arc::default(),
+            heartbeats: Arc::default(),
+            attempts: Arc::default(),
+        }
     }
 
     /// Returns the context of this node.
@@ -161,17 +175,33 @@ impl PeerSelector {
     }
 
     /// Moves `node` to the end of all candidate lists for the next two seconds. Call it when the node was
-    /// unreachable.
+    /// unreachable. It has no effect while the node's heartbeats arrive, because the node is then only slow.
     pub fn avoid(&self, node: NodeId) {
+        let heartbeat = self.heartbeats.lock().expect("the lock is not poisoned").get(&node).copied();
+        if heartbeat.is_some_and(|at| at.elapsed() < SUSPECT_AFTER) {
+            return;
+        }
         let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
         if avoided.len() < AVOIDED_MAX {
             avoided.insert(node, Instant::now() + AVOIDED_FOR);
         }
     }
 
+    /// Records that a stream has received a message from a healthy `node`, or else that it has ended or reported a failure.
+    pub fn record_health(&self, node: NodeId, is_healthy: bool) {
+        let mut heartbeats = self.heartbeats.lock().expect("the lock is not poisoned");
+        if is_healthy {
+            heartbeats.insert(node, Instant::now());
+        } else {
+            heartbeats.remove(&node);
+        }
+    }
+
     /// Calls the candidates in order until one responds. Use it only for idempotent requests.
     ///
-    /// Every candidate but the last gets at most 2 s, so that an unresponsive node does not use up the deadline.
+    /// Every candidate but the last gets at most 2 s, so that an unresponsive node does not use up the deadline. A node that
+    /// has recently been slow gets three times as long. An attempt that times out is not repeated if its node is serving
+    /// other calls of `method`, or if many attempts have just been repeated.
     ///
     /// # Errors
     /// - An error that trying another node would not fix, such as an invalid request, is returned at once.
@@ -229,6 +259,10 @@ impl PeerSelector {
         self.fail_over(&self.voters(group), method, request, deadline, attempt_timeout, unreachable).await
     }
 
+    fn attempts(&self) -> MutexGuard<'_, AttemptHistory> {
+        self.attempts.lock().expect("the lock is not poisoned")
+    }
+
     async fn fail_over<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
@@ -240,22 +274,44 @@ impl PeerSelector {
     ) -> Result<Answer<A>, Status> {
         let (mut reported, mut is_not_stored) = (None, true);
         for (index, candidate) in candidates.iter().enumerate() {
-            let timeout = attempt_timeout(candidate, index + 1 == candidates.len());
-            let until = timeout.map_or(deadline, |timeout| deadline.min(Instant::now() + timeout));
+            let (is_last, started_at) = (index + 1 == candidates.len(), Instant::now());
+            let attempt = attempt_timeout(candidate, is_last).map(|timeout| Attempt {
+                node: candidate.node,
+                path: method.path(),
+                started_at,
+                timeout,
+            });
+            let until = attempt
+                .map_or(deadline, |attempt| deadline.min(started_at + self.attempts().timeout(attempt)));
             let is_conclusive = until >= Instant::now() + AVOID_TIMEOUT_MIN;
             match self.ctx.network.call(&candidate.peer, method, request, trace::call_options(until)).await {
                 Err(error) if is_retryable_elsewhere(&error) => {
                     is_not_stored &= status::is_not_stored(&error);
+                    // A server responds a little before the deadline.
+                    let has_timed_out = until < deadline && Instant::now() + 2 * DEADLINE_MARGIN >= until;
+                    let next = attempt
+                        .filter(|_| has_timed_out && !is_last && !status::is_not_stored(&error))
+                        .map_or(AfterTimeout::Repeat, |attempt| {
+                            self.attempts().record_timeout(attempt, Instant::now())
+                        });
                     if is_unreachable(&error) {
-                        if is_conclusive {
+                        if is_conclusive && next != AfterTimeout::NodeIsSlow {
                             self.avoid(candidate.node);
                         }
                     } else if let Some(reason) = status::reason_of(&error) {
                         // A node's own error is more informative than a timeout.
                         reported = Some(status::unavailable(&reason, error.message()));
                     }
+                    if next != AfterTimeout::Repeat {
+                        break;
+                    }
                 }
-                result => return result.map(|response| Answer { response, is_only_attempt: is_not_stored }),
+                result => {
+                    if let Some(attempt) = attempt.filter(|_| result.is_ok()) {
+                        self.attempts().record_success(attempt, Instant::now());
+                    }
+                    return result.map(|response| Answer { response, is_only_attempt: is_not_stored });
+                }
             }
             if Instant::now() >= deadline {
                 break;

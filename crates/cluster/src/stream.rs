@@ -6,6 +6,7 @@
 //!    [`CONNECT_TIMEOUT`]. See [`Dialer::connect`] and [`accept`].
 //! 2. A side that has sent nothing for [`HEARTBEAT_INTERVAL`] sends a heartbeat. See [`Outbound`].
 //! 3. A side that has waited for the [`failure_timeout`] without receiving anything ends the stream. See [`Inbound`].
+//!    If it has stalled itself, it waits a little longer. See [`PeerTimer`].
 //! 4. The client reconnects with backoff. Only a stream that was stable resets the backoff, because a broken peer may
 //!    fail right after each handshake. See [`Dialer::back_off`].
 //!
@@ -24,17 +25,19 @@
 //! }
 //! ```
 
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use thiserror::Error;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use trunkline_api::method::Streaming;
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Message, Status};
 use trunkline_ports::NodeContext;
+use trunkline_rpc::peer_timer::{PeerTimer, peer_timeout};
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, Sender, StreamClosed};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, STANDBY_INTERVAL, SUSPECT_AFTER};
@@ -179,7 +182,7 @@ async fn first_message<Out: Message, In: Message + Default>(
 async fn within_connect_timeout<T>(
     step: impl Future<Output = Result<T, StreamError>>,
 ) -> Result<T, StreamError> {
-    timeout(CONNECT_TIMEOUT, step).await.unwrap_or(Err(StreamError::Unresponsive))
+    peer_timeout(CONNECT_TIMEOUT, step).await.unwrap_or(Err(StreamError::Unresponsive))
 }
 
 /// Checks that a stream's handshake comes from `node`. `hello` is the header of the handshake message. Returns the
@@ -226,14 +229,14 @@ pub struct Inbound<T> {
     /// When the owner began to wait for the next message. Time that the owner spends on a message does not count against
     /// the peer.
     waiting_since: Option<Instant>,
-    /// Fires at or before the idle deadline. It is moved only when it fires, so a message costs no timer operation.
-    timer: Pin<Box<Sleep>>,
+    timer: PeerTimer,
 }
 
 impl<T: Message + Default> Inbound<T> {
     /// Wraps the receiving half of an open stream.
     pub fn new(receiver: Receiver<T>) -> Self {
-        Self { receiver, received_at: None, waiting_since: None, timer: Box::pin(sleep(failure_timeout())) }
+        let timer = PeerTimer::new(Instant::now() + failure_timeout());
+        Self { receiver, received_at: None, waiting_since: None, timer }
     }
 
     /// Waits for the next message. Cancel safe: a cancelled call does not restart the timeout.
@@ -258,25 +261,17 @@ impl<T: Message + Default> Inbound<T> {
     /// The same as [`Inbound::next`].
     pub async fn next_until(&mut self, deadline: impl Fn(Instant) -> Instant) -> Result<T, StreamError> {
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let received = loop {
-            tokio::select! {
-                biased;
-                received = self.receiver.next() => break received,
-                () = &mut self.timer => {
-                    let (now, deadline) = (Instant::now(), deadline(since));
-                    if deadline <= now {
-                        return Err(StreamError::Unresponsive);
-                    }
-                    // A message will probably move the deadline, so the next check shares a wake-up if it can.
-                    let latest = deadline.min(now + failure_timeout());
-                    let aligned = align_timer(latest);
-                    self.timer.as_mut().reset(if aligned > now { aligned } else { latest });
-                }
-            }
+        let timer = &mut self.timer;
+        let expired = poll_fn(move |context| timer.poll_expired(context, || deadline(since)));
+        let received = tokio::select! {
+            biased;
+            received = self.receiver.next() => received,
+            () = expired => return Err(StreamError::Unresponsive),
         };
         match received {
             Ok(Some(message)) => {
                 (self.received_at, self.waiting_since) = (Some(Instant::now()), None);
+                self.timer.restart();
                 Ok(message)
             }
             Ok(None) => Err(StreamError::Closed),
@@ -323,9 +318,9 @@ impl<T: Message> Outbound<T> {
     /// # Errors
     /// [`StreamError::Closed`], or [`StreamError::Unresponsive`] if the buffer stays full for the [`failure_timeout`].
     pub async fn send(&mut self, message: &T) -> Result<(), StreamError> {
-        timeout(failure_timeout(), self.sender.send(message))
+        peer_timeout(failure_timeout(), self.sender.send(message))
             .await
-            .map_err(|_| StreamError::Unresponsive)??;
+            .ok_or(StreamError::Unresponsive)??;
         self.sent_at = Instant::now();
         Ok(())
     }
@@ -361,6 +356,8 @@ impl<T: Message> Outbound<T> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use tokio::time::{advance, timeout};
     use trunkline_rpc::{Router, TrafficClass};
     use trunkline_testkit::fixture::node;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
@@ -457,6 +454,16 @@ mod tests {
         assert!(timeout(ms(1_500), inbound.next()).await.is_err());
         assert!(matches!(inbound.next().await, Err(StreamError::Unresponsive)));
         assert_eq!(start.elapsed(), failure_timeout());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_stall_does_not_end_the_stream() {
+        let (mut outbound, mut inbound) = pipe();
+        assert!(inbound.next().now_or_never().is_none());
+        advance(ms(5_000)).await;
+        assert!(timeout(ms(400), inbound.next()).await.is_err(), "it still waits");
+        outbound.send(&1).await.unwrap();
+        assert_eq!(inbound.next().await.unwrap(), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_ports::load::Load;
 use trunkline_types::NodeId;
 
 /// Number of consecutive checks at which the preferred voter must be ready before a transfer.
 const READY_CHECKS_MIN: u32 = 2;
 const COOL_DOWN_FIRST: Duration = Duration::from_secs(15);
 const COOL_DOWN_MAX: Duration = Duration::from_secs(600);
+/// The time that [`Load`] needs to measure the pressure on the CPU, which it does only on demand.
+const MEASURE_FOR: Duration = Duration::from_millis(200);
 
 /// Whether a group's leadership should move away from this voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +31,21 @@ pub(crate) struct LeaderBalancer {
     cool_down: Duration,
 }
 
+/// Returns whether this node is too busy for a transfer, which pauses writes and makes the stores repeat their reports.
+pub(crate) async fn is_under_pressure(load: &Load) -> bool {
+    if load.is_congested() {
+        return true;
+    }
+    tokio::time::sleep(MEASURE_FOR).await;
+    load.is_congested() || load.bottleneck().is_some()
+}
+
 impl LeaderBalancer {
+    /// Discards the checks so far, so that no transfer follows the next one.
+    pub(crate) fn postpone(&mut self) {
+        self.ready_checks = 0;
+    }
+
     /// Records one check, and returns the voter to transfer leadership to, if a transfer is due.
     pub(crate) fn check(&mut self, placement: LeaderPlacement, now: Instant) -> Option<NodeId> {
         let LeaderPlacement::Misplaced { to, is_ready: true } = placement else {

@@ -30,7 +30,7 @@ pub(crate) async fn confirm(member: &Member, deadline: Instant) -> Result<u64, P
     }
 }
 
-/// Resolves when this voter has had no leader for a full election timeout, even if other voters have one.
+/// Resolves when this voter has had no leader for the short timeout, even if other voters have one.
 ///
 /// Commits do not reach this voter then, so the caller should try another voter.
 async fn wait_leaderless(member: &Member) {
@@ -42,7 +42,7 @@ async fn wait_leaderless(member: &Member) {
             changed = leadership.changed() => if changed.is_err() {
                 return std::future::pending().await;
             },
-            () = tokio::time::sleep(member.timing().election_max), if is_leaderless => return,
+            () = tokio::time::sleep(member.timing().short_timeout), if is_leaderless => return,
         }
     }
 }
@@ -90,7 +90,11 @@ async fn try_read_index(member: &Member, progress: RouteProgress, deadline: Inst
 
 /// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
 pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
-    let until = deadline.min(Instant::now() + 2 * member.timing().election_max);
+    // The heartbeats of a read would keep the followers of a leader without a quorum from electing another one.
+    if !member.is_leader() {
+        return None;
+    }
+    let until = deadline.min(Instant::now() + member.timing().lease);
     let confirmed = async {
         let round = member.read_quorum().start_round();
         let announced = member.notices().announced();

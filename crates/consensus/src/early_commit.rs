@@ -115,7 +115,6 @@ async fn commit_early(member: &Member) {
             match commit_request(member, target).await {
                 Some(request) => {
                     committed = Some(target);
-                    member.record_lease_renewal();
                     append.set(member.raft().append_entries(request).fuse());
                 }
                 None => is_blocked = true,

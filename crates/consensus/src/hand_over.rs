@@ -20,7 +20,7 @@ pub(crate) async fn hand_over(member: Arc<Member>) {
         if let Some(to) = ranked.into_iter().find(|voter| member.is_ready(*voter)) {
             tracing::debug!(group = %member.id(), %to, "transferring leadership before shutdown");
             member.transfer(to);
-            wait_max = 2 * member.timing().election_max;
+            wait_max = 2 * member.timing().short_timeout;
         }
         let transferred =
             leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != member.node_id()));

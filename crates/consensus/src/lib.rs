@@ -14,6 +14,7 @@
 //!
 //! # Other modules
 //! - `member` owns this node's state in one group, and `group` exposes it to services.
+//!   `member/election` decides when it starts an election.
 //! - `initialize` bootstraps a group, and `membership` keeps its voters in line with the
 //!   cluster map.
 //! - `balance` returns leadership to the preferred voter, and `hand_over` transfers it during a

@@ -64,9 +64,11 @@ impl Link {
         self.contact.borrow().received_at.is_some_and(|at| at.elapsed() < SUSPECT_AFTER)
     }
 
-    /// Returns a receiver that tracks [`Self::is_up`].
-    pub(crate) fn watch(&self) -> watch::Receiver<bool> {
-        self.is_up.clone()
+    /// Returns whether the link is down, or has waited in vain for any message for [`SUSPECT_AFTER`]. A peer that is
+    /// merely slow to handle requests is not silent, because it responds to keepalives at once.
+    pub(crate) fn is_silent(&self) -> bool {
+        !self.is_up()
+            || self.contact.borrow().awaited_since.is_some_and(|since| since.elapsed() >= SUSPECT_AFTER)
     }
 
     /// Sends a keepalive now, unless an earlier probe is in flight. The link goes down if the peer does not respond.
@@ -83,7 +85,8 @@ impl Link {
         receiver
     }
 
-    /// Queues a notification: a durability notice, or an append that only advances the follower's commit index.
+    /// Queues a notification: a durability notice, a repeated heartbeat, or an append that only advances the
+    /// follower's commit index.
     ///
     /// It gets no response and may be lost, because the next append or heartbeat repeats the commit index. A busy
     /// node holds it back until its next tick, or until it sends another request to this peer, unless it follows a pause

@@ -96,6 +96,16 @@ impl RaftLog {
         Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner), durable_changes })))
     }
 
+    /// Returns the latest vote, which may not be durable yet.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.inner().vote
+    }
+
+    /// See [`Writer::is_stuck`].
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.0.writer.is_stuck()
+    }
+
     /// Returns `true` if the log has no entries and none were purged.
     pub(crate) fn is_pristine(&self) -> bool {
         self.inner().metadata.last().is_none()

@@ -1,11 +1,12 @@
 //! This node's member of one Raft group.
 
+mod election;
 mod freshness;
 mod leadership;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ use crate::stats::{Counters, GroupStats};
 use crate::timing::Timing;
 use crate::writer::Writer;
 
+use election::ElectionTimer;
 use freshness::Freshness;
 use leadership::LeadershipMonitor;
 
@@ -77,11 +79,14 @@ pub(crate) struct Member {
     read_quorum: Arc<ReadQuorum>,
     notices: Arc<DurabilityNotices>,
     leadership: watch::Receiver<Leadership>,
-    /// When the last append or heartbeat from a leader was accepted, or an early commit stood in for one.
+    /// When the last append or heartbeat from a leader was accepted. After a failure timeout without one, the leader is
+    /// reported as unknown.
     leader_contact: watch::Sender<Instant>,
-    /// Whether no leader has contacted this voter since it started, or since a leadership transfer began. No lease
-    /// delays an election then.
-    expects_election: AtomicBool,
+    election: Mutex<ElectionTimer>,
+    /// Whether this voter leads, and a quorum has acknowledged it within the short timeout.
+    has_prompt_quorum: AtomicBool,
+    /// The last term in which this voter has started a leadership transfer, or 0.
+    transferred_in_term: AtomicU64,
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
@@ -148,21 +153,8 @@ impl Member {
         let raft = Raft::new(node_id, config, network.clone(), log.clone(), machine).await.map_err(failed)?;
         let _first = network.metrics.set(raft.metrics());
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (leader_contact, leader_contact_receiver) = watch::channel(Instant::now());
-        let monitor = LeadershipMonitor {
-            raft: raft.clone(),
-            me: node_id,
-            process: ctx.process.clone(),
-            peers: peers.clone(),
-            lease: timing.election_max,
-            leader_contact: leader_contact_receiver,
-            leadership: leadership_sender,
-            counters: counters.clone(),
-            stopped: stopped.clone(),
-        };
-        ctx.process.spawn("raft-leadership", monitor.run());
         ctx.process.spawn("raft-snapshots", take_snapshots(raft.clone(), snapshot_due, stopped.clone()));
-        Ok(Arc::new(Self {
+        let member = Arc::new(Self {
             id,
             node_id,
             ctx,
@@ -176,8 +168,10 @@ impl Member {
             read_quorum: network.read_quorum,
             notices: network.notices,
             leadership,
-            leader_contact,
-            expects_election: AtomicBool::new(true),
+            leader_contact: watch::Sender::new(Instant::now()),
+            election: Mutex::new(ElectionTimer::new(timing)),
+            has_prompt_quorum: AtomicBool::new(false),
+            transferred_in_term: AtomicU64::new(0),
             freshness: Mutex::default(),
             applied,
             admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
@@ -188,7 +182,11 @@ impl Member {
             diverged: AtomicBool::new(false),
             groups_diverged,
             stopped,
-        }))
+        });
+        let monitor = LeadershipMonitor { member: member.clone(), leadership: leadership_sender };
+        member.ctx.process.spawn("raft-leadership", monitor.run());
+        member.ctx.process.spawn("raft-election", election::run(member.clone()));
+        Ok(member)
     }
 
     pub(crate) fn id(&self) -> GroupId {
@@ -259,9 +257,10 @@ impl Member {
         self.applied.clone()
     }
 
-    /// Returns whether this voter leads, or has applied a commit index that arrived within two heartbeats.
+    /// Returns whether this voter leads and its quorum responds promptly, or has applied a commit index that arrived
+    /// within two heartbeats.
     pub(crate) fn is_current(&self) -> bool {
-        let (is_leader, applied) = (self.is_leader(), *self.applied.borrow());
+        let (is_leader, applied) = (self.has_prompt_quorum.load(Ordering::Relaxed), *self.applied.borrow());
         is_leader || self.freshness().is_within(2 * self.timing.heartbeat, applied, Instant::now())
     }
 
@@ -276,51 +275,45 @@ impl Member {
         self.admission.try_acquire_many(permits).ok().inspect(|_| self.counters.record_proposal())
     }
 
-    /// Records an append or a heartbeat from the current leader, whose commit index is `committed`.
-    pub(crate) fn record_leader_contact(&self, committed: u64) {
+    /// Records that an append or a heartbeat from the current leader was accepted, with its commit index if it has one.
+    pub(crate) fn record_leader_contact(&self, committed: Option<u64>) {
         let (now, applied) = (Instant::now(), *self.applied.borrow());
         self.leader_contact.send_replace(now);
-        self.expects_election.store(false, Ordering::Relaxed);
-        self.freshness().record(committed, applied, now);
+        if let Some(committed) = committed {
+            self.freshness().record(committed, applied, now);
+        }
     }
 
-    /// Records that an early commit renews the leader's lease, as every append does in openraft.
-    pub(crate) fn record_lease_renewal(&self) {
-        self.leader_contact.send_replace(Instant::now());
+    pub(crate) fn election(&self) -> MutexGuard<'_, ElectionTimer> {
+        self.election.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the leader is giving up its leadership.
-    pub(crate) fn expect_election(&self) {
-        self.expects_election.store(true, Ordering::Relaxed);
-        self.raft.runtime_config().tick(true);
-    }
-
-    /// Does the group's periodic work. Must be called once per heartbeat interval.
+    /// Sends the heartbeats if this voter leads. Must be called once per heartbeat interval.
     ///
-    /// A leader sends its heartbeats. Any other voter runs openraft's election timer, which fires five times per
-    /// interval, but only if an election could become due before the next call.
-    ///
-    /// A voter without a working leader also probes its links, because votes and forwarded requests will need them.
-    pub(crate) async fn tick(&self) {
-        let (is_leader, has_other_leader) = {
-            let metrics = self.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            let has_other_leader = metrics.current_leader.is_some_and(|leader| leader != self.node_id);
-            (metrics.state == ServerState::Leader, has_other_leader)
-        };
-        let is_following = has_other_leader
-            && !self.expects_election.load(Ordering::Relaxed)
-            && self.leader_contact.borrow().elapsed() < self.timing.leader_overdue();
-        self.raft.runtime_config().tick(!is_leader && !is_following);
-        if self.stopped.is_cancelled() {
+    /// A leader whose quorum is silent or whose disk is stuck sends none, so that its followers can elect another one.
+    /// If this node `has_stalled`, the silence proves nothing.
+    pub(crate) async fn tick(&self, has_stalled: bool) {
+        let is_elected = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
+        if !is_elected || self.stopped.is_cancelled() {
             return;
         }
-        if !is_following && !self.is_leader() {
+        if !self.is_leader() {
             self.peers.probe_all();
+            if self.log.is_stuck() || !(has_stalled || self.reaches_quorum()) {
+                return;
+            }
         }
-        if is_leader {
-            let _stopped = self.raft.trigger().heartbeat().await;
-        }
+        let _stopped = self.raft.trigger().heartbeat().await;
+    }
+
+    /// Returns whether this voter and those whose links are not silent are a quorum.
+    fn reaches_quorum(&self) -> bool {
+        let is_reached = |voter: &&NodeId| **voter == self.node_id || !self.peers.link(**voter).is_silent();
+        self.voter_sets().iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
+    }
+
+    fn has_transferred(&self, term: u64) -> bool {
+        self.transferred_in_term.load(Ordering::Relaxed) == term
     }
 
     fn freshness(&self) -> MutexGuard<'_, Freshness> {
@@ -439,7 +432,7 @@ impl Member {
             .as_ref()
             .and_then(|acked| *acked.get(&voter)?);
         self.has_caught_up(voter)
-            && acked_at.is_some_and(|at| at.elapsed() < self.timing.election_max)
+            && acked_at.is_some_and(|at| at.elapsed() < self.timing.short_timeout)
             && self.peers.is_up(voter)
     }
 
@@ -484,6 +477,7 @@ impl Member {
         if to == self.node_id || !self.is_leader() || !self.voters().contains(&to) {
             return;
         }
+        self.transferred_in_term.store(self.leadership.borrow().term, Ordering::Relaxed);
         let raft = self.raft.clone();
         self.ctx.process.spawn("raft-transfer", async move {
             let _stopped = raft.trigger().transfer_leader(to).await;

@@ -188,7 +188,7 @@ async fn is_current(member: &Member, map: &ClusterMap) -> bool {
     voters.sort_by_key(|node| (node.id != member.node_id(), map.target().node(node.id).is_none()));
     for node in voters {
         let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-        let options = CallOptions::until(Instant::now() + member.timing().append_timeout);
+        let options = CallOptions::until(Instant::now() + ctx.process.failure_timeout());
         if let Ok(response) = ctx.network.call(&peer, CONFIRM_MAP, &request, options).await {
             return response.map_version == map.version;
         }

@@ -16,10 +16,11 @@ use trunkline_ports::{
     Batch, Consensus, ConsensusError, Group, NodeContext, StateMachine, Storage, StorageError,
 };
 use trunkline_rpc::Router;
+use trunkline_rpc::peer_timer::STALL_MIN;
 use trunkline_rpc::process::next_multiple;
 use trunkline_types::GroupId;
 
-use crate::balance::LeaderBalancer;
+use crate::balance::{LeaderBalancer, LeaderPlacement, is_under_pressure};
 use crate::early_commit;
 use crate::group::GroupHandle;
 use crate::hand_over::hand_over;
@@ -81,7 +82,7 @@ pub async fn open(
     options.validate().map_err(ConsensusError::Failed)?;
     check_format(storage.as_ref()).await?;
     let token = CancellationToken::new();
-    let writer = Writer::start(storage.clone(), &ctx.process, ctx.identity.incarnation);
+    let writer = Writer::start(storage.clone(), &ctx.process, ctx.identity.incarnation, ctx.batching.clone());
     let guard = Arc::new(RollbackGuard::open(ctx.clone(), storage.clone(), writer.clone()).await?);
     let shared = NodeResources {
         writer,
@@ -179,6 +180,7 @@ impl RaftNode {
     /// peer then carries the heartbeats of all groups that this node leads.
     async fn tick_members(self) {
         let NodeResources { ctx, options, stopped, .. } = self.shared.0.as_ref();
+        let mut has_stalled = false;
         loop {
             let members = self.members.all();
             let interval = members.iter().map(|member| member.timing().heartbeat).min();
@@ -186,13 +188,15 @@ impl RaftNode {
                 interval.unwrap_or_else(|| Timing::new(ctx.map().round_trip_worst(), options).heartbeat);
             let next_at = next_multiple(interval);
             // A group whose queue is full must not delay the heartbeats of the others.
-            let _late = timeout_at(next_at, join_all(members.iter().map(|member| member.tick()))).await;
+            let _late =
+                timeout_at(next_at, join_all(members.iter().map(|member| member.tick(has_stalled)))).await;
             drop(members);
             tokio::select! {
                 biased;
                 () = stopped.cancelled() => return,
                 () = tokio::time::sleep_until(next_at) => {}
             }
+            has_stalled = next_at.elapsed() >= STALL_MIN;
         }
     }
 
@@ -208,6 +212,12 @@ impl RaftNode {
                 biased;
                 () = self.shared.0.stopped.cancelled() => return,
                 () = tokio::time::sleep(interval) => {}
+            }
+            let is_misplaced = |member: &Arc<Member>| member.leader_placement() != LeaderPlacement::Balanced;
+            if self.members.all().iter().any(is_misplaced) && is_under_pressure(&self.shared.0.ctx.load).await
+            {
+                balancers.values_mut().for_each(LeaderBalancer::postpone);
+                continue;
             }
             for member in self.members.all() {
                 let balancer = balancers.entry(member.id()).or_default();

@@ -5,9 +5,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
 
-/// The default and the minimum of [`Options::election_timeout`]. It suffices for every round trip that the shortest
-/// heartbeat interval supports, so a datacenter at that distance can be added without restarts.
-pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(430);
+/// The default of [`Options::election_timeout`]. With the election and the stores' reports that follow, writes pause for
+/// less than 3 s at a round trip of 150 ms.
+const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(1_400);
+const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(430);
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Node-local settings that apply to each of the node's Raft groups.
@@ -35,10 +36,9 @@ pub struct Options {
     /// selects as the group's leader. Zero disables balancing. Default: 3 s.
     #[serde(with = "humantime_serde")]
     pub balance_interval: Duration,
-    /// How long voters wait without a message from their leader before they may elect another. A leader that
-    /// no quorum has responded to for this long stops acting as leader. A longer timeout is used
-    /// automatically if the round-trip times in the cluster map require it. From 430 ms to 10 s. Default: 430
-    /// ms.
+    /// How long voters wait without a message from their leader before they elect another. They replace a leader
+    /// whose connections have closed sooner. A longer timeout is used automatically if the round-trip times in the
+    /// cluster map require it. From 430 ms to 10 s. Default: 1.4 s.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
 }
@@ -55,7 +55,7 @@ impl Default for Options {
             entries_per_append_max: 512,
             proposals_bytes_max: ByteSize::mib(16),
             balance_interval: Duration::from_secs(3),
-            election_timeout: ELECTION_TIMEOUT_MIN,
+            election_timeout: ELECTION_TIMEOUT_DEFAULT,
         }
     }
 }

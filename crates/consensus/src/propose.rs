@@ -130,6 +130,10 @@ async fn propose_local(
     if let Err(reason) = member.validate(entry) {
         return AttemptOutcome::Invalid(reason);
     }
+    // A proposal that has waited past its deadline would only be repeated by its caller.
+    if !member.is_leader() || Instant::now() >= deadline {
+        return AttemptOutcome::NotProposed;
+    }
     let written = member.raft().client_write(entry::command(entry, id));
     match tokio::time::timeout_at(deadline, written).await {
         Ok(Ok(response)) => {
@@ -148,6 +152,9 @@ async fn propose_remote(
     hops: u32,
     deadline: Instant,
 ) -> AttemptOutcome {
+    if Instant::now() >= deadline {
+        return AttemptOutcome::NotProposed;
+    }
     let id = id.map_or(0, NonZeroU64::get);
     let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline), id };
     let response = member.peers().link(peer).submit(member.id(), Body::Propose(proposal));

@@ -64,7 +64,12 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (MachineAdapter,
 
 async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) -> RaftLog {
     let storage = Arc::new(storage.clone());
-    let writer = Writer::start(storage.clone(), process, trunkline_types::Incarnation::default());
+    let writer = Writer::start(
+        storage.clone(),
+        process,
+        trunkline_types::Incarnation::default(),
+        trunkline_ports::Batching::default(),
+    );
     RaftLog::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
 
@@ -254,7 +259,12 @@ async fn log_with_a_stray_key_is_corrupt() {
     let storage = MemoryStorage::new();
     let process = SimulatedProcess::standalone(1).process();
     append(&mut log(&storage, &process, 100).await, vec![entry(1, 0), entry(1, 1), entry(1, 1 << 40)]).await;
-    let writer = Writer::start(Arc::new(storage.clone()), &process, trunkline_types::Incarnation::default());
+    let writer = Writer::start(
+        Arc::new(storage.clone()),
+        &process,
+        trunkline_types::Incarnation::default(),
+        trunkline_ports::Batching::default(),
+    );
     let opened = RaftLog::open(GROUP, Arc::new(storage), writer, 100).await;
     assert!(opened.unwrap_err().to_string().contains("entries have a gap"));
 }

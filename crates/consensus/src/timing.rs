@@ -1,11 +1,8 @@
 //! Derives Raft's timeouts from the longest round trip in the cluster map.
 //!
-//! openraft uses its heartbeat interval as the deadline of a heartbeat, and ignores a later response. A group whose
-//! responses are all that late keeps no leader, so the interval must exceed the round trip by enough for a busy machine.
-//! A longer election timeout extends the deadline too, although the node sends heartbeats as often as before.
-//!
-//! The leader lease equals the maximum election timeout. It must exceed two intervals: one until the next heartbeat is
-//! sent, and one for its response. openraft 0.10.0-alpha.37 skips a heartbeat that is due while the lease has lapsed.
+//! openraft ties its timeouts together: the response to a heartbeat or a vote is ignored after less than the minimum
+//! election timeout, and the maximum one is the leader lease. All of them are long here, so that a busy group still works.
+//! They do not delay a failover, because [`crate::member`] has its own election timer.
 
 use std::time::Duration;
 
@@ -14,25 +11,29 @@ use crate::raft::{Config, SnapshotPolicy};
 
 /// Minimum heartbeat interval. Heartbeats are much of an idle cluster's traffic.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
-/// Delay of a heartbeat's response, beyond the round trip, that a group tolerates. Batching never delays a heartbeat or
-/// its response, so the batch interval does not matter here.
+/// The time by which the heartbeat interval exceeds the round trip, so that a response normally precedes the next
+/// heartbeat. Batching never delays a heartbeat or its response, so the batch interval does not matter here.
 const RESPONSE_DELAY: Duration = Duration::from_millis(125);
-/// The time by which the lease exceeds two heartbeat timeouts. It also keeps the minimum election timeout, which is half
-/// of the lease, above the heartbeat timeout, as openraft requires.
-const LEASE_MARGIN: Duration = Duration::from_millis(30);
-const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// The time by which the short timeout exceeds two heartbeat intervals.
+const SHORT_TIMEOUT_MARGIN: Duration = Duration::from_millis(30);
+/// The time by which the lease exceeds the election timeout. By default, a heartbeat thus outlasts a silent link, and no
+/// further one reaches a follower whose responses are lost.
+const LEASE_MARGIN: Duration = Duration::from_millis(800);
+/// The difference between those timeouts of openraft that must not be equal.
+const TIMEOUT_STEP: Duration = Duration::from_millis(50);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The heartbeat interval and the timeouts of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
-    /// Time after which the response to a heartbeat is ignored. At least `heartbeat`.
-    heartbeat_timeout: Duration,
-    pub(crate) election_min: Duration,
-    /// The maximum election timeout, which is also the leader lease: a leader that no quorum has acknowledged
-    /// for this long stops acting as leader.
-    pub(crate) election_max: Duration,
+    /// The silence that is unusual for a healthy peer. It replaces the election timeout if there is other evidence
+    /// that the group has no leader.
+    pub(crate) short_timeout: Duration,
+    /// The silence after which a leader is replaced although its connections are open.
+    pub(crate) election_timeout: Duration,
+    /// openraft's leader lease. A leader accepts no proposals unless a quorum has acknowledged a request that is younger.
+    pub(crate) lease: Duration,
     /// Time after which an append without a response is retried.
     pub(crate) append_timeout: Duration,
 }
@@ -41,14 +42,10 @@ impl Timing {
     /// Computes the timing for `round_trip`, the longest round trip between any two voters.
     pub(crate) fn new(round_trip: Duration, options: &Options) -> Self {
         let heartbeat = HEARTBEAT_MIN.max(round_trip + RESPONSE_DELAY).max(heartbeat_needed(round_trip));
-        let election_max = options.election_timeout.max(2 * heartbeat + LEASE_MARGIN);
-        Self {
-            heartbeat,
-            heartbeat_timeout: election_max.saturating_sub(LEASE_MARGIN) / 2,
-            election_min: election_max / 2,
-            election_max,
-            append_timeout: APPEND_TIMEOUT_MIN.max(4 * election_max),
-        }
+        let short_timeout = 2 * heartbeat + SHORT_TIMEOUT_MARGIN;
+        let election_timeout = options.election_timeout.max(short_timeout);
+        let lease = election_timeout + LEASE_MARGIN;
+        Self { heartbeat, short_timeout, election_timeout, lease, append_timeout: 2 * lease }
     }
 
     /// Returns whether the heartbeat interval is long enough for `round_trip`.
@@ -56,21 +53,13 @@ impl Timing {
         self.heartbeat >= heartbeat_needed(round_trip)
     }
 
-    /// Returns how long a follower's leader must be silent before the follower needs openraft's election timer.
-    ///
-    /// The silence is checked once per heartbeat interval, which is early enough, because an election starts only
-    /// after the lease plus an election timeout.
-    pub(crate) fn leader_overdue(&self) -> Duration {
-        self.heartbeat * 5 / 4
-    }
-
     /// Returns the openraft configuration for this timing and `options`.
     pub(crate) fn config(&self, options: &Options) -> Config {
         Config {
             cluster_name: "trunkline".to_owned(),
-            heartbeat_interval: millis(self.heartbeat_timeout),
-            election_timeout_min: millis(self.election_min),
-            election_timeout_max: millis(self.election_max),
+            heartbeat_interval: millis(self.lease - 2 * TIMEOUT_STEP),
+            election_timeout_min: millis(self.lease - TIMEOUT_STEP),
+            election_timeout_max: millis(self.lease),
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
             max_payload_entries: options.entries_per_append_max,
             replication_lag_threshold: 2 * options.snapshot_entries,
@@ -78,12 +67,10 @@ impl Timing {
             max_in_snapshot_log_to_keep: options.trailing_entries,
             purge_batch_size: 64,
             broadcast_submitted_on_append: Some(true),
-            // A leader that has lost its quorum stops sending for this long before it probes again. It must
-            // be at least twice the lease.
-            quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
-            // The node sends the heartbeats of all its groups together. See `Member::tick`.
+            // The node sends the heartbeats of all its groups together, and only while it reaches a quorum. See
+            // `Member::tick`.
             enable_heartbeat: false,
-            enable_pre_vote: Some(true),
+            enable_tick: false,
             // The applied state is not on disk, so a restarted leader must be elected again.
             enable_leader_restore: Some(false),
             ..Config::default()
@@ -109,20 +96,8 @@ mod tests {
         let options = Options { election_timeout: Duration::from_secs(3), ..Options::default() };
         let timing = Timing::new(Duration::from_millis(72), &options);
         let config = timing.config(&options).validate().unwrap();
-        assert_eq!((config.election_timeout_min, config.election_timeout_max), (1_500, 3_000));
-        assert_eq!((millis(timing.heartbeat), config.heartbeat_interval), (200, 1_485));
-    }
-
-    #[test]
-    fn election_timer_starts_before_it_can_expire() {
-        for round_trip in (0..2_000).map(Duration::from_millis) {
-            let timing = Timing::new(round_trip, &Options::default());
-            let started_after = timing.leader_overdue() + timing.heartbeat;
-            assert!(started_after + LEASE_MARGIN < timing.election_max + timing.election_min, "{timing:?}");
-            assert!(2 * timing.heartbeat < timing.election_max, "{timing:?}");
-            // A voter that has no leader waits only for the election timeout.
-            assert!(timing.heartbeat < timing.election_min, "{timing:?}");
-        }
+        assert_eq!([timing.heartbeat, timing.election_timeout].map(millis), [200, 3_000]);
+        assert_eq!((config.heartbeat_interval, config.election_timeout_max), (3_700, 3_800));
     }
 
     #[test]
@@ -133,13 +108,13 @@ mod tests {
 
     #[test]
     fn timing_scales_with_round_trip() {
-        let table = [(0, 200, 215, 430), (72, 200, 215, 430), (150, 275, 290, 580), (500, 650, 665, 1_330)];
-        for (round_trip, heartbeat, min, max) in table {
+        let table =
+            [(0, 200, 430, 1_400), (72, 200, 430, 1_400), (150, 275, 580, 1_400), (600, 780, 1_590, 1_590)];
+        for (round_trip, heartbeat, short, election) in table {
             let timing = Timing::new(Duration::from_millis(round_trip), &Options::default());
-            let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);
-            assert_eq!(times, [heartbeat, min, max], "at {round_trip} ms");
-            let config = timing.config(&Options::default()).validate().unwrap();
-            assert_eq!(config.heartbeat_interval, heartbeat, "at {round_trip} ms");
+            let times = [timing.heartbeat, timing.short_timeout, timing.election_timeout].map(millis);
+            assert_eq!(times, [heartbeat, short, election], "at {round_trip} ms");
+            timing.config(&Options::default()).validate().unwrap();
         }
     }
 }

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_ports::{Batch, Batching, Storage, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::Incarnation;
 
@@ -19,6 +21,8 @@ use crate::keys;
 const QUEUE_MAX: usize = 4_096;
 /// A batch takes no more writes once it has reached this size, so that each fsync stays short.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// A disk on which one write takes this long is stuck, and not merely slow.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// A callback that runs when a write is durable.
 type OnDurable = Box<dyn FnOnce() + Send>;
@@ -37,25 +41,49 @@ pub(crate) struct Writer {
     writes: mpsc::Sender<Write>,
     /// Rows that need no fsync of their own. The newest value of each key is written with a later batch.
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
+    progress: Arc<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
     /// Number of batches that this incarnation has fsynced.
-    synced: Arc<AtomicU64>,
+    synced: AtomicU64,
+    /// When the write in flight began.
+    writing_since: Mutex<Option<Instant>>,
+}
+
+impl Progress {
+    fn writing_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.writing_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Writer {
     /// Starts the writer. A failed write stops the process, because the state of the disk is unknown
     /// afterwards.
-    pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process, incarnation: Incarnation) -> Self {
+    pub(crate) fn start(
+        storage: Arc<dyn Storage>,
+        process: &Process,
+        incarnation: Incarnation,
+        batching: Batching,
+    ) -> Self {
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
         let lazy = Arc::new(Mutex::new(BTreeMap::new()));
-        let synced = Arc::new(AtomicU64::new(0));
-        let task = run(storage, process.clone(), queue, lazy.clone(), incarnation, synced.clone());
+        let progress = Arc::new(Progress::default());
+        let task =
+            run(storage, process.clone(), queue, lazy.clone(), incarnation, progress.clone(), batching);
         process.spawn("raft-writer", task);
-        Self { writes, lazy, synced }
+        Self { writes, lazy, progress }
     }
 
     /// Returns the number of batches that this incarnation has fsynced. Each batch stores its own number.
     pub(crate) fn writes(&self) -> u64 {
-        self.synced.load(Ordering::Acquire)
+        self.progress.synced.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the write in flight has taken [`STUCK_AFTER`].
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.progress.writing_since().is_some_and(|since| since.elapsed() >= STUCK_AFTER)
     }
 
     /// Queues a write, and resolves once it is in the queue. `done` is called when the write is durable.
@@ -104,16 +132,23 @@ async fn run(
     mut queue: mpsc::Receiver<Write>,
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
     incarnation: Incarnation,
-    synced: Arc<AtomicU64>,
+    progress: Arc<Progress>,
+    batching: Batching,
 ) {
     let _panic_guard = PanicGuard(process.clone());
     while let Some(first) = queue.recv().await {
+        if batching.is_busy() {
+            // Yield, so that the writes of other groups that the same tick or message triggers share this fsync.
+            tokio::task::yield_now().await;
+        }
         let (mut batch, done) = build_batch(first, &mut queue, &lazy);
-        let number = synced.load(Ordering::Relaxed) + 1;
+        let number = progress.synced.load(Ordering::Relaxed) + 1;
         batch.put(keys::STATE, keys::own_progress(incarnation), number.to_be_bytes().to_vec());
+        *progress.writing_since() = Some(Instant::now());
         match storage.write(batch).await {
             Ok(()) => {
-                synced.store(number, Ordering::Release);
+                *progress.writing_since() = None;
+                progress.synced.store(number, Ordering::Release);
                 done.into_iter().for_each(|done| done());
             }
             Err(error) => return fail(&process, &error),

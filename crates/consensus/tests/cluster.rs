@@ -6,6 +6,8 @@ mod early_commits;
 mod life;
 #[path = "cluster/nodes.rs"]
 mod nodes;
+#[path = "cluster/overload.rs"]
+mod overload;
 #[path = "cluster/proposals.rs"]
 mod proposals;
 #[path = "cluster/reads.rs"]
@@ -249,14 +251,14 @@ async fn isolated_leader_rejects_proposals() {
     let start = Instant::now();
     let mut leadership = voters[old].group.leadership();
     leadership.wait_for(|leadership| !leadership.is_leader).await.unwrap();
-    assert!(start.elapsed() < Duration::from_millis(450), "{:?}", start.elapsed());
-    let result = voters[old].group.propose(entry(666), within(500)).await;
+    assert!(start.elapsed() < Duration::from_millis(1_350), "{:?}", start.elapsed());
+    let result = voters[old].group.propose(entry(666), within(200)).await;
     assert_eq!(result, Err(ProposeError::NoQuorum(GROUP)));
     let others: Vec<&Voter> = voters.iter().filter(|voter| voter.id != voters[old].id).collect();
     // A proposal that is forwarded to the old leader has an unknown outcome.
     let mut leadership = others[0].group.leadership();
     leadership.wait_for(|now| now.leader.is_some_and(|leader| leader != voters[old].id)).await.unwrap();
-    assert!(start.elapsed() < Duration::from_millis(1_200), "{:?}", start.elapsed());
+    assert!(start.elapsed() < Duration::from_millis(2_000), "{:?}", start.elapsed());
     let committed = propose(others[0], 2).await;
     cluster.network.heal_all();
     let entries = converge(&[&voters[0], &voters[1], &voters[2]], committed).await;

@@ -204,6 +204,18 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.skips.set_commit_time(commit_time_ms);
     }
 
+    /// Sets how many milliseconds after its ack deadline a delivery fails in the next steps. The default is 0. An overloaded
+    /// server delays responses and acks itself, and redeliveries would add to its load.
+    pub fn set_ack_grace(&mut self, grace_ms: u64) {
+        self.messages.ledger.set_grace(grace_ms);
+    }
+
+    /// Sets whether the pop server is busy. A subscription with few deliveries then commits in the background once a
+    /// second, instead of every 200 ms.
+    pub fn set_server_busy(&mut self, is_busy: bool) {
+        self.messages.ledger.acks_mut().set_server_busy(is_busy);
+    }
+
     /// Returns the connected clients and the reason for a stall, at time `now_ms`.
     ///
     /// `watermark` is the highest ID that the caller knows of in some partition, or 0. The dispatcher itself learns of new
@@ -307,6 +319,11 @@ impl<M: Payload> Dispatcher<M> {
     /// acknowledgement nor cause an early redelivery.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.messages.ledger.is_idle()
+    }
+
+    /// Returns whether a commit is in flight, or changes are waiting for the next one.
+    pub fn is_committing(&self) -> bool {
+        !self.messages.ledger.acks().is_settled()
     }
 
     /// Returns whether any Pop is waiting for its response.

@@ -37,7 +37,7 @@ use std::ops::Bound;
 use trunkline_types::limits::{DELETED_WITH_REDRIVES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
-pub use apply_result::ApplyResult;
+pub use apply_result::{ApplyResult, CommitRejection};
 use consumer_groups::ConsumerGroups;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedrives, Seek, Update};
 pub(crate) use errors::ERROR_OVERHEAD_BYTES;
@@ -186,6 +186,7 @@ impl Positions {
             Entry::Create(create) => self.create(index, create),
             Entry::Acquire(acquire) => self.acquire(acquire),
             Entry::Commit(commit) => self.commit(commit),
+            Entry::Commits(commits) => self.commit_all(commits),
             Entry::Seek(seek) => self.seek(seek),
             Entry::Update(update) => self.update(update),
             Entry::Delete(delete) => self.delete(delete),
@@ -273,6 +274,22 @@ impl Positions {
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
         ApplyResult::Committed
+    }
+
+    fn commit_all(&mut self, commits: Vec<Commit>) -> ApplyResult {
+        let results = commits.into_iter().map(|commit| match self.commit(commit) {
+            ApplyResult::Committed => Ok(()),
+            ApplyResult::Fenced(subscription) => Err(CommitRejection::Fenced(Box::new(Subscription {
+                partitions: Vec::new(),
+                counts: BTreeMap::new(),
+                dead_letter_keys: DeadLetterDedupKeys::new(),
+                errors: StoredErrors::default(),
+                ..*subscription
+            }))),
+            ApplyResult::TooManyRanges => Err(CommitRejection::TooManyRanges),
+            _ => Err(CommitRejection::NotFound),
+        });
+        ApplyResult::Commits(results.collect())
     }
 
     fn seek(&mut self, seek: Seek) -> ApplyResult {

@@ -28,6 +28,17 @@ const DISK_PERCENT: u64 = 90;
 const DISK_DAYS_CRITICAL: f64 = 1.0;
 /// A change that has made no progress for this long is a problem.
 const CHANGE_STALLED_SECONDS: f64 = 60.0;
+/// Each value of `GetStatusResponse.bottleneck`, with its description and its remedy.
+const BOTTLENECKS: [(&str, &str, &str); 4] = [
+    ("cpu", "work waits for the CPU", "Add cores, or more nodes of these roles"),
+    ("disk", "writes wait for the disk", "Add stores, or use faster disks"),
+    (
+        "wan",
+        "messages wait for another datacenter",
+        "Add WAN bandwidth or remote stores, compress the messages",
+    ),
+    ("ordering", "messages wait for their IDs", "Give the message-id nodes more cores or faster disks"),
+];
 /// The number of names that a summary lists before it counts the rest.
 pub(crate) const NAMES_MAX: usize = 3;
 
@@ -53,6 +64,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
         problems
             .extend([Role::Push, Role::Pop].into_iter().filter_map(|role| cluster.missing(role, datacenter)));
     }
+    problems.extend(cluster.overload());
     problems.extend(cluster.copying());
     problems.extend(cluster.replication());
     if !cluster.is_isolated() {
@@ -443,6 +455,16 @@ impl<'a> Cluster<'a> {
         let next_step = "New clients push without deduplication. Restart producers less often, delete unused topics, \
                          or add stores. See docs/operations/limits.md.";
         (!names.is_empty()).then(|| problem(Warning, "producers_full", summary, next_step))
+    }
+
+    /// Reports only the first bottleneck on the path of a message, because it also delays the later steps.
+    fn overload(&self) -> Option<Problem> {
+        BOTTLENECKS.iter().find_map(|(resource, cause, remedy)| {
+            let names = self.names_where(|status| status.bottleneck == *resource);
+            let summary = format!("the cluster is overloaded: {cause} on {}", list(&names));
+            let next_step = format!("{remedy}, or limit the largest tenants with `trunkline quota set`. See docs/operations/overload.md.");
+            (!names.is_empty()).then(|| problem(Warning, "overloaded", summary, next_step))
+        })
     }
 
     /// This is only a notice, because one tenant must not be able to make the cluster unhealthy.

@@ -419,6 +419,16 @@ fn missed_erasure_deadline_is_reported() {
 }
 
 #[test]
+fn first_bottleneck_is_reported() {
+    Fixture::seen_from("nyc")
+        .edit("nyc-message-store-1", |status| status.bottleneck = "wan".to_owned())
+        .edit("sea-message-store-1", |status| status.bottleneck = "disk".to_owned())
+        .assert_problems(&[
+            "Warning: the cluster is overloaded: writes wait for the disk on sea-message-store-1",
+        ]);
+}
+
+#[test]
 fn full_producer_tables_and_quotas_are_reported() {
     let store = Some(StoreStatus { producers: 600_000, ..StoreStatus::default() });
     Fixture::seen_from("nyc")

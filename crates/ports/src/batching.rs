@@ -69,6 +69,7 @@ impl Batching {
         let load = self.measured.load_percent.load(Ordering::Relaxed);
         let limit_micros = match self.measured.round_trip_micros.load(Ordering::Relaxed) {
             u64::MAX => 0,
+            round_trip if load >= LOADS_SATURATED[1] => round_trip,
             round_trip => round_trip / 2,
         };
         let max_ms = micros(self.interval_max) / 1_000;

@@ -12,6 +12,7 @@ use trunkline_types::{
 use trunkline_wire::internal::{Envelope, FeatureVersions};
 
 use crate::batching::Batching;
+use crate::load::Load;
 
 /// Describes a running node: its ID, role, datacenter, address and name, and which start of the node this is.
 #[derive(Clone, Debug)]
@@ -48,6 +49,8 @@ pub struct NodeContext {
     pub data_access: DataAccessLog,
     /// Decides whether this node sends and writes at once or in batches.
     pub batching: Batching,
+    /// Shows which resource this node is short of.
+    pub load: Load,
     /// The newest cluster map known to this node. Its version is 0 until the node has joined a cluster;
     /// services start only after that.
     pub map: watch::Receiver<Arc<ClusterMap>>,

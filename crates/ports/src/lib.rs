@@ -7,6 +7,8 @@
 //! - [`consensus`]: Raft groups.
 //! - [`webhooks`]: HTTP requests to the endpoints of subscriptions.
 //! - [`batching`]: the policy that decides when a node flushes its sends and writes.
+//! - [`load`]: the measurement of which resource a node is short of.
+//! - [`pacer`]: the rate limit with which bulk work yields to other work.
 //! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
 //! Services must not open sockets, read the wall clock, spawn tasks, generate random numbers or access a disk
@@ -15,6 +17,8 @@
 pub mod batching;
 pub mod consensus;
 pub mod context;
+pub mod load;
+pub mod pacer;
 pub mod services;
 pub mod storage;
 pub mod webhooks;
@@ -22,6 +26,8 @@ pub mod webhooks;
 pub use batching::{Batching, FlushSchedule, GroupSchedules};
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 pub use context::{Identity, NodeContext};
+pub use load::{Load, Pressure, Resource};
+pub use pacer::Pacer;
 pub use storage::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
 };

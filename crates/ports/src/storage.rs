@@ -158,7 +158,7 @@ impl ScanLimit {
     }
 }
 
-/// A range of keys, with a limit on its rows, for the bulk read [`Storage::replay`].
+/// A range of keys, with a limit on its rows, for [`Storage::scan_ranges`] and [`Storage::replay`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     /// The first key, inclusive.
@@ -273,11 +273,20 @@ pub trait Storage: Send + Sync + 'static {
     /// [`StorageError::Corrupt`] if a row that is not a payload is corrupt, which cannot be repaired in place.
     fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>>;
 
-    /// Returns the rows of several key ranges, in the order of the ranges, until `limit` is reached.
-    ///
-    /// This is meant for bulk reads of old data. Replays queue behind each other, do not delay other
+    /// Like [`Self::scan_ranges`], for bulk reads of old data. Replays queue behind each other, yield to other
     /// operations, and bypass the caches.
     fn replay(
+        &self,
+        family: ColumnFamily,
+        ranges: Vec<KeyRange>,
+        limit: ScanLimit,
+    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
+        self.scan_ranges(family, ranges, limit)
+    }
+
+    /// Returns the rows of several key ranges, in the order of the ranges, until `limit` is reached. This costs much less
+    /// than a scan of each range, above all if they are in ascending order.
+    fn scan_ranges(
         &self,
         family: ColumnFamily,
         ranges: Vec<KeyRange>,

@@ -17,6 +17,10 @@ use crate::view::{LogInfo, StoreView};
 
 /// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;
+/// A source's report of a paused backlog holds for this long. It covers the pause after the largest message.
+const BACKLOG_PAUSED_FOR: Duration = Duration::from_secs(10);
+/// A source counts as delivering an origin's records for this long after the last ones.
+const DELIVERING_FOR: Duration = Duration::from_millis(500);
 
 /// Which process wrote an origin log: another process, this one, or one that conflicts with this one.
 ///
@@ -90,6 +94,10 @@ struct SourceLink<L> {
     sent_at: Duration,
     /// Logs of which this source, or an earlier stream, has sent records.
     delivered: BTreeSet<L>,
+    /// When this source last sent new records of each origin.
+    delivered_at: BTreeMap<NodeId, Duration>,
+    /// When this source last reported that it holds back a backlog.
+    backlog_paused_at: Option<Duration>,
     requests: Vec<LogRequest>,
     /// The source has announced all the logs in which it was ahead of the cursors.
     has_announced: bool,
@@ -173,6 +181,8 @@ impl<L: Copy + Ord> Follower<L> {
         };
         let source = SourceLink {
             delivered: cursors.iter().copied().filter(is_being_written).collect(),
+            delivered_at: BTreeMap::new(),
+            backlog_paused_at: None,
             cursors: Some(cursors),
             is_status_due: true,
             acks: BTreeSet::new(),
@@ -360,10 +370,14 @@ impl<L: Copy + Ord> Follower<L> {
             }
             // Send this before the write, so that the source can detect it if this store loses earlier data.
             source.is_urgent |= is_first;
+            if !is_repeat {
+                source.delivered_at.insert(store.log(log).id.node, now);
+            }
         }
-        if let Some(pull) = self.pulls.get_mut(&log)
+        if self.pulls.contains_key(&log)
             && !is_learning(store, log)
-            && let Some(candidate) = candidate(store, node, log)
+            && let Some(candidate) = self.candidate(store, node, log, now)
+            && let Some(pull) = self.pulls.get_mut(&log)
             && let Some(stop) = pull.delivered(now, store.log(log).accepted_end, &candidate)
         {
             self.send_request(store, log, stop);
@@ -423,10 +437,26 @@ impl<L: Copy + Ord> Follower<L> {
 
 /// Local events.
 impl<L: Copy + Ord> Follower<L> {
+    /// Notes that the source `node` holds back a backlog because of congestion. A log may then wait for its turn for a long
+    /// time, and is not requested elsewhere, because it would be sent twice.
+    pub fn on_backlog_paused(&mut self, node: NodeId, now: Duration) {
+        if let Some(source) = self.sources.get_mut(&node) {
+            source.backlog_paused_at = Some(now);
+        }
+    }
+
     /// Queues a request for the peer `node` to send `log`, starting at the first record that this store has not
     /// received.
     pub fn request(&mut self, store: &impl StoreView<L>, node: NodeId, log: L) {
-        self.send_request(store, log, SourceRequest::Start(node));
+        if let Some(source) = self.sources.get_mut(&node) {
+            let LogInfo { id, accepted_end, .. } = store.log(log);
+            source.requests.push(LogRequest {
+                log: id,
+                from: accepted_end,
+                stop: false,
+                keeps_in_flight: false,
+            });
+        }
     }
 
     /// Notes that more records of `log` have been fsynced in this store. Queues an acknowledgement for every peer
@@ -526,7 +556,7 @@ impl<L: Copy + Ord> Follower<L> {
     /// Advances the pull of a log. Ends it if no source is ahead, or if its bucket is paused.
     fn step_pull(&mut self, store: &impl StoreView<L>, log: L, now: Duration) {
         let mut candidates: Vec<_> =
-            self.sources.keys().filter_map(|&node| candidate(store, node, log)).collect();
+            self.sources.keys().filter_map(|&node| self.candidate(store, node, log, now)).collect();
         let LogInfo { id, accepted_end, closed, .. } = store.log(log);
         let has_more = |candidate: &SourceCandidate| candidate.durable_end > accepted_end;
         // A learner keeps the pull while it waits for a nearer source, because the others do not announce the log again
@@ -547,6 +577,14 @@ impl<L: Copy + Ord> Follower<L> {
         } else if is_behind {
             let requests = if is_learning(store, log) {
                 pull.step_learner(now, accepted_end, &candidates)
+            } else if candidates.iter().any(|c| {
+                let is_sending = c.origin || (c.is_local && has_more(c)) || pull.requested() == Some(c.node);
+                let paused_at = self.sources.get(&c.node).and_then(|source| source.backlog_paused_at);
+                is_sending
+                    && !store.is_silent(c.node)
+                    && paused_at.is_some_and(|at| now < at + BACKLOG_PAUSED_FOR)
+            }) {
+                Vec::new()
             } else {
                 pull.step(now, accepted_end, is_relay, &candidates)
             };
@@ -554,6 +592,29 @@ impl<L: Copy + Ord> Follower<L> {
                 self.send_request(store, log, request);
             }
         }
+    }
+
+    /// Describes `node` as a possible source of `log`. Returns `None` if this store may not replicate the log from it.
+    fn candidate(
+        &self,
+        store: &impl StoreView<L>,
+        node: NodeId,
+        log: L,
+        now: Duration,
+    ) -> Option<SourceCandidate> {
+        let peer = store.topology().peer(node).filter(|_| is_source(store, node, log))?;
+        let id = store.log(log).id;
+        let delivered_at = self.sources.get(&node).and_then(|source| source.delivered_at.get(&id.node));
+        let is_delivering =
+            delivered_at.is_some_and(|at| now < *at + DELIVERING_FOR) && !store.has_paused(node, id.bucket);
+        Some(SourceCandidate {
+            node,
+            durable_end: store.acknowledged_by(log, node),
+            is_local: peer.is_local,
+            origin: id.node == node,
+            round_trip: peer.round_trip,
+            is_working: (is_delivering || is_ahead(store, node, log)) && !store.is_silent(node),
+        })
     }
 
     /// Returns whether this store is the log's relay in its datacenter.
@@ -569,7 +630,7 @@ impl<L: Copy + Ord> Follower<L> {
         };
         if let Some(source) = self.sources.get_mut(&node) {
             let LogInfo { id, accepted_end, .. } = store.log(log);
-            source.requests.push(LogRequest { log: id, from: accepted_end, stop });
+            source.requests.push(LogRequest { log: id, from: accepted_end, stop, keeps_in_flight: true });
         }
     }
 }
@@ -651,16 +712,4 @@ fn retain_learner_sources(topology: &Topology, bucket: Bucket, candidates: &mut 
     };
     let best = candidates.iter().filter_map(kind).min();
     candidates.retain(|candidate| best.is_some() && kind(candidate) == best);
-}
-
-/// Describes `node` as a possible source of `log`. Returns `None` if this store may not replicate the log from it.
-fn candidate<L: Copy>(store: &impl StoreView<L>, node: NodeId, log: L) -> Option<SourceCandidate> {
-    let peer = store.topology().peer(node).filter(|_| is_source(store, node, log))?;
-    Some(SourceCandidate {
-        node,
-        durable_end: store.acknowledged_by(log, node),
-        is_local: peer.is_local,
-        origin: store.log(log).id.node == node,
-        round_trip: peer.round_trip,
-    })
 }

@@ -7,6 +7,9 @@ use std::time::Duration;
 use trunkline_types::limits::BACKGROUND_LINGER;
 use trunkline_types::{Bucket, LogId, NodeId, Sequence};
 
+/// The time without any progress after which a peer counts as stuck, although its heartbeats arrive.
+pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(5);
+
 /// Returns whether a stream that last sent at `sent_at` has been idle for long enough to send the least urgent
 /// traffic on its own: a sibling's copy of records from another datacenter, and acknowledgements of such records.
 pub(crate) fn is_linger_over(now: Duration, sent_at: Duration) -> bool {
@@ -34,6 +37,8 @@ pub struct LogRequest {
     pub from: Sequence,
     /// Whether this cancels an earlier request.
     pub stop: bool,
+    /// The follower has dropped no record of the log, so those that are still in flight must not be sent again.
+    pub keeps_in_flight: bool,
 }
 
 /// Something that a follower must send to its source, such as an acknowledgement or a request for an origin log. The

@@ -2,7 +2,7 @@
 //!
 //! A sibling in the follower's datacenter is preferred. The follower uses a remote source only if it is the
 //! relay, or if the relay makes no progress. It then prefers the log's origin to any other replica that has
-//! more records.
+//! more records. It does not leave a source that is merely slow, because the records would then be sent twice.
 //!
 //! A learner is sent nothing without a request. It keeps a source that has more records even if that source is slow,
 //! because the rate limit of a change makes sources slow on purpose.
@@ -10,6 +10,8 @@
 use std::time::Duration;
 
 use trunkline_types::{NodeId, Sequence};
+
+use crate::message::STUCK_AFTER;
 
 /// The minimum time without progress before another source is tried.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(200);
@@ -29,6 +31,8 @@ pub(crate) struct SourceCandidate {
     pub(crate) origin: bool,
     /// The round-trip time to the store.
     pub(crate) round_trip: Duration,
+    /// Whether the store's heartbeats arrive, and it has the next record or is delivering other records of the same origin.
+    pub(crate) is_working: bool,
 }
 
 /// A request that the follower must send to a source in another datacenter.
@@ -115,7 +119,12 @@ impl SourceSelector {
         }
         let waited = now.saturating_sub(self.progress_at);
         let timeout = |candidate: &SourceCandidate| STALL_TIMEOUT_MIN.max(candidate.round_trip * 2);
-        let is_local = candidates.iter().any(|c| c.is_local && (c.durable_end > next || !relay));
+        let is_sibling = |c: &SourceCandidate| c.is_local && (c.durable_end > next || !relay);
+        let is_sending = |c: &SourceCandidate| is_sibling(c) || Some(c.node) == self.requested;
+        if waited < STUCK_AFTER && candidates.iter().any(|c| c.is_working && is_sending(c)) {
+            return Vec::new();
+        }
+        let is_local = candidates.iter().any(is_sibling);
         if is_local && waited < STALL_TIMEOUT_MIN.max(Self::sibling_timeout(candidates)) {
             return Vec::new();
         }
@@ -202,6 +211,7 @@ mod tests {
             is_local: false,
             origin: true,
             round_trip: ms(70),
+            is_working: false,
         }
     }
 
@@ -212,6 +222,7 @@ mod tests {
             is_local: false,
             origin: false,
             round_trip: ms(150),
+            is_working: false,
         }
     }
 
@@ -222,6 +233,7 @@ mod tests {
             is_local: true,
             origin: false,
             round_trip: ms(0),
+            is_working: false,
         }
     }
 

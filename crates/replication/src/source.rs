@@ -5,6 +5,10 @@
 //!
 //! The *old records* of a learner are those that existed when it first requested their log. They are sent last, and
 //! only within the budget that the caller sets. Later records are exempt, so that the learner catches up.
+//!
+//! The *backlog* of a log is the number of records that a follower lacked when it connected. The caller can pause backlogs
+//! and old records, which together are *bulk*. For each later record of the log, one record is sent regardless. A follower
+//! therefore does not fall further behind, and catches up with any rate of bulk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,14 +16,14 @@ use std::time::Duration;
 use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
 
 use crate::announcements::Announcements;
-use crate::message::{FollowerStatus, LogRequest, SourceOutput, is_linger_over};
+use crate::message::{FollowerStatus, LogRequest, STUCK_AFTER, SourceOutput, is_linger_over};
 use crate::topology::{PeerStore, Topology};
 use crate::view::{BatchCache, LogInfo, StoreView};
 use crate::window::Window;
 
 /// A follower that is more than this many batches behind in a log is catching up on it.
 const FRESH_BATCHES_MAX: u64 = 512;
-/// The minimum time without acknowledgements after which a follower counts as stalled.
+/// The minimum time without acknowledgements after which a silent follower counts as stalled.
 const STALL_MIN: Duration = Duration::from_millis(200);
 /// The target size of the batches in one message. The last one can exceed it.
 const MESSAGE_BYTES: usize = 512 << 10;
@@ -29,6 +33,8 @@ const TURN_BYTES: usize = 128 << 10;
 const BATCH_OVERHEAD_BYTES: usize = 64;
 /// Sending new records pauses while a follower has this many unacknowledged bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// The number of records by which a log may grow before its paused backlog moves on.
+const BACKLOG_GROWTH_MAX: u64 = 128;
 /// The maximum number of announcements per message.
 const ANNOUNCEMENTS_MAX: usize = 1_000;
 
@@ -163,6 +169,10 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         follower.is_ready = true;
         follower.announcements.begin();
         for log in store.open_logs() {
+            let LogInfo { id, durable_end, .. } = store.log(log);
+            if !store.topology().is_learner(node, id.bucket) {
+                follower.cursors.entry(log).or_default().backlog_end = durable_end;
+            }
             follower.offer(store, &self.current_logs, log);
             follower.announce(store, log);
         }
@@ -192,8 +202,8 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
 
     /// Handles a follower's request to start or stop sending `log`.
     ///
-    /// After a start request, sending continues at the requested sequence, even if that repeats records. Records of
-    /// the log that were sent but not acknowledged are treated as lost.
+    /// After a start request, sending continues at the requested sequence. Records of the log that were sent but not
+    /// acknowledged are treated as lost, unless the request [keeps them in flight](LogRequest::keeps_in_flight).
     pub fn on_request(
         &mut self,
         store: &impl StoreView<L>,
@@ -210,8 +220,12 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
             if store.topology().is_learner(node, id.bucket) {
                 cursor.old_end.get_or_insert(durable_end);
             }
-            (cursor.next, cursor.awaits_skip) = (request.from.max(Sequence::FIRST), false);
-            follower.window.release(log, Sequence::MAX, now);
+            if request.keeps_in_flight && !cursor.awaits_skip && follower.window.contains(log) {
+                cursor.next = cursor.next.max(request.from);
+            } else {
+                (cursor.next, cursor.awaits_skip) = (request.from.max(Sequence::FIRST), false);
+                follower.window.release(log, Sequence::MAX, now);
+            }
             follower.offer(store, &self.current_logs, log);
         }
     }
@@ -337,6 +351,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         for follower in self.followers.values_mut() {
             follower.window.release(log, Sequence::MAX, now);
             follower.cursors.remove(&log);
+            follower.paused_backlogs.remove(&log);
             follower.announcements.remove(log);
         }
     }
@@ -346,10 +361,12 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// - An announcement, which notifies a follower of how much of a log this store has, is waiting to be sent.
     /// - A follower in another datacenter has not acknowledged all records that it was sent.
     /// - Old records for a learner are waiting for [`Self::set_old_bytes_budget`].
+    /// - A backlog is waiting for [`Self::pace_bulk`].
     pub fn needs_progress_check(&self) -> bool {
         self.followers.values().any(|follower| {
             !follower.announcements.is_empty()
                 || !follower.old.is_empty()
+                || !follower.paused_backlogs.is_empty()
                 || (!follower.peer.is_local && !follower.window.is_empty())
         })
     }
@@ -360,7 +377,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
     ///   records through them, so this source announces the affected logs to the siblings, which can then request the
     ///   records directly.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
-        let stalled = self.followers.values().filter(|follower| follower.is_stalled(now));
+        let stalled = self.followers.values().filter(|follower| follower.is_stalled(store, now));
         let stalled: Vec<(NodeId, u16, Vec<L>)> = stalled
             .map(|follower| (follower.peer.node, follower.peer.datacenter, follower.window.logs().collect()))
             .collect();
@@ -403,6 +420,28 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         std::mem::take(&mut self.old_bytes_sent)
     }
 
+    /// Pauses or resumes the bulk for the follower `node`. Call it before each [`Self::is_due`].
+    ///
+    /// `must_pause` gets the bytes of bulk that were sent since its last call. It is not called while there is no bulk.
+    pub fn pace_bulk(&mut self, node: NodeId, must_pause: impl FnOnce(usize) -> bool) {
+        if let Some(follower) = self.followers.get_mut(&node)
+            && (follower.is_bulk_paused || follower.bulk_bytes_sent > 0)
+        {
+            follower.is_bulk_paused = must_pause(std::mem::take(&mut follower.bulk_bytes_sent));
+        }
+    }
+
+    /// Returns whether a backlog is paused for `node` or one of its siblings, which may be its relay. The caller must report
+    /// this in its messages, for [`Follower::on_backlog_paused`](crate::Follower::on_backlog_paused).
+    pub fn is_backlog_paused(&self, node: NodeId) -> bool {
+        let datacenter = self.followers.get(&node).map(|follower| follower.peer.datacenter);
+        let mut followers = self.followers.values();
+        followers.any(|follower| {
+            Some(follower.peer.datacenter) == datacenter
+                && (follower.is_bulk_paused || !follower.paused_backlogs.is_empty())
+        })
+    }
+
     /// Returns whether the record `seq` of `log` is an old record for the learner `node`. All records are old if the
     /// learner has not requested the log here.
     pub fn is_old(&self, node: NodeId, log: L, seq: Sequence) -> bool {
@@ -428,7 +467,8 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         follower.announcements.is_due()
             || (may_send && !follower.fresh.is_empty())
             || !follower.catch_up.is_empty()
-            || (!follower.old.is_empty() && self.old_bytes_budget > 0)
+            || (!follower.is_bulk_paused && !follower.paused_backlogs.is_empty())
+            || (!follower.is_bulk_paused && !follower.old.is_empty() && self.old_bytes_budget > 0)
             || follower.loaded.is_some()
     }
 
@@ -453,9 +493,10 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         for is_catch_up in [false, true] {
             while message_bytes < MESSAGE_BYTES {
                 let turn = if is_catch_up {
-                    follower.next_catch_up(store, cache, self.catch_up_bytes_max, self.old_bytes_budget, out)
+                    let (bytes_max, budget) = (self.catch_up_bytes_max, self.old_bytes_budget);
+                    follower.next_catch_up(store, cache, &self.current_logs, bytes_max, budget, out)
                 } else {
-                    follower.next_fresh(store, cache)
+                    follower.next_fresh(store, cache, &self.current_logs)
                 };
                 let Some((log, batches)) = turn else { break };
                 let bytes: usize = batches.iter().map(|batch| C::bytes(batch) + BATCH_OVERHEAD_BYTES).sum();
@@ -465,6 +506,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
                     self.old_bytes_sent += bytes;
                     self.old_bytes_budget = self.old_bytes_budget.saturating_sub(bytes);
                 }
+                follower.count_bulk(store, &self.current_logs, log, end, bytes);
                 follower
                     .cursors
                     .entry(log)
@@ -500,6 +542,8 @@ struct Cursor {
     is_requested: bool,
     /// For a learner, the end of the old records.
     old_end: Option<Sequence>,
+    /// The backlog is the number of records from `next` to here.
+    backlog_end: Sequence,
     /// The log is in one of the follower's queues, or is being read from disk.
     is_queued: bool,
     /// The follower was sent a skip up to `next`. Sending pauses until it has verified the skip and requests
@@ -513,6 +557,7 @@ impl Default for Cursor {
             next: Sequence::FIRST,
             is_requested: false,
             old_end: None,
+            backlog_end: Sequence::FIRST,
             is_queued: false,
             awaits_skip: false,
         }
@@ -550,6 +595,11 @@ struct FollowerLink<L, B> {
     /// Logs whose next record is an old record for a learner. They are queued separately, so that the rate limit does
     /// not delay the buckets of which the follower is a replica.
     old: VecDeque<L>,
+    /// Logs that were taken out of the queues while bulk was paused.
+    paused_backlogs: BTreeSet<L>,
+    is_bulk_paused: bool,
+    /// See [`Source::pace_bulk`].
+    bulk_bytes_sent: usize,
     /// Records are being read from disk for this follower.
     is_loading: bool,
     /// Batches that were read from disk and have not been sent yet, with the position for which they were read.
@@ -571,6 +621,9 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
             sent_at: Duration::ZERO,
             catch_up: VecDeque::new(),
             old: VecDeque::new(),
+            paused_backlogs: BTreeSet::new(),
+            is_bulk_paused: false,
+            bulk_bytes_sent: 0,
             is_loading: false,
             loaded: None,
             announcements: Announcements::new(),
@@ -583,9 +636,11 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         topology.relay(log.bucket, self.peer.datacenter, &self.status.unreachable)
     }
 
-    /// Returns whether this is a remote follower that has stopped acknowledging records.
-    fn is_stalled(&self, now: Duration) -> bool {
-        !self.peer.is_local && self.window.is_stalled(now, STALL_MIN.max(self.peer.round_trip * 2))
+    /// Returns whether this is a remote follower that has stopped acknowledging records. One whose heartbeats arrive is
+    /// probably just slow, and bypassing it would send its records twice.
+    fn is_stalled(&self, store: &impl StoreView<L>, now: Duration) -> bool {
+        let timeout = if store.is_silent(self.peer.node) { STALL_MIN } else { STUCK_AFTER };
+        !self.peer.is_local && self.window.is_stalled(now, timeout.max(self.peer.round_trip * 2))
     }
 
     /// Returns whether the follower may replicate a log from this store now.
@@ -660,10 +715,11 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
+        current_logs: &BTreeSet<L>,
     ) -> Option<Turn<L, B>> {
         while self.window.bytes() < IN_FLIGHT_BYTES_MAX {
             let log = self.fresh.pop_front()?;
-            let Some(next) = self.next_to_send(log) else { continue };
+            let Some(next) = self.next_unless_paused(store, current_logs, log) else { continue };
             let batches = from_cache(store, cache, log, next, TURN_BYTES);
             if !batches.is_empty() {
                 return Some((log, batches));
@@ -680,6 +736,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
+        current_logs: &BTreeSet<L>,
         bytes_max: usize,
         old_bytes_budget: usize,
         out: &mut Vec<SourceOutput<L, B>>,
@@ -696,12 +753,12 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
             }
         }
         loop {
-            let (log, bytes) = match self.catch_up.pop_front() {
+            let (log, bytes) = match self.catch_up.pop_front().or_else(|| self.resume_backlog()) {
                 Some(log) => (log, TURN_BYTES),
-                None if old_bytes_budget == 0 => return None,
+                None if old_bytes_budget == 0 || self.is_bulk_paused => return None,
                 None => (self.old.pop_front()?, TURN_BYTES.min(old_bytes_budget)),
             };
-            let Some(next) = self.next_to_send(log) else { continue };
+            let Some(next) = self.next_unless_paused(store, current_logs, log) else { continue };
             let batches = from_cache(store, cache, log, next, bytes);
             if !batches.is_empty() {
                 return Some((log, batches));
@@ -714,6 +771,71 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
             }
             self.unqueue(log);
         }
+    }
+
+    /// Returns whether the next records of `log` would reduce its backlog, and no push is likely to wait for them.
+    fn is_at_backlog(&self, store: &impl StoreView<L>, current_logs: &BTreeSet<L>, log: L) -> bool {
+        let Some(&Cursor { next, backlog_end, .. }) = self.cursors.get(&log) else { return false };
+        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.log(log));
+        // A `LOCAL` push waits for a sibling, and an `ORDERED` push for any other datacenter.
+        let is_awaited = || {
+            let mut remote = topology
+                .replicas(id.bucket)
+                .filter(|replica| replica.datacenter != topology.local_datacenter());
+            current_logs.contains(&log)
+                && (self.peer.is_local
+                    || remote.all(|replica| store.acknowledged_by(log, replica.node) < backlog_end))
+        };
+        next < backlog_end && accepted_end <= backlog_end + BACKLOG_GROWTH_MAX && !is_awaited()
+    }
+
+    /// Notes that the records of `log` from its cursor to `end` are being sent.
+    fn count_bulk(
+        &mut self,
+        store: &impl StoreView<L>,
+        current_logs: &BTreeSet<L>,
+        log: L,
+        end: Sequence,
+        bytes: usize,
+    ) {
+        let is_at_backlog = self.is_at_backlog(store, current_logs, log);
+        let Some(cursor) = self.cursors.get_mut(&log) else { return };
+        let accepted_end = store.log(log).accepted_end;
+        if is_at_backlog || cursor.is_at_old_record() {
+            self.bulk_bytes_sent += bytes;
+        } else if end < cursor.backlog_end && accepted_end > cursor.backlog_end + BACKLOG_GROWTH_MAX {
+            // These records make up for the growth of the log, so the backlog keeps its size.
+            cursor.backlog_end = accepted_end.min(cursor.backlog_end + end.saturating_since(cursor.next));
+        }
+    }
+
+    /// Like [`Self::next_to_send`], but sets the log aside if its backlog is paused.
+    fn next_unless_paused(
+        &mut self,
+        store: &impl StoreView<L>,
+        current_logs: &BTreeSet<L>,
+        log: L,
+    ) -> Option<Sequence> {
+        if self.is_bulk_paused && self.is_at_backlog(store, current_logs, log) {
+            self.unqueue(log);
+            self.paused_backlogs.insert(log);
+        }
+        self.next_to_send(log)
+    }
+
+    /// Returns a log that was set aside and is in no queue, unless bulk is paused. The log counts as dequeued.
+    fn resume_backlog(&mut self) -> Option<L> {
+        while !self.is_bulk_paused {
+            let log = self.paused_backlogs.pop_first()?;
+            if self
+                .cursors
+                .get_mut(&log)
+                .is_some_and(|cursor| !std::mem::replace(&mut cursor.is_queued, true))
+            {
+                return Some(log);
+            }
+        }
+        None
     }
 
     /// Returns the next sequence to send of a dequeued log, or `None` if it must not be sent now.

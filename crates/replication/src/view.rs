@@ -47,6 +47,9 @@ pub trait StoreView<L> {
     /// full.
     fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool;
 
+    /// Returns whether not even the heartbeats of `peer` arrive. That shows long before its streams end.
+    fn is_silent(&self, peer: NodeId) -> bool;
+
     /// Returns the number of batches of `log` from the one with the record `from` on, or `None` if that one is not
     /// cached.
     fn cached_batches(&self, log: L, from: Sequence) -> Option<u64>;

@@ -47,6 +47,11 @@ impl<L: Copy + Ord> Window<L> {
         self.ranges.keys().copied()
     }
 
+    /// Returns whether `log` has unacknowledged records.
+    pub(crate) fn contains(&self, log: L) -> bool {
+        self.ranges.contains_key(&log)
+    }
+
     /// Returns whether records are unacknowledged, and none has been acknowledged for longer than `timeout`.
     pub(crate) fn is_stalled(&self, now: Duration, timeout: Duration) -> bool {
         !self.is_empty() && now.saturating_sub(self.progress_at) > timeout

@@ -20,6 +20,7 @@ pub mod data_access;
 pub mod declaration;
 pub mod http_api;
 pub mod network;
+pub mod peer_timer;
 pub mod process;
 mod responder;
 pub mod router;

@@ -8,7 +8,7 @@ use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
 /// With a lower rate, even a few concurrent replays would each wait for seconds.
-const REPLAY_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(4);
+pub(crate) const REPLAY_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(4);
 /// Maximum time to flush one write buffer. The databases of a process share the flush threads, and writes
 /// stall when their buffers are full.
 const FLUSH_SECONDS_MAX: u64 = 4;
@@ -86,7 +86,8 @@ pub struct Options {
     /// `parallel-reads`. Defaults to 8.
     pub parallel_replays: u32,
     /// Bytes per second that replays (bulk reads of old rows) may read while messages are being
-    /// written. The limit keeps replays from slowing down writes. Defaults to 64 MiB.
+    /// written. The limit keeps replays from slowing down writes. They read less while the node is congested. Defaults
+    /// to 64 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
@@ -139,7 +140,6 @@ impl Options {
             open_files_max: 256,
             parallel_reads: 8,
             parallel_replays: 2,
-            replay_rate_limit: ByteSize::mib(4),
             background_jobs: 2,
             ..Self::default()
         }

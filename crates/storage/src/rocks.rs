@@ -29,7 +29,7 @@ use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use trunkline_ports::storage::{AccessPattern, Change, Row};
 use trunkline_ports::{
-    Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
+    Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, Load, ScanLimit, Storage, StorageError, Verified,
 };
 use trunkline_rpc::Process;
 
@@ -151,6 +151,12 @@ impl RocksStorage {
         if open::has_payloads(&self.shared.families) {
             self.shared.metrics.register_segments(registry);
         }
+    }
+
+    /// Slows down replays and the rewriting of segments while `load` is congested.
+    pub fn yield_to(&self, load: &Load) {
+        self.shared.replay_limiter.yield_to(load);
+        self.shared.reclaim_pacer.yield_to(load);
     }
 
     /// Returns the state of the disk, which is checked once per second. `None` before the first check.
@@ -293,6 +299,18 @@ impl Storage for RocksStorage {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.shared.check(family);
         Box::pin(reader::replay(self.shared.clone(), family, parts, limit))
+    }
+
+    fn scan_ranges(
+        &self,
+        family: ColumnFamily,
+        ranges: Vec<KeyRange>,
+        limit: ScanLimit,
+    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
+        self.shared.check(family);
+        Box::pin(reader::read(self.shared.clone(), family, move |database, tier| {
+            reader::parts(database, family, &ranges, limit, tier)
+        }))
     }
 
     fn has_free_space(&self) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Batching, Identity, NodeContext, Traces};
+use trunkline_ports::{Batching, Identity, Load, NodeContext, Traces};
 use trunkline_rpc::{Authentication, DataAccessLog, Router};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
@@ -222,6 +222,7 @@ impl SimulatedNode {
             traces: Traces::default(),
             data_access: DataAccessLog::default(),
             batching: Batching::default(),
+            load: Load::default(),
             map: receiver,
         };
         Self { ctx, process, network: network.clone(), map: sender }

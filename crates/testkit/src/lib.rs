@@ -7,7 +7,8 @@
 //!
 //! - [`random`]: the seeded random number generator.
 //! - [`process`]: the process port, with pauses and crashes.
-//! - [`network`]: the transport port, with latency, partitions, refused connections and resets.
+//! - [`machine`]: an optional core that processes share, on which their tasks take time.
+//! - [`network`]: the transport port, with latency, bandwidth, partitions, refused connections and resets.
 //! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
 //! - [`faulty_storage`]: a storage wrapper that fails writes, is full, or reports corruption.
 //! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
@@ -20,6 +21,7 @@
 //! - [`load`]: publishers and consumers that record and verify their results.
 //! - [`wait`]: polling with a timeout.
 
+mod bandwidth;
 pub mod client;
 pub mod consensus;
 pub mod fakes;
@@ -27,6 +29,7 @@ pub mod faulty_storage;
 pub mod fixture;
 pub mod hooks;
 pub mod load;
+pub mod machine;
 pub mod mutants;
 mod named_enum;
 pub mod network;
@@ -42,6 +45,7 @@ pub use faulty_storage::{Faults, FaultyStorage};
 pub use fixture::{MapBuilder, SimulatedNode};
 pub use hooks::{NoHooks, PortHooks};
 pub use load::Load;
+pub use machine::Machine;
 pub use mutants::{Mutant, MutantHooks};
 pub use network::SimulatedNetwork;
 pub use process::SimulatedProcess;

@@ -22,6 +22,7 @@
 //! - `upgrade`: bugs in finalizing an upgrade.
 //! - `compaction`: bugs in compacted topics.
 //! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
+//! - `overload`: bugs in admission, and in telling a slow peer from a failed one.
 
 mod access;
 mod compaction;
@@ -36,6 +37,7 @@ mod full_disk;
 mod kafka;
 mod leases;
 mod lying_disk;
+mod overload;
 mod partitions;
 mod resize;
 mod restore;
@@ -313,6 +315,20 @@ crate::named_enum! {
         ConfusesProposals = "early commits: confuse equal proposals",
         /// Forwarded proposals have the same ID, and a follower takes an entry with other content for its own.
         IgnoresProposalContent = "early commits: match a proposal only by its ID",
+        /// Push servers know neither the pressure on their own CPU nor that on the stores.
+        PushesNeverThrottled = "overload: admit every push",
+        /// Stores report only the pressure on their CPU.
+        DiskPressureIgnored = "overload: admit pushes to a slow disk",
+        /// Stores do not report that their records wait for another datacenter, or for their IDs.
+        WanPressureIgnored = "overload: admit pushes to a slow WAN",
+        /// A source sends records again that are still queued.
+        SlowReplicationRewound = "overload: repeat records whose acknowledgement is late",
+        /// A pop server takes a store with a queue for one with a stalled disk, and sends its reads to other stores.
+        SlowReadsRepeated = "overload: repeat slow reads elsewhere",
+        /// A voter does not count the heartbeats that have waited for the CPU, so it replaces a slow leader.
+        LateHeartbeatsIgnored = "overload: ignore late heartbeats",
+        /// A store that is cut off reports its backlog as pressure.
+        CutReportedAsPressure = "overload: take a cut for a slow WAN",
     }
 }
 
@@ -441,7 +457,7 @@ impl PortHooks for MutantHooks {
             Mutant::OldPopServerServed if ctx.identity.role == Role::MessageStore => {
                 with_edited_map(ctx, upgrade::without_upgrades)
             }
-            mutant => resize::ctx(mutant, ctx),
+            mutant => overload::ctx(mutant, resize::ctx(mutant, ctx)),
         };
         let mut contexts = lock(&self.contexts);
         contexts.insert(ctx.identity.node, ctx.clone());
@@ -537,7 +553,13 @@ impl PortHooks for MutantHooks {
                 return access::authorizing_streams_once(&lock(&self.contexts)[&identity.node], router);
             }
             (_, Some(tamper)) => tamper,
-            (_, None) => return router,
+            (mutant, None) => {
+                let found =
+                    lock(&self.contexts).get(&identity.node).and_then(|ctx| overload::tamper(mutant, ctx));
+                let Some(found) = found else { return router };
+                per_node = found;
+                &per_node
+            }
         };
         tamper::intercept(router, tamper)
     }

@@ -81,6 +81,17 @@ impl SimulatedNetwork {
         self.fabric.with(|state| state.jitter = jitter);
     }
 
+    /// Limits the bandwidth that the streams from each datacenter to each other one share. It is unlimited by default.
+    /// Call this before the first stream opens.
+    pub fn limit_wan(&self, bytes_per_second: u64) {
+        self.fabric.with(|state| state.wan_bytes_per_second = Some(bytes_per_second));
+    }
+
+    /// Returns the number of bytes that have been sent between datacenters so far.
+    pub fn wan_bytes(&self) -> u64 {
+        self.fabric.with(|state| state.wan_bytes)
+    }
+
     /// Creates the process for one incarnation of a node. `name` is the node's name in the cluster map and is
     /// the same for all incarnations. The network resets the process's connections when it stops.
     pub fn process(&self, name: &str, datacenter: &DatacenterName) -> SimulatedProcess {

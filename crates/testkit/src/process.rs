@@ -8,21 +8,24 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 use trunkline_rpc::{Process, ProcessPort};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
+use crate::bandwidth::Bandwidth;
 use crate::random::Random;
 
 /// The initial value of all simulated wall clocks: 2027-01-15T08:00:00Z, in Unix milliseconds.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
+/// On a [`Machine`](crate::Machine), polling a task takes as long as sending this many bytes.
+pub(crate) const POLL_COST_BYTES: usize = 2_048;
 
 thread_local! {
     /// The process whose task is currently being polled.
@@ -45,6 +48,15 @@ pub fn current_process_name() -> Option<String> {
     POLLED.with(|polled| polled.borrow().as_ref().map(|process| process.name.clone()))
 }
 
+/// Uses the CPU time for sending `bytes`, if the running task is on a [`Machine`](crate::Machine).
+pub(crate) fn charge_for_sending(bytes: usize) {
+    POLLED.with(|polled| {
+        if let Some(cpu) = polled.borrow().as_ref().and_then(|process| process.cpu.get()) {
+            cpu.reserve(bytes);
+        }
+    });
+}
+
 /// The process of one incarnation of a node. A crash is final: a restart creates a new `SimulatedProcess`.
 #[derive(Clone)]
 pub struct SimulatedProcess(Arc<Inner>);
@@ -56,6 +68,7 @@ struct Inner {
     /// `alive` and `paused` are read on every poll. They are changed only while `state` is locked.
     alive: AtomicBool,
     paused: AtomicBool,
+    cpu: OnceLock<Bandwidth>,
     state: Mutex<State>,
     ended: watch::Sender<Option<String>>,
 }
@@ -98,6 +111,7 @@ impl SimulatedProcess {
             origin,
             alive: AtomicBool::new(true),
             paused: AtomicBool::new(false),
+            cpu: OnceLock::new(),
             state: Mutex::new(state),
             ended,
         }))
@@ -126,6 +140,11 @@ impl SimulatedProcess {
     /// Sets the failure timeout, like the setting `timeouts.failure`.
     pub fn set_failure_timeout(&self, timeout: Duration) {
         self.0.state().failure_timeout = timeout;
+    }
+
+    /// Makes each poll of a task wait for its turn on `cpu`.
+    pub(crate) fn run_on(&self, cpu: Bandwidth) {
+        assert!(self.0.cpu.set(cpu).is_ok(), "a process runs on one machine");
     }
 
     /// Suspends all tasks, like SIGSTOP. Incoming messages wait until the process resumes.
@@ -247,7 +266,7 @@ impl ProcessPort for SimulatedProcess {
             state.tasks.insert(number, TaskEntry { slot: slot.clone(), abort: None });
             number
         };
-        let handle = tokio::spawn(GatedTask { process: self.0.clone(), number, slot });
+        let handle = tokio::spawn(GatedTask { process: self.0.clone(), number, slot, turn: None });
         if let Some(task) = self.0.state().tasks.get_mut(&number) {
             task.abort = Some(handle.abort_handle());
         }
@@ -279,17 +298,19 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Wraps a task and polls it only while the process is alive and not paused.
+/// Wraps a task and polls it only while the process is alive and not paused, and when it has its turn on the CPU.
 struct GatedTask {
     process: Arc<Inner>,
     number: u64,
     slot: Arc<Slot>,
+    /// Set while the task is ready and waits for the CPU.
+    turn: Option<Pin<Box<Sleep>>>,
 }
 
 impl Future for GatedTask {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         if !self.process.is_alive() {
             return Poll::Ready(());
         }
@@ -299,6 +320,13 @@ impl Future for GatedTask {
                 state.waiting_for_resume.insert(self.number, context.waker().clone());
                 return Poll::Pending;
             }
+        }
+        if self.turn.is_none() {
+            self.turn = self.process.cpu.get().and_then(|cpu| cpu.timer(POLL_COST_BYTES)).map(Box::pin);
+        }
+        if let Some(turn) = &mut self.turn {
+            ready!(turn.as_mut().poll(context));
+            self.turn = None;
         }
         let _polled = CurrentProcessGuard::enter(&self.process);
         let mut slot = self.slot.future.lock().unwrap_or_else(PoisonError::into_inner);

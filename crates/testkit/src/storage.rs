@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use trunkline_ports::storage::{AccessPattern, Change, Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, DiskFill, ScanLimit, Storage, StorageError};
 
+use crate::bandwidth::Bandwidth;
 use crate::process::SimulatedProcess;
 use crate::random::Random;
 use checksums::Checksums;
@@ -73,6 +74,9 @@ struct Disk {
     pending: VecDeque<Pending>,
     visibility: Visibility,
     sync_latency: Duration,
+    /// The bandwidths for writes and for reads of payloads, or `None` if they are unlimited.
+    writes: Option<Bandwidth>,
+    reads: Option<Bandwidth>,
     sync_starts: Option<Instant>,
     sync_ends: Option<Instant>,
     generation: u64,
@@ -109,6 +113,8 @@ impl MemoryStorage {
             pending: VecDeque::new(),
             visibility: Visibility::AtOnce,
             sync_latency: Duration::ZERO,
+            writes: None,
+            reads: None,
             sync_starts: None,
             sync_ends: None,
             generation: 0,
@@ -127,6 +133,14 @@ impl MemoryStorage {
     pub fn with_sync_latency(self, latency: Duration) -> Self {
         self.disk().sync_latency = latency;
         self
+    }
+
+    /// Limits the bandwidth of writes, and separately that of scans of payloads. Both are unlimited by default. Call this
+    /// at most once.
+    pub fn limit_bandwidth(&self, bytes_per_second: u64) {
+        let mut disk = self.disk();
+        disk.writes = Some(Bandwidth::new(bytes_per_second));
+        disk.reads = Some(Bandwidth::new(bytes_per_second));
     }
 
     /// Sets when written batches become visible to reads.
@@ -320,6 +334,13 @@ impl Disk {
     }
 }
 
+fn bytes_of(change: &Change) -> usize {
+    match change {
+        Change::Put(_, one, other) | Change::DeleteRange(_, one, other) => one.len() + other.len(),
+        Change::Delete(_, key) => key.len(),
+    }
+}
+
 fn crashed() -> StorageError {
     StorageError::Failed("the process has crashed".to_owned())
 }
@@ -332,7 +353,10 @@ impl Storage for MemoryStorage {
             return std::future::ready(Err(crashed())).boxed();
         }
         disk.settle(now);
-        let at = disk.on_disk_at(now);
+        let mut at = disk.on_disk_at(now);
+        if let Some(writes) = &disk.writes {
+            at = at.max(writes.reserve(batch.changes.iter().map(bytes_of).sum()) + disk.sync_latency);
+        }
         if !disk.unreadable.is_empty() {
             for change in &batch.changes {
                 if let Change::Put(family, key, _) = change {
@@ -379,7 +403,17 @@ impl Storage for MemoryStorage {
         let found = self.read(|rows| {
             rows.get(family.name).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
         });
-        std::future::ready(found.and_then(|rows| self.check_readable(family, rows))).boxed()
+        let found = found.and_then(|rows| self.check_readable(family, rows));
+        let reads = if family.has_payloads { self.disk().reads.clone() } else { None };
+        async move {
+            let rows = found?;
+            let timer = reads.and_then(|reads| reads.timer(rows.iter().map(|(_, value)| value.len()).sum()));
+            if let Some(timer) = timer {
+                timer.await;
+            }
+            Ok(rows)
+        }
+        .boxed()
     }
 
     fn scan_reverse(

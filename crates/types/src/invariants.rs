@@ -47,7 +47,7 @@ invariants! {
     DEDUPLICATION = "I6", "deduplication",
         "Exactly one of all pushes with the same (partition, producer, sequence) gets an ID, in whichever datacenter they arrive.";
     LOCAL_AVAILABILITY = "I7", "local availability",
-        "LOCAL pushes to an existing topic succeed while two replicas of the partition's bucket, one of them local, are connected.";
+        "LOCAL pushes to an existing topic succeed while two replicas of the partition's bucket, one of them local, are connected, unless new pushes exceed what the cluster can carry.";
     PRODUCER_ORDER = "I8", "producer order",
         "A PushStream's messages to one partition are ordered as sent, unless its coordinator fails or its datacenter is cut off.";
     REAL_TIME_ORDER = "I8b", "real-time order",

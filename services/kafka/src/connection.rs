@@ -58,6 +58,11 @@ pub(crate) trait Handlers: Send + Sync {
 
     /// Returns whether the connection must read no further `Produce`, and close after the pending responses.
     fn must_close(&self) -> bool;
+
+    /// Waits until the queue of batches has room. The connection reads no further `Produce` until then.
+    fn produce_ready(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// The parts of the gateway that a connection uses.

@@ -106,4 +106,8 @@ impl Handlers for ConnectionHandlers {
     fn must_close(&self) -> bool {
         self.producer.must_close()
     }
+
+    fn produce_ready(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.producer.ready())
+    }
 }

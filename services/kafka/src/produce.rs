@@ -32,7 +32,7 @@ use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
 use self::batch::Destination;
 use self::slow::Detector;
 pub(crate) use self::slow::SlowProducers;
-use self::stream::{BatchStream, PendingResult};
+use self::stream::{BatchStream, LIFETIME, PendingResult};
 use crate::call::{Call, millis};
 use crate::error::{Failure, Operation};
 use crate::topics::Topics;
@@ -96,6 +96,14 @@ impl Producer {
         self.state().must_close || self.stream.get().is_some_and(BatchStream::has_failed)
     }
 
+    /// Waits until the stream has room for another batch. TCP then slows down a client that sends more than the cluster
+    /// or its quota allows.
+    pub(crate) async fn ready(&self) {
+        if let Some(stream) = self.stream.get() {
+            stream.ready().await;
+        }
+    }
+
     /// Stores the request's batches after those of all requests whose futures were first polled before this one.
     pub(crate) async fn produce(
         &self,
@@ -144,6 +152,8 @@ impl Producer {
             }
             found
         };
+        // With acks=0, the client neither waits nor retries, so a timeout would only lose its records.
+        let deadline = if acks == 0 { started + LIFETIME } else { deadline };
         // This has no timeout, or the next request could pass the previous one. That one's deadline limits the wait.
         if let Some(previous) = previous {
             let _ = previous.await;

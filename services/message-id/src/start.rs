@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
@@ -49,72 +50,76 @@ pub struct RunningService {
 /// # Errors
 /// - [`StartError::Options`] if `options` is invalid.
 /// - [`StartError::Group`] if a Raft group cannot be started.
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     consensus: Arc<dyn Consensus>,
     options: Options,
     shutdown: Shutdown,
     registry: &mut Registry,
-) -> Result<RunningService, StartError> {
-    options.validate().map_err(StartError::Options)?;
-    let metrics = Metrics::register(registry);
-    let (map, feed) = (ctx.map(), Feed::default());
-    let (map_machine, committed_map) = MapMachine::new(ctx.process.clone());
-    let mut map_group = None;
-    if is_voter(&ctx, &map, GroupId::MAP) {
-        let raft = start_group(consensus.as_ref(), GroupId::MAP, Box::new(map_machine)).await?;
-        map_group = Some(MapGroup::new(raft, committed_map.clone()));
-    }
-    let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
-    let clocks = Arc::new(Clocks::new(ctx.clone()));
-    members.iter().for_each(|member| publish_commit_time(&feed, member, &clocks));
+) -> BoxFuture<'_, Result<RunningService, StartError>> {
+    Box::pin(async move {
+        options.validate().map_err(StartError::Options)?;
+        let metrics = Metrics::register(registry);
+        let (map, feed) = (ctx.map(), Feed::default());
+        let (map_machine, committed_map) = MapMachine::new(ctx.process.clone());
+        let mut map_group = None;
+        if is_voter(&ctx, &map, GroupId::MAP) {
+            let raft = start_group(consensus.as_ref(), GroupId::MAP, Box::new(map_machine)).await?;
+            map_group = Some(MapGroup::new(raft, committed_map.clone()));
+        }
+        let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
+        let clocks = Arc::new(Clocks::new(ctx.clone()));
+        members.iter().for_each(|member| publish_commit_time(&feed, member, &clocks));
 
-    ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
-    let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
-    ctx.process.spawn("clock-offset", offset);
-    let (router, compactions) = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
-    let poller = Poller::new(ctx.clone(), members.clone());
-    let change_metrics = ChangeMetrics::register(registry, &committed_map);
-    if let Some(group) = &map_group {
-        ctx.process.spawn("seed", group.clone().seed(ctx.clone(), shutdown.clone()));
-        ctx.process.spawn("feature version", upgrade::stop_when_too_old(ctx.clone(), committed_map.clone()));
-        let reconciler = Reconciler::new(group.clone(), poller.clone(), change_metrics);
-        ctx.process.spawn("reconciler", reconciler.run(shutdown.clone()));
-    }
+        ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
+        let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
+        ctx.process.spawn("clock-offset", offset);
+        let (router, compactions) =
+            spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+        let poller = Poller::new(ctx.clone(), members.clone());
+        let change_metrics = ChangeMetrics::register(registry, &committed_map);
+        if let Some(group) = &map_group {
+            ctx.process.spawn("seed", group.clone().seed(ctx.clone(), shutdown.clone()));
+            ctx.process
+                .spawn("feature version", upgrade::stop_when_too_old(ctx.clone(), committed_map.clone()));
+            let reconciler = Reconciler::new(group.clone(), poller.clone(), change_metrics);
+            ctx.process.spawn("reconciler", reconciler.run(shutdown.clone()));
+        }
 
-    let server = Arc::new(Server {
-        ctx: ctx.clone(),
-        sessions: SessionServer::new(ctx.clone(), members.clone(), router.clone(), shutdown.clone()),
-        forwards: ForwardServer::new(
-            ctx.clone(),
-            members.clone(),
-            router.clone(),
-            clocks.clone(),
-            shutdown.clone(),
-        ),
-        topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
-        releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone()),
-        compactions,
-        members: members.clone(),
-        map_group: map_group.clone(),
-        poller,
-        clocks: clocks.clone(),
-        stalled_groups: metrics.commit_clock_stalled.clone(),
-    });
-    status::register_gauges(registry, &members, router);
-    status::register_backup_gauges(registry, &members, clocks);
-    let status_members = members.clone();
-    let service = Service {
-        internal: OrderService::into_router(server.clone())
-            .merge(MapService::into_router(server))
-            .merge(BrokerService::into_router(Arc::new(GatewayServer::new(ctx.clone()))))
-            .merge(feed.router(&ctx)),
-        public: Router::new(),
-        status: Arc::new(move || status::status(&status_members, map_group.as_ref())),
-        ready: Arc::new(move || status::is_ready(&ctx, &members, &shutdown)),
-        drained: Box::pin(async move { consensus.transfer_all().await }),
-    };
-    Ok(RunningService { service, map: committed_map })
+        let server = Arc::new(Server {
+            ctx: ctx.clone(),
+            sessions: SessionServer::new(ctx.clone(), members.clone(), router.clone(), shutdown.clone()),
+            forwards: ForwardServer::new(
+                ctx.clone(),
+                members.clone(),
+                router.clone(),
+                clocks.clone(),
+                shutdown.clone(),
+            ),
+            topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
+            releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone()),
+            compactions,
+            members: members.clone(),
+            map_group: map_group.clone(),
+            poller,
+            clocks: clocks.clone(),
+            stalled_groups: metrics.commit_clock_stalled.clone(),
+        });
+        status::register_gauges(registry, &members, router);
+        status::register_backup_gauges(registry, &members, clocks);
+        let status_members = members.clone();
+        let service = Service {
+            internal: OrderService::into_router(server.clone())
+                .merge(MapService::into_router(server))
+                .merge(BrokerService::into_router(Arc::new(GatewayServer::new(ctx.clone()))))
+                .merge(feed.router(&ctx)),
+            public: Router::new(),
+            status: Arc::new(move || status::status(&status_members, map_group.as_ref())),
+            ready: Arc::new(move || status::is_ready(&ctx, &members, &shutdown)),
+            drained: Box::pin(async move { consensus.transfer_all().await }),
+        };
+        Ok(RunningService { service, map: committed_map })
+    })
 }
 
 fn is_voter(ctx: &NodeContext, map: &ClusterMap, group: GroupId) -> bool {

@@ -1,6 +1,7 @@
 //! The coordinator role: appends batches from push servers to the current origin log of their bucket, and
 //! sends a result at each ack level that they reach.
 
+mod delays;
 mod foreign;
 pub(crate) mod input;
 mod spans;
@@ -12,6 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
@@ -29,6 +31,7 @@ use trunkline_wire::internal::{
     StoredBatch, TaggedBatch, append_result,
 };
 
+use self::delays::Delays;
 use self::foreign::ForeignWrites;
 use self::input::AppendInput;
 use self::spans::PushSpans;
@@ -90,6 +93,7 @@ pub(crate) struct Coordinator {
     streams_with_results: BTreeSet<u64>,
     waiting: usize,
     spans: PushSpans<PushId>,
+    delays: Delays,
 }
 
 impl Coordinator {
@@ -116,6 +120,7 @@ impl Coordinator {
             streams_with_results: BTreeSet::new(),
             waiting: 0,
             spans: PushSpans::new(),
+            delays: Delays::default(),
         }
     }
 
@@ -332,6 +337,7 @@ impl Coordinator {
             self.metrics.payloads_uploaded.inc();
         } else {
             store.add_batch(log, &batch, runs, now);
+            self.delays.on_appended(store, log, batch.first, now);
             if store.layout.datacenters > 1 {
                 self.rollovers[usize::from(bucket.0)].appended(now);
             }
@@ -585,8 +591,14 @@ impl Coordinator {
         }
     }
 
-    /// Sends the queued results. Drops streams that are closed or too far behind.
-    pub(crate) fn flush(&mut self) {
+    /// Returns when [`Self::flush`] must be called even if nothing happens.
+    pub(crate) fn due(&self, store: &StoreState) -> Option<Instant> {
+        self.delays.due().map(|due| Instant::now() + due.saturating_sub(store.now()))
+    }
+
+    /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
+    pub(crate) fn flush(&mut self, store: &StoreState) {
+        self.delays.measure(store, &self.ctx.load);
         let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
         self.streams_with_results.retain(|id| {
             let Some(stream) = streams.get_mut(id) else { return false };
@@ -598,7 +610,7 @@ impl Coordinator {
                 return true;
             }
             let results = std::mem::take(&mut stream.results);
-            stream.tx.send(AppendResponse { hello: None, results, foreign_writes });
+            stream.tx.send(AppendResponse { results, foreign_writes, ..AppendResponse::default() });
             false
         });
     }

@@ -3,31 +3,36 @@
 //! Replication streams, copies of closed logs and payload transfers share one token bucket. A sender may overdraw it
 //! once, so that a record or chunk of any size can be sent.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trunkline_placement as placement;
+use trunkline_ports::{NodeContext, Pacer};
 use trunkline_types::limits::{CHANGE_RATE_LIMIT_DEFAULT, HEARTBEAT_INTERVAL};
-use trunkline_types::{Bucket, BucketRole, ClusterMap, NodeId, RateLimiter};
+use trunkline_types::{Bucket, BucketRole, ClusterMap, NodeId};
 
 /// The bucket holds the tokens of one second divided by this number. Senders must poll more often than that.
 const BURSTS_PER_SECOND: u64 = 10;
 const BURST: Duration = Duration::from_millis(1_000 / BURSTS_PER_SECOND);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The bytes per second that remain while this store is congested.
+const CONGESTED_RATE: u64 = 1 << 20;
 
 /// Limits the bytes per second that this store sends to all learners together. Clones share the limit.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyLimit {
     map: watch::Receiver<Arc<ClusterMap>>,
-    limiter: Arc<Mutex<RateLimiter<Instant>>>,
+    pacer: Arc<Pacer>,
 }
 
 impl CopyLimit {
-    pub(crate) fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
-        let limiter = RateLimiter::new(CHANGE_RATE_LIMIT_DEFAULT, BURST, Instant::now());
-        Self { map, limiter: Arc::new(Mutex::new(limiter)) }
+    pub(crate) fn new(ctx: &NodeContext) -> Self {
+        let pacer = Pacer::with_burst(CHANGE_RATE_LIMIT_DEFAULT, BURST);
+        pacer.set_rate_min(CONGESTED_RATE);
+        pacer.yield_to(&ctx.load);
+        Self { map: ctx.map.clone(), pacer: Arc::new(pacer) }
     }
 
     /// Returns whether the limit applies to the data of `bucket` that is sent to `node`.
@@ -46,15 +51,14 @@ impl CopyLimit {
     /// Returns the number of bytes that may be sent now: 0 or [`Self::burst_bytes`].
     pub(crate) fn budget(&self) -> usize {
         let Some(rate) = self.rate() else { return usize::MAX };
-        let (mut limiter, now) = (self.limiter(), Instant::now());
-        limiter.set_rate(rate, now);
-        if limiter.wait(now).is_zero() { self.burst_bytes() } else { 0 }
+        self.pacer.set_rate(rate);
+        if self.pacer.wait().is_zero() { self.burst_bytes() } else { 0 }
     }
 
     /// Counts `bytes` that have been sent.
     pub(crate) fn charge(&self, bytes: usize) {
         if bytes > 0 {
-            self.limiter().charge(bytes as u64, Instant::now());
+            self.pacer.charge(bytes as u64);
         }
     }
 
@@ -78,9 +82,5 @@ impl CopyLimit {
     /// Returns the limit in bytes per second, or `None` if no change is running.
     fn rate(&self) -> Option<u64> {
         self.map.borrow().change.as_ref().map(|change| change.rate_limit)
-    }
-
-    fn limiter(&self) -> MutexGuard<'_, RateLimiter<Instant>> {
-        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -92,6 +92,8 @@ pub(crate) enum StoreError {
     /// The named queue is full. The caller may retry after [`OVERLOAD_RETRY`].
     #[error("{0}")]
     Overloaded(&'static str),
+    #[error("the read was queued until its deadline")]
+    ReadExpired,
     #[error(
         "a store's disk is full: its free space is below the reserve. `trunkline status` names the store"
     )]
@@ -162,6 +164,7 @@ impl From<StoreError> for Status {
             E::NotReplica | E::UnknownUpload => status::failed_precondition(reason::STALE, message),
             E::NotLarge(_) => status::failed_precondition(reason::NOT_LARGE, message),
             E::TopicDeleted | E::MessageNotFound(_) | E::PayloadNotFound => status::not_found(message),
+            E::ReadExpired => Status::deadline_exceeded(message),
             E::Overloaded(_) | E::Repair(_, RepairError::Busy) => status::overloaded(message, OVERLOAD_RETRY),
             E::DiskFull => status::disk_full(message),
             E::FollowsRejected => status::unavailable(reason::ORDER_NOT_KEPT, message),

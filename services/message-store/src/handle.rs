@@ -8,6 +8,7 @@ use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
 
 use crate::append::input::AppendInput;
 use crate::blobs::input::BlobInput;
+use crate::contacts::Contacts;
 
 use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
@@ -79,6 +80,7 @@ pub(crate) struct WorkerHandle {
     replication_bytes: Arc<Semaphore>,
     next_stream: Arc<AtomicU64>,
     wake: Arc<Notify>,
+    pub(crate) contacts: Contacts,
 }
 
 impl WorkerHandle {
@@ -92,6 +94,7 @@ impl WorkerHandle {
             replication_bytes: Arc::new(Semaphore::new(REPLICATION_BYTES_MAX)),
             next_stream: Arc::new(AtomicU64::new(1)),
             wake: wake.clone(),
+            contacts: Contacts::default(),
         };
         (handle, receiver, wake)
     }

@@ -47,6 +47,7 @@ mod blobs;
 mod catchup;
 mod change;
 mod compaction;
+mod contacts;
 mod convert;
 mod copy_limit;
 mod delay;
@@ -61,7 +62,6 @@ mod local_append;
 mod log_batch;
 mod metrics;
 mod options;
-mod pacer;
 mod publish;
 mod read;
 mod repair;
@@ -80,6 +80,7 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -120,81 +121,79 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Errors
 /// Returns a [`StartError`] if the options are invalid, the cluster map does not contain this node, or the
 /// storage is unreadable, corrupt, rolled back or in another format.
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     storage: Arc<dyn Storage>,
     options: Options,
     shutdown: Shutdown,
     registry: &mut Registry,
-) -> Result<Service, StartError> {
-    options.validate().map_err(StartError::Options)?;
-    let me = ctx.identity.node;
-    ctx.map().member(me).ok_or(StartError::NotInMap(me))?;
-    let (map, drained_in) = SavedRoles::load(&*storage, ctx.map()).await?;
-    let layout = Layout::new(map, me).ok_or(StartError::NotInMap(me))?;
-    let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
-    let (handle, inputs, wake) = WorkerHandle::new();
-    let usage = TopicUsage::register(registry, options.metrics_topics_max);
-    let metrics = Metrics::register(registry);
-    let stats = Arc::new(StoreStats::default());
-    let repairer = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
-    let scrubber = Scrubber::start(
-        ctx.process.clone(),
-        storage.clone(),
-        repairer.clone(),
-        options.scrub_interval,
-        registry,
-    )
-    .await?;
-    let space = MessageSpace::new(storage.clone(), ctx.map.clone());
-    let chunk_disk = ChunkDisk::new(storage.clone(), space.clone());
-    let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
-    let copy_limit = CopyLimit::new(ctx.map.clone());
-    let rpc = RpcContext {
-        copy_limit: copy_limit.clone(),
-        diverged: diverged.clone(),
-        ctx: ctx.clone(),
-        handle: handle.clone(),
-        storage: storage.clone(),
-        chunk_disk: chunk_disk.clone(),
-        space,
-        cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
-        batch_spans: BatchSpans::default(),
-        repairer: repairer.clone(),
-        scrubber: scrubber.clone(),
-        metrics: metrics.clone(),
-    };
-    let process = ctx.process.clone();
-    let compaction = compaction::Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
-    let init = WorkerInit {
-        schedulers: Schedulers::new(rpc.clone(), registry),
-        ctx,
-        options,
-        shutdown,
-        handle,
-        inputs,
-        wake,
-        layout,
-        drained_in,
-        copy_limit,
-        recovered,
-        diverged,
-        repairer,
-        chunk_disk,
-        metrics,
-        stats: stats.clone(),
-        usage,
-    };
-    process.spawn("replaced", replaced::stop_when_replaced(init.ctx.clone()));
-    let worker = Worker::new(init, storage);
-    process.spawn("store-worker", worker.run());
-    let (status, ready) = (stats.clone(), stats.clone());
-    Ok(Service {
-        internal: service::router(rpc, compaction),
-        public: Router::new(),
-        status: Arc::new(move || GetStatusResponse { scrub: Some(scrubber.status()), ..status.status() }),
-        ready: Arc::new(move || ready.is_ready()),
-        drained: Box::pin(drained(stats)),
+) -> BoxFuture<'_, Result<Service, StartError>> {
+    Box::pin(async move {
+        options.validate().map_err(StartError::Options)?;
+        let me = ctx.identity.node;
+        ctx.map().member(me).ok_or(StartError::NotInMap(me))?;
+        let (map, drained_in) = SavedRoles::load(&*storage, ctx.map()).await?;
+        let layout = Layout::new(map, me).ok_or(StartError::NotInMap(me))?;
+        let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
+        let (handle, inputs, wake) = WorkerHandle::new();
+        let usage = TopicUsage::register(registry, options.metrics_topics_max);
+        let metrics = Metrics::register(registry);
+        let stats = Arc::new(StoreStats::default());
+        let repairer = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
+        let scrubber =
+            Scrubber::start(&ctx, storage.clone(), repairer.clone(), options.scrub_interval, registry)
+                .await?;
+        let space = MessageSpace::new(storage.clone(), ctx.map.clone());
+        let chunk_disk = ChunkDisk::new(storage.clone(), space.clone());
+        let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
+        let copy_limit = CopyLimit::new(&ctx);
+        let rpc = RpcContext {
+            copy_limit: copy_limit.clone(),
+            diverged: diverged.clone(),
+            ctx: ctx.clone(),
+            handle: handle.clone(),
+            storage: storage.clone(),
+            chunk_disk: chunk_disk.clone(),
+            space,
+            cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
+            finished_reads: Arc::default(),
+            batch_spans: BatchSpans::default(),
+            repairer: repairer.clone(),
+            scrubber: scrubber.clone(),
+            metrics: metrics.clone(),
+        };
+        let process = ctx.process.clone();
+        let compaction = compaction::Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
+        let init = WorkerInit {
+            schedulers: Schedulers::new(rpc.clone(), registry),
+            ctx,
+            options,
+            shutdown,
+            handle,
+            inputs,
+            wake,
+            layout,
+            drained_in,
+            copy_limit,
+            recovered,
+            diverged,
+            repairer,
+            chunk_disk,
+            metrics,
+            stats: stats.clone(),
+            usage,
+        };
+        process.spawn("replaced", replaced::stop_when_replaced(init.ctx.clone()));
+        let worker = Worker::new(init, storage);
+        process.spawn("store-worker", worker.run());
+        let (status, ready) = (stats.clone(), stats.clone());
+        Ok(Service {
+            internal: service::router(rpc, compaction),
+            public: Router::new(),
+            status: Arc::new(move || GetStatusResponse { scrub: Some(scrubber.status()), ..status.status() }),
+            ready: Arc::new(move || ready.is_ready()),
+            drained: Box::pin(drained(stats)),
+        })
     })
 }
 

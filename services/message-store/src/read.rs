@@ -1,7 +1,8 @@
 //! Serves reads from pop servers. Each pop server multiplexes all its reads over one `Reads` stream.
 //!
 //! A read is looked up only when it is ready and its stream has capacity for the result. Until then only the
-//! request is kept, so the window bounds the memory that a slow reader can occupy.
+//! request is kept, so the window bounds the memory that a slow reader can occupy. A read that is cancelled or reaches its
+//! deadline before then costs no further work.
 //!
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
 //! ([`cold`]) and commit times ([`times`]) from disk. [`describe`] reports the state of many topics at once.
@@ -88,7 +89,7 @@ impl ReadStream {
 
     fn mark_ready(&mut self, pending: PendingRead) {
         self.waits.remove(&pending.tag);
-        self.ready.push_back(pending);
+        self.ready.push_back(PendingRead { ready_at: Instant::now(), ..pending });
     }
 }
 
@@ -208,7 +209,7 @@ impl Readers {
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
         stream_id: u64,
-        TaggedRead { tag, read, wait, traceparent, principal_tag }: TaggedRead,
+        TaggedRead { tag, read, wait, traceparent, principal_tag, timeout_ms }: TaggedRead,
     ) {
         let mut request = read.unwrap_or_default();
         let (_, bytes) = read_limits(&request);
@@ -233,7 +234,10 @@ impl Readers {
         let Self { streams, waiting, .. } = self;
         let Some(stream) = streams.get_mut(&stream_id) else { return };
         let slot = slot.filter(|_| rejection.is_none());
-        let pending = PendingRead { tag, request, rejection: rejection.map(Box::new), span };
+        let ready_at = Instant::now();
+        let deadline = (timeout_ms > 0).then(|| ready_at + Duration::from_millis(timeout_ms.into()));
+        let pending =
+            PendingRead { tag, request, rejection: rejection.map(Box::new), span, ready_at, deadline };
         if let Some(slot) = slot {
             stream.waits.insert(tag, (topic, from));
             waiting.add(topic, stream_id, pending, indexed, slot);
@@ -343,6 +347,8 @@ impl Readers {
             let disk_permits = Some(&disk_permits).filter(|disk_permits| {
                 disk_permits.is_available() && in_flight + bytes < FROM_DISK_BYTES_MAX
             });
+            // A new read must not take the permit for which others are queued.
+            let disk_permits = disk_permits.filter(|_| ready.is_empty() || disk_queue.is_empty());
             let next = ready.pop_front().or_else(|| disk_permits.and_then(|_| disk_queue.pop_front()));
             let Some(pending) = next else { break };
             match self.prepare_read(store, pending, disk_permits) {
@@ -364,30 +370,37 @@ impl Readers {
     }
 
     /// Looks up a read. Returns it as the error if it needs the disk and no permit is available.
+    #[allow(clippy::result_large_err, reason = "the caller queues the returned read")]
     fn prepare_read(
         &self,
         store: &StoreState,
-        pending: PendingRead,
+        mut pending: PendingRead,
         disk_permits: Option<&DiskReadPermits>,
     ) -> Result<PreparedRead, PendingRead> {
-        let PendingRead { tag, request, rejection, span } = pending;
-        // The store's role may have changed while the read was queued.
-        let lookup = rejection
-            .map_or_else(|| lookup::check_replica(store, TopicId(request.topic_id)), |error| Err(*error))
-            .map(|()| lookup::read(store, &self.metrics, &request));
+        let now = Instant::now();
+        let lookup = match pending.rejection.take() {
+            Some(error) => Err(*error),
+            None if pending.deadline.is_some_and(|deadline| deadline < now) => Err(StoreError::ReadExpired),
+            // The store's role may have changed while the read was queued.
+            None => lookup::check_replica(store, TopicId(pending.request.topic_id))
+                .map(|()| lookup::read(store, &self.metrics, &pending.request)),
+        };
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
                 (found.batches.iter().map(|batch| batch.encoded_len() as u64).sum(), None)
             }
             Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. }) => {
-                match disk_permits.and_then(DiskReadPermits::try_acquire) {
-                    // Count the maximum size, because the actual size is not known yet.
-                    Some(disk_permit) => (request.max_bytes, Some(disk_permit)),
-                    None => return Err(PendingRead { tag, request, rejection: None, span }),
-                }
+                let Some(disk_permit) = disk_permits.and_then(DiskReadPermits::try_acquire) else {
+                    return Err(pending);
+                };
+                // Count the maximum size, because the actual size is not known yet.
+                let counted_bytes = pending.request.max_bytes;
+                pending.request.max_bytes = pending.disk_bytes_max(now);
+                (counted_bytes, Some(disk_permit))
             }
             Err(_) => (0, None),
         };
+        let PendingRead { tag, request, span, .. } = pending;
         Ok(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, span })
     }
 

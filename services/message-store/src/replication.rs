@@ -13,13 +13,14 @@ pub(crate) mod stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use trunkline_api::Message as _;
 use trunkline_ordering::group::Predecessor;
 use trunkline_ordering::store::{LogNo, LogState};
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, Pacer};
 use trunkline_replication::{
     BatchCache, Follower, FollowerOutput, IncarnationTracker, LogOwner, Rollback, SkipClaim, Source,
     SourceChange, SourceOutput, Topology,
@@ -49,6 +50,11 @@ use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
 use crate::{convert, identity};
 
+/// The bytes per second of its backlog that a follower still gets while it or this store is congested.
+const CONGESTED_BULK_RATE: u64 = 256 << 10;
+/// It covers the time between two progress checks, which resume paused bulk.
+const BULK_BURST: Duration = Duration::from_millis(100);
+
 /// The worker's end of a replication stream.
 struct Connection<T> {
     /// The incarnation of the peer.
@@ -64,6 +70,7 @@ struct FollowerConnection {
     /// Trimmed ranges to send with the next message.
     skips: Vec<LogSkip>,
     backlogs: Backlogs,
+    bulk: Pacer,
     round_trip: RoundTripTimer,
 }
 
@@ -276,7 +283,8 @@ impl Replication {
         for (&node, source) in &self.sources {
             while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
                 self.follower.poll(node, now, &mut self.follower_output);
-                source.tx.send(messages::to_source(store, node, self.follower_output.drain(..)));
+                let frame = messages::to_source(store, node, self.follower_output.drain(..));
+                source.tx.send(ReplicateRequest { congested: self.ctx.load.is_congested(), ..frame });
             }
         }
     }
@@ -481,7 +489,8 @@ impl Replication {
         }
         self.source.connect(&peer, incarnation);
         let (skips, backlogs, round_trip) = Default::default();
-        self.followers.insert(node, FollowerConnection { connection, skips, backlogs, round_trip });
+        let bulk = Pacer::bulk(&self.ctx.load, CONGESTED_BULK_RATE, BULK_BURST);
+        self.followers.insert(node, FollowerConnection { connection, skips, backlogs, bulk, round_trip });
     }
 
     fn on_follower_frame(
@@ -516,6 +525,7 @@ impl Replication {
         frame: ReplicateRequest,
     ) -> Result<(), FollowerError> {
         self.on_peer_map(store, node, frame.map_version, frame.switched_in);
+        self.followers.get(&node).inspect(|follower| follower.bulk.set_peer_congested(frame.congested));
         for cursor in frame.cursors {
             let name = convert::log_id(cursor.log)?;
             let (next, on_disk) =
@@ -614,7 +624,14 @@ impl Replication {
     fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
         let now = store.now();
         self.source.set_old_bytes_budget(self.copy_limit.budget());
-        for (&node, FollowerConnection { connection, skips, backlogs, round_trip }) in &mut self.followers {
+        for (&node, FollowerConnection { connection, skips, backlogs, bulk, round_trip }) in
+            &mut self.followers
+        {
+            let must_pause = |bytes: usize| {
+                bulk.charge(bytes as u64);
+                !bulk.wait().is_zero()
+            };
+            self.source.pace_bulk(node, must_pause);
             while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
                 && connection.tx.has_capacity()
             {
@@ -668,6 +685,8 @@ impl Replication {
                 }
                 self.metrics.replicated_out_bytes.inc_by(frame_bytes);
                 self.source.on_sent(node, now);
+                self.source.pace_bulk(node, must_pause);
+                frame.backlog_paused = self.source.is_backlog_paused(node);
                 connection.tx.send(frame);
             }
         }
@@ -775,6 +794,9 @@ impl Replication {
                 self.on_peer_progress(store, node, counter, log, end);
                 self.follower.on_announced(store, log, end, store.now());
             }
+        }
+        if frame.backlog_paused {
+            self.follower.on_backlog_paused(node, store.now());
         }
         if frame.announced {
             self.follower.on_announcements_done(store, node, store.now());

@@ -1,6 +1,7 @@
 //! The resources that RPC handlers share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -36,6 +37,8 @@ pub(crate) struct RpcContext {
     pub(crate) space: MessageSpace,
     /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
+    /// The number of disk reads that all `Reads` streams have finished.
+    pub(crate) finished_reads: Arc<AtomicU64>,
     pub(crate) batch_spans: BatchSpans,
     pub(crate) copy_limit: CopyLimit,
     pub(crate) repairer: Repairer,

@@ -16,7 +16,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_ports::{Batch, NodeContext, Pacer, Storage, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::ScrubStatus;
@@ -32,6 +32,8 @@ const TICK_MAX: Duration = Duration::from_secs(60);
 const RETRY_IDLE_FACTOR: u32 = 20;
 /// The number of repairs after which the status is updated.
 const REPAIR_BATCH: usize = 4_096;
+/// The bytes per second that a pass may still read while the store is congested.
+const CONGESTED_RATE: u64 = 1 << 20;
 
 /// Runs the passes of one store, and reports their state. Cheap to clone.
 #[derive(Clone)]
@@ -42,6 +44,7 @@ struct Inner {
     storage: Arc<dyn Storage>,
     repairer: Repairer,
     interval: Duration,
+    pacer: Pacer,
     metrics: ScrubMetrics,
     state: Mutex<ScrubState>,
     /// Notified when an operator has started a pass.
@@ -53,19 +56,30 @@ struct Inner {
 impl Scrubber {
     /// Loads the saved state and starts the background task.
     pub(crate) async fn start(
-        process: Process,
+        ctx: &NodeContext,
         storage: Arc<dyn Storage>,
         repairer: Repairer,
         interval: Duration,
         registry: &mut Registry,
     ) -> Result<Self, StorageError> {
+        let (process, pacer) =
+            (ctx.process.clone(), Pacer::bulk(&ctx.load, CONGESTED_RATE, Duration::from_secs(1)));
         let saved = storage.get(keys::META, keys::scrub_key()).await?;
         let state = saved.and_then(|row| keys::decode(&row));
         let state = Mutex::new(state.unwrap_or_else(|| ScrubState::new(process.wall_clock_ms())));
         let (metrics, started) = (ScrubMetrics::register(registry, interval), Notify::new());
         let key_blocks = Mutex::default();
-        let inner =
-            Arc::new(Inner { process, storage, repairer, interval, metrics, state, started, key_blocks });
+        let inner = Arc::new(Inner {
+            process,
+            storage,
+            repairer,
+            interval,
+            pacer,
+            metrics,
+            state,
+            started,
+            key_blocks,
+        });
         inner.process.spawn("store-scrub", inner.clone().run());
         Ok(Self(inner))
     }
@@ -124,6 +138,7 @@ impl Inner {
     /// Verifies and repairs one page. Returns the time that the page should take if the pass continues, and whether
     /// the state should be saved at once.
     async fn scrub_page(&self, pass: u64, cursor: Option<Bytes>) -> (Option<Duration>, bool) {
+        self.pacer.admit(0).await;
         let page = match self.storage.verify(cursor).await {
             Ok(page) => page,
             Err(error @ StorageError::Corrupt(_)) => {
@@ -136,6 +151,7 @@ impl Inner {
                 return (None, false);
             }
         };
+        self.pacer.charge(page.bytes);
         self.metrics.verified_bytes.inc_by(page.bytes);
         for (_, key) in page.corrupt.iter().filter(|(family, _)| *family == keys::KEY_BLOCKS) {
             self.key_blocks.lock().unwrap_or_else(PoisonError::into_inner).push(key.clone());

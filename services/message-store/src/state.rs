@@ -14,6 +14,7 @@ use trunkline_replication::{LogInfo, StoreView, Topology};
 use trunkline_types::{Bucket, BucketRole, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use crate::change::received::ReceivedBytes;
+use crate::contacts::Contacts;
 use crate::disk::loader::Loader;
 use crate::disk::recent::RecentBatches;
 use crate::disk::selection::Selection;
@@ -77,6 +78,7 @@ pub(crate) struct StoreState {
     pub(crate) paused_by_peers: BTreeMap<NodeId, BTreeSet<Bucket>>,
     pub(crate) received: ReceivedBytes,
     pub(crate) uncounted: UncountedBytes,
+    contacts: Contacts,
     /// Logs that have received records since the last flush.
     grown: BTreeSet<LogNo>,
     /// Catalog effects to run at the next flush.
@@ -94,6 +96,7 @@ impl StoreState {
         storage: &Arc<dyn Storage>,
         space: MessageSpace,
         cache_bytes: usize,
+        contacts: Contacts,
     ) -> Self {
         Self {
             layout,
@@ -107,6 +110,7 @@ impl StoreState {
             space,
             is_full: false,
             paused_by_peers: BTreeMap::new(),
+            contacts,
             grown: BTreeSet::new(),
             catalog_effects,
             effects: VecDeque::new(),
@@ -348,6 +352,10 @@ impl StoreView<LogNo> for StoreState {
 
     fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool {
         self.paused_by_peers.get(&peer).is_some_and(|buckets| buckets.contains(&bucket))
+    }
+
+    fn is_silent(&self, peer: NodeId) -> bool {
+        self.contacts.is_silent(peer)
     }
 
     fn cached_batches(&self, log: LogNo, from: Sequence) -> Option<u64> {

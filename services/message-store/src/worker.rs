@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
-use trunkline_ports::{NodeContext, Storage};
+use trunkline_ports::{NodeContext, Resource, Storage};
 use trunkline_rpc::process::align_timer;
 use trunkline_runtime::Shutdown;
 use trunkline_types::ByteSizeExt as _;
@@ -125,7 +125,8 @@ impl Worker {
         let buckets = layout.topology.buckets().count();
         let space = MessageSpace::new(storage.clone(), ctx.map.clone());
         let cache_bytes = options.record_cache_bytes.as_usize();
-        let mut store = StoreState::new(layout, catalog, effects, &storage, space, cache_bytes);
+        let mut store =
+            StoreState::new(layout, catalog, effects, &storage, space, cache_bytes, handle.contacts.clone());
         let mut worker = Self {
             coordinator: Coordinator::new(
                 ctx.clone(),
@@ -163,7 +164,7 @@ impl Worker {
             catch_up_log: CatchUpLog::default(),
             change: ChangeProgress::new(storage.clone()),
             deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),
-            purger: Purger::new(metrics.clone()),
+            purger: Purger::new(metrics.clone(), &ctx.load),
             sizes: TopicSizes::new(&mut store, init.usage),
             schedulers: init.schedulers,
             store,
@@ -190,8 +191,13 @@ impl Worker {
             // Run timers first, because under load the biased `select!` never reaches its timer branch.
             self.on_timers();
             self.flush();
-            let waits =
-                [self.store.batcher.due(), self.readers.due(), self.catch_up.due(), self.flush_timer.next()];
+            let waits = [
+                self.store.batcher.due(),
+                self.coordinator.due(&self.store),
+                self.readers.due(),
+                self.catch_up.due(),
+                self.flush_timer.next(),
+            ];
             let timers = [Some(self.next_second_at), self.next_fast_tick_at].into_iter().chain(waits);
             let timer = timers.flatten().min().unwrap_or(self.next_second_at);
             tokio::select! {
@@ -291,6 +297,8 @@ impl Worker {
 
     /// Handles a batch that has become durable.
     fn on_written(&mut self, completion: BatchCompletion) {
+        // A push waits for this disk, and then for that of a second store.
+        self.ctx.load.record(Resource::Disk, self.store.batcher.delay(), self.ctx.load.queue_delay() / 2);
         self.metrics.writes.inc();
         self.metrics.written_bytes.inc_by(completion.bytes as u64);
         for (&log, &end) in &completion.ends {
@@ -448,7 +456,7 @@ impl Worker {
             self.sequencer.on_log_closed(store, log);
             store.forget(log);
         }
-        self.coordinator.flush();
+        self.coordinator.flush(store);
         self.sequencer.flush(store, &|topic| self.sizes.excess_below(topic), is_tick);
         self.readers.flush(store);
         if self.replication.needs_tick() || self.sequencer.needs_tick() {

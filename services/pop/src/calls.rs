@@ -3,5 +3,6 @@
 pub(crate) mod access;
 pub(crate) mod decoded;
 pub(crate) mod outbox;
+pub(crate) mod pacing;
 pub(crate) mod validate;
 pub(crate) mod waiting;

@@ -138,6 +138,25 @@ impl DeliveryHandler {
         let _ = self.call_dispatcher(subscriber, until, make_call).await;
     }
 
+    /// Applies the acknowledgements of a Pop that will be held or rejected, so that the delay causes no redeliveries. Errors
+    /// are ignored, because the Pop repeats them.
+    pub(crate) async fn acknowledge_early(
+        &self,
+        subscriber: &Subscriber,
+        request: &v1::PopRequest,
+        report: &ClientReport,
+        deadline: Instant,
+    ) {
+        if validate::is_anonymous(request) {
+            self.run_throttled_pop(subscriber, request, report.clone(), deadline).await;
+        } else if !request.ack_tokens.is_empty() {
+            let ack = |key: &SubscriptionKey| {
+                Ok(AckOp::AckUnconfirmed(validate::tokens("ack_tokens", &request.ack_tokens, key)?))
+            };
+            let _ = self.run_ack_op(subscriber, deadline, ack).await;
+        }
+    }
+
     /// Reports to the dispatcher, in the background, that the download for the delivery `token` waits for a rate quota.
     pub(crate) fn report_throttled_download(self: &Arc<Self>, subscriber: Subscriber, token: Token) {
         let (handler, until) = (self.clone(), Instant::now() + self.process.failure_timeout());
@@ -189,7 +208,7 @@ impl DeliveryHandler {
                 result => return result,
             }
         }
-        let Some(id) = self.topics.find(topic, deadline).await? else {
+        let Some(id) = Box::pin(self.topics.find(topic, deadline)).await? else {
             return Err(PopError::NotSubscribed(topic.clone(), consumer.clone()));
         };
         if let Some(error) = cached_error.filter(|_| cached_id == Some(id)) {

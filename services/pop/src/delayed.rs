@@ -281,6 +281,8 @@ impl DelayedHandler {
             overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT,
+            deadline,
+            may_linger: false,
             filter: None,
         };
         let batch =

@@ -31,7 +31,7 @@
 //! | `delayed` | Lists and cancels delayed messages. |
 //! | `log` | Serves `LogService`, which reads stored batches and finds IDs in many partitions. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
-//! | `calls` | Validates requests, checks permissions and quotas, ends waits in a partition, and queues responses. |
+//! | `calls` | Validates requests, checks permissions and quotas, slows down polls under overload, ends waits in a partition, and queues responses. |
 //! | `stores` | The client of the message stores. |
 //! | `positions` | The client of the position groups. |
 
@@ -59,6 +59,7 @@ mod worker;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_cluster::datacenter::is_in_service;
@@ -78,6 +79,7 @@ pub use options::Options;
 
 use backup::BackupServer;
 use calls::access::AccessControl;
+use calls::pacing::Pacer;
 use consumer_groups::ConsumerGroupServer;
 use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
@@ -114,84 +116,92 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 ///
 /// # Errors
 /// Returns [`StartError`] if the options are invalid.
-#[allow(clippy::unused_async, reason = "every service starts the same way")]
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     options: Options,
     superusers: Option<Vec<String>>,
     webhooks: Option<WebhookPorts>,
     shutdown: Shutdown,
     registry: &mut Registry,
-) -> Result<Service, StartError> {
-    options.validate()?;
-    let metrics = Metrics::new(registry);
-    let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
-    let peers = PeerSelector::new(ctx.clone());
-    let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
-    let context = worker_context(&peers, &access, webhooks.clone(), &options, &shutdown, &metrics, registry);
-    let WorkerContext { topics, positions, stores, memory, .. } = context.clone();
-    let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
-    let dispatch = DispatchRouter::new(context);
-    let offsets = OffsetClient::new(peers.clone());
-    let backup = BackupServer::new(&access, &peers, &topics, &positions, &offsets, &stores, &dispatch);
-    let starts = StartResolver::new(stores.clone(), topics.clone());
-    let administration = SubscriptionAdmin {
-        access: access.clone(),
-        topics: topics.clone(),
-        positions: positions.clone(),
-        starts: starts.clone(),
-        dispatch: dispatch.clone(),
-    };
-    let scanner = LagScanner::new(ctx.clone(), positions.clone(), offsets.clone(), topics.clone(), webhooks);
-    let subscriptions = SubscriptionHandler {
-        lag_scans: LagScans::start(scanner, &options, shutdown.clone(), registry),
-        ctx: ctx.clone(),
-        access: access.clone(),
-        creation_locks: CreationLocks::default(),
-        metrics: metrics.clone(),
-        topics: topics.clone(),
-        positions: positions.clone(),
-        stores: stores.clone(),
-        starts: starts.clone(),
-        dispatch: dispatch.clone(),
-    };
-    let guard =
-        ClientGuard::new(ctx.map.clone(), ctx.identity.datacenter.clone(), metrics.quota_rejections.clone());
-    let consumer_groups = ConsumerGroupServer::start(&subscriptions, offsets, &guard, &shutdown, registry);
-    let deliveries = Arc::new(DeliveryHandler {
-        datacenter: ctx.identity.datacenter.clone(),
-        process: ctx.process.clone(),
-        traces: ctx.traces.clone(),
-        shutdown: shutdown.clone(),
-        topics: topics.clone(),
-        dispatch: dispatch.clone(),
-    });
-    let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts, memory });
-    let consumer = ConsumeHandler {
-        access: access.clone(),
-        shutdown: shutdown.clone(),
-        ctx: ctx.clone(),
-        deliveries: deliveries.clone(),
-        reader: reader.clone(),
-        metrics: metrics.clone(),
-    };
-    let redrives = RedriveHandler::new(&access, &peers, &reader, positions, &metrics);
-    let fetcher = FetchHandler { access: access.clone(), topics, peers };
-    let internal = PeerServer { ctx: ctx.clone(), dispatch };
-    let public = PopServer {
-        ctx,
-        access,
-        deliveries,
-        consumer,
-        subscriptions,
-        administration,
-        reader,
-        fetcher,
-        redrives,
-        delayed,
-        metrics,
-    };
-    Ok(into_service(public, backup, consumer_groups, internal, guard, shutdown))
+) -> BoxFuture<'_, Result<Service, StartError>> {
+    Box::pin(async move {
+        options.validate()?;
+        let metrics = Metrics::new(registry);
+        let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
+        let peers = PeerSelector::new(ctx.clone());
+        let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
+        let context =
+            worker_context(&peers, &access, webhooks.clone(), &options, &shutdown, &metrics, registry);
+        let WorkerContext { topics, positions, stores, memory, .. } = context.clone();
+        let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
+        let dispatch = DispatchRouter::new(context);
+        let offsets = OffsetClient::new(peers.clone());
+        let backup = BackupServer::new(&access, &peers, &topics, &positions, &offsets, &stores, &dispatch);
+        let starts = StartResolver::new(stores.clone(), topics.clone());
+        let administration = SubscriptionAdmin {
+            access: access.clone(),
+            topics: topics.clone(),
+            positions: positions.clone(),
+            starts: starts.clone(),
+            dispatch: dispatch.clone(),
+        };
+        let scanner =
+            LagScanner::new(ctx.clone(), positions.clone(), offsets.clone(), topics.clone(), webhooks);
+        let subscriptions = SubscriptionHandler {
+            lag_scans: LagScans::start(scanner, &options, shutdown.clone(), registry),
+            ctx: ctx.clone(),
+            access: access.clone(),
+            creation_locks: CreationLocks::default(),
+            metrics: metrics.clone(),
+            topics: topics.clone(),
+            positions: positions.clone(),
+            stores: stores.clone(),
+            starts: starts.clone(),
+            dispatch: dispatch.clone(),
+        };
+        let guard = ClientGuard::new(
+            ctx.map.clone(),
+            ctx.identity.datacenter.clone(),
+            metrics.quota_rejections.clone(),
+        );
+        let consumer_groups =
+            ConsumerGroupServer::start(&subscriptions, offsets, &guard, &shutdown, registry);
+        let deliveries = Arc::new(DeliveryHandler {
+            datacenter: ctx.identity.datacenter.clone(),
+            process: ctx.process.clone(),
+            traces: ctx.traces.clone(),
+            shutdown: shutdown.clone(),
+            topics: topics.clone(),
+            dispatch: dispatch.clone(),
+        });
+        let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts, memory });
+        let consumer = ConsumeHandler {
+            access: access.clone(),
+            shutdown: shutdown.clone(),
+            ctx: ctx.clone(),
+            deliveries: deliveries.clone(),
+            reader: reader.clone(),
+            metrics: metrics.clone(),
+        };
+        let redrives = RedriveHandler::new(&access, &peers, &reader, positions, &metrics);
+        let fetcher = FetchHandler { access: access.clone(), topics, peers };
+        let internal = PeerServer { ctx: ctx.clone(), dispatch };
+        let public = PopServer {
+            pacer: Arc::new(Pacer::new(ctx.load.clone(), shutdown.clone(), metrics.paced_polls.clone())),
+            ctx,
+            access,
+            deliveries,
+            consumer,
+            subscriptions,
+            administration,
+            reader,
+            fetcher,
+            redrives,
+            delayed,
+            metrics,
+        };
+        Ok(into_service(public, backup, consumer_groups, internal, guard, shutdown))
+    })
 }
 
 /// Creates the clients of the other services, and the state that all workers share.
@@ -242,8 +252,8 @@ fn into_service(
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
     WebhookScanner::start(&dispatch);
-    let log =
-        LogServer::new(&public.access, &public.reader, &public.fetcher.peers).into_router(guard.clone());
+    let log = LogServer::new(&public.access, &public.reader, &public.fetcher.peers, &public.pacer)
+        .into_router(guard.clone());
     Service {
         internal: Arc::new(internal).into_router().merge(consumer_groups.internal_router()),
         public: Arc::new(public)

@@ -5,6 +5,7 @@ mod ids;
 mod targets;
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use trunkline_wire::internal::ExchangeGatewaysRequest;
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 
 use crate::calls::access::AccessControl;
+use crate::calls::pacing::{Pacer, Poller};
 use crate::calls::validate;
 use crate::error::{AccessError, PopError, invalid};
 use crate::reading::ReadHandler;
@@ -42,12 +44,18 @@ pub(crate) struct LogServer {
     topics: Arc<TopicResolver>,
     stores: Arc<StoreClient>,
     peers: PeerSelector,
+    pacer: Arc<Pacer>,
 }
 
 impl LogServer {
-    pub(crate) fn new(access: &Arc<AccessControl>, reader: &ReadHandler, peers: &PeerSelector) -> Arc<Self> {
+    pub(crate) fn new(
+        access: &Arc<AccessControl>,
+        reader: &ReadHandler,
+        peers: &PeerSelector,
+        pacer: &Arc<Pacer>,
+    ) -> Arc<Self> {
         let (topics, stores) = (reader.topics.clone(), reader.stores.clone());
-        Arc::new(Self { access: access.clone(), topics, stores, peers: peers.clone() })
+        Arc::new(Self { access: access.clone(), topics, stores, peers: peers.clone(), pacer: pacer.clone() })
     }
 
     /// Checks that `caller` has any permission on `topic`.
@@ -69,15 +77,22 @@ impl LogService for LogServer {
     async fn read_batches(
         &self,
         context: CallContext,
-        request: v1::ReadBatchesRequest,
+        mut request: v1::ReadBatchesRequest,
     ) -> Result<v1::ReadBatchesResponse, PopError> {
         check_count("partitions", request.partitions.len())?;
         if let Some(index) = request.partitions.iter().position(|read| read.from == 0) {
             return Err(invalid(format!("partitions[{index}].from"), "must be at least 1"));
         }
         let (access, topics, stores) = (&*self.access, &*self.topics, &*self.stores);
-        let deadline = validate::deadline(&context);
-        BatchReader { access, topics, stores, context: &context, deadline }.read(&request).await
+        let positions = request.partitions.iter().map(|read| (&*read.topic, read.partition, read.from));
+        // Without `min_bytes`, the call does not wait.
+        let wait = request.wait.filter(|_| request.min_bytes > 0);
+        let poller = || Poller::reader(&context.caller, positions);
+        let paced = self.pacer.admit(poller, wait, validate::deadline(&context), || ready(())).await?;
+        request.wait = paced.wait.or(request.wait);
+        BatchReader { access, topics, stores, context: &context, deadline: paced.deadline }
+            .read(&request, paced)
+            .await
     }
 
     async fn find_ids(

@@ -43,6 +43,7 @@ pub(crate) struct Metrics {
     pub(crate) dispatched: Gauge,
     pub(crate) corrupt_records: Counter,
     pub(crate) remote_reads: Counter,
+    pub(crate) paced_polls: Family<Outcome, Counter>,
     forwards: Family<Outcome, Counter>,
     acquires: Family<Outcome, Counter>,
     commits: Family<Outcome, Counter>,
@@ -69,6 +70,7 @@ impl Metrics {
             dispatched: Gauge::default(),
             corrupt_records: Counter::default(),
             remote_reads: Counter::default(),
+            paced_polls: by_outcome(&["held", "rejected"]),
             forwards: by_outcome(&["ok", "redirected", "released", "unreachable", "failed"]),
             acquires: by_outcome(&["acquired", "conflict", "failed"]),
             commits: by_outcome(&["committed", "rejected", "failed"]),
@@ -126,6 +128,11 @@ impl Metrics {
             "remote_reads",
             "Reads served by a store in another datacenter",
             self.remote_reads.clone(),
+        );
+        to.register(
+            "paced_polls",
+            "Pops and reads that were slowed down, because the server is short of CPU time and they find few messages",
+            self.paced_polls.clone(),
         );
         to.register(
             "forwards",

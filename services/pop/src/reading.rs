@@ -165,6 +165,8 @@ impl ReadHandler {
                 overrun_max: batch_messages_max,
                 bytes_max: stored_max,
                 wait,
+                deadline,
+                may_linger: false,
                 filter: None,
             });
             let batch = match timeout_at(deadline, read).await {
@@ -177,7 +179,7 @@ impl ReadHandler {
                     return Err(PopError::NoTopic(name));
                 }
                 Ok(Ok(batch)) => batch,
-                Err(_) => return Err(PopError::StoresUnreadable),
+                Err(_) => return Err(self.stores.timeout_error()),
             };
             // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
             // that case.

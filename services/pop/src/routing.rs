@@ -54,7 +54,7 @@ pub(crate) const STALL_QUERIES_MAX: usize = 1_000;
 
 /// Routes calls to local or remote dispatchers, and acquires subscriptions that have no live dispatcher.
 pub(crate) struct DispatchRouter {
-    context: WorkerContext,
+    context: Arc<WorkerContext>,
     peers: PeerMonitor,
     routes: RouteCache,
 }
@@ -80,7 +80,7 @@ enum ForwardOutcome<A> {
 impl DispatchRouter {
     pub(crate) fn new(context: WorkerContext) -> Arc<Self> {
         let peers = PeerMonitor::new(context.ctx.clone());
-        Arc::new(Self { context, peers, routes: RouteCache::default() })
+        Arc::new(Self { context: Arc::new(context), peers, routes: RouteCache::default() })
     }
 
     pub(crate) fn webhooks(&self) -> &Webhooks {
@@ -114,7 +114,10 @@ impl DispatchRouter {
                     let _ = timeout_at(until, claim_ended.changed()).await;
                 }
                 Lookup::Absent => {
-                    match self.forward_or_acquire(key, topic, known_route.take(), call, &mut backoff).await? {
+                    // The future is large, and would otherwise be allocated and copied for every local call too.
+                    let routed =
+                        Box::pin(self.forward_or_acquire(key, topic, known_route.take(), call, &mut backoff));
+                    match routed.await? {
                         RouteOutcome::Done(response) => return response,
                         RouteOutcome::Retry(learned) => known_route = learned,
                     }

@@ -3,6 +3,7 @@
 //! Each method validates its request and passes it to a handler. Unless a method declares [`Needs::Topic`], it also checks the
 //! caller's permission, here or in that handler. A [`PopError`] becomes a gRPC status when the method returns.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ use trunkline_wire::internal::{
 
 use crate::calls::access::{AccessControl, delivered_bytes, received_amount};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::calls::pacing::{Pacer, Poller};
 use crate::calls::validate;
 use crate::consuming::spans::record_reads;
 use crate::consuming::stream::ConsumeHandler;
@@ -55,6 +57,7 @@ use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 pub(crate) struct PopServer {
     pub(crate) ctx: NodeContext,
     pub(crate) access: Arc<AccessControl>,
+    pub(crate) pacer: Arc<Pacer>,
     pub(crate) deliveries: Arc<DeliveryHandler>,
     pub(crate) consumer: ConsumeHandler,
     pub(crate) subscriptions: SubscriptionHandler,
@@ -194,7 +197,20 @@ impl PopService for PopServer {
             if validate::is_anonymous(&request) {
                 self.metrics.anonymous_pops.inc();
             }
-            self.deliveries.pop(&subscriber, &request, report, 0, deadline, context.meter.as_deref()).await
+            let acknowledge =
+                || Box::pin(self.deliveries.acknowledge_early(&subscriber, &request, &report, deadline));
+            let poller = || Poller::subscription(caller, &request.topic, &request.consumer);
+            let paced = self.pacer.admit(poller, request.wait, deadline, acknowledge).await?;
+            request.wait = paced.wait.or(request.wait);
+            let response = self
+                .deliveries
+                .pop(&subscriber, &request, report, 0, paced.deadline, context.meter.as_deref())
+                .await?;
+            let messages = response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
+            let size =
+                paced.measure(messages.map(received_amount), request.max_messages.max(1), request.max_bytes);
+            paced.finish(size, || Poller::subscription(caller, &request.topic, &request.consumer));
+            Ok::<_, PopError>(response)
         };
         let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
         self.access.charge(caller, delivered_bytes(&response.deliveries));
@@ -378,11 +394,18 @@ impl PopService for PopServer {
     async fn read(
         &self,
         context: CallContext,
-        request: v1::ReadRequest,
+        mut request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, PopError> {
         let (caller, topic) = (&context.caller, request.topic.clone());
-        let response =
-            self.reader.read_as(&self.access, caller, request, validate::deadline(&context)).await?;
+        let v1::ReadRequest { partition, from, max_messages, max_bytes, wait, .. } = request;
+        let poller =
+            |from: u64| Poller::reader(caller, [(&*topic, partition.unwrap_or(0), from)].into_iter());
+        let paced =
+            self.pacer.admit(|| poller(from), wait, validate::deadline(&context), || ready(())).await?;
+        request.wait = paced.wait.or(wait);
+        let response = self.reader.read_as(&self.access, caller, request, paced.deadline).await?;
+        let size = paced.measure(response.messages.iter().map(received_amount), max_messages, max_bytes);
+        paced.finish(size, || poller(response.next));
         record_reads(&self.ctx.traces, caller, &topic, response.messages.iter());
         Ok(response)
     }

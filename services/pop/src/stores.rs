@@ -1,8 +1,10 @@
 //! The client of the message stores.
 //!
 //! A read goes to the local replicas first, in rank order. It goes to another datacenter if no local replica
-//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores. Other local
-//! stores are tried too, in case they have become replicas in a cluster map that this server lacks.
+//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores, and limits those
+//! reads. Other local stores are tried too, in case they have become replicas in a cluster map that this server lacks.
+//!
+//! A store that is only slow keeps its reads until their deadlines. Repeating them elsewhere would add to the load.
 
 pub(crate) mod append;
 mod batches;
@@ -32,7 +34,7 @@ use trunkline_delivery::position::Filters;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::trace;
 use trunkline_types::limits::READ_MESSAGES_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, NodeId, TopicId};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
@@ -44,7 +46,7 @@ use crate::error::PopError;
 use crate::metrics::Metrics;
 use crate::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use batches::{BatchCache, SharedResponse};
-use lag::LagTracker;
+use lag::{LagTracker, RemoteBudget};
 pub(crate) use read_batch::ReadBatch;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
@@ -52,6 +54,10 @@ pub(crate) use read_batch::ReadBatch;
 pub(crate) const ID_PAST_END: u64 = 1 << 62;
 /// Minimum pause after a long poll that returned early without messages.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The same pause if the message is in another datacenter, but may not be read from there yet.
+const LAGGING_PAUSE: Duration = Duration::from_millis(500);
+/// The timeout of a read whose result is kept for later calls, in addition to its wait.
+pub(crate) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a lookup at the voters of this datacenter.
 const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -70,6 +76,10 @@ pub(crate) struct ReadRange<'a> {
     pub(crate) bytes_max: u64,
     /// How long to wait for a first message.
     pub(crate) wait: Duration,
+    /// The time after which the result is of no use.
+    pub(crate) deadline: Instant,
+    /// Whether a busy server may delay the read until its next batching tick.
+    pub(crate) may_linger: bool,
     /// Messages that this filter excludes are counted toward the limits, but are not returned.
     pub(crate) filter: Option<&'a Filters>,
 }
@@ -115,13 +125,25 @@ pub(crate) struct StoreClient {
     links: ReadLinks,
     decompressed: BatchCache,
     lag: LagTracker,
+    remote_budget: RemoteBudget,
     metrics: Metrics,
 }
 
 impl StoreClient {
     pub(crate) fn new(peers: PeerSelector, metrics: Metrics) -> Arc<Self> {
-        let links = ReadLinks::new(peers.ctx().clone());
-        Arc::new(Self { peers, links, decompressed: BatchCache::new(), lag: LagTracker::default(), metrics })
+        let (links, decompressed) = (ReadLinks::new(peers.clone()), BatchCache::new());
+        let (lag, remote_budget) = (LagTracker::default(), RemoteBudget::new());
+        Arc::new(Self { peers, links, decompressed, lag, remote_budget, metrics })
+    }
+
+    /// Returns the error for a call that has waited for a read until its deadline. If the stores are only slow, it makes the
+    /// client retry here, because its calls to another datacenter would be forwarded over the WAN.
+    pub(crate) fn timeout_error(&self) -> PopError {
+        if self.links.is_congested() {
+            PopError::Overloaded("the stores have too many reads queued; retry later")
+        } else {
+            PopError::StoresUnreadable
+        }
     }
 
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
@@ -133,25 +155,41 @@ impl StoreClient {
     async fn read_in(&self, range: ReadRange<'_>, form: Form) -> Result<ReadBatch, ReadError> {
         let until = Instant::now() + range.wait;
         let (mut corrupt_count, mut last_error, mut empty_batch) = (0, None, None);
+        // A local store that is lagging, and the number of messages that it lacks.
+        let mut lagging = None;
+        let (mut is_overloaded, mut is_deferred) = (false, false);
         let candidates = self.candidates(range.topic);
         for (index, candidate) in candidates.iter().enumerate() {
+            let reserved = match lagging {
+                _ if candidate.is_local => Some(0),
+                _ if is_overloaded => None,
+                Some((store, missing)) => self.reserve_remote_read(store, range.topic, missing),
+                None => Some(0),
+            };
+            let Some(reserved) = reserved else {
+                is_deferred = true;
+                continue;
+            };
             // Only the nearest responding store is long-polled. The others are only checked for messages that
             // it lacks.
             let long_poll = empty_batch.is_none() && corrupt_count == 0;
             let outcome =
                 self.read_from(candidate, range, form, if long_poll { until } else { Instant::now() }).await;
+            self.count_read(candidate, reserved, &outcome);
             match outcome {
-                Ok(ReadOutcome::Batch(batch)) => {
-                    self.count_if_remote(candidate);
-                    return Ok(batch);
-                }
+                Ok(ReadOutcome::Batch(batch)) => return Ok(batch),
                 Ok(ReadOutcome::Empty(batch)) => {
                     empty_batch.get_or_insert(batch);
                     if long_poll {
                         break;
                     }
                 }
-                Ok(ReadOutcome::Lagging(batch)) => drop(empty_batch.get_or_insert(batch)),
+                Ok(ReadOutcome::Lagging(batch)) => {
+                    let missing =
+                        (batch.indexed.saturating_since(range.from) + 1).min(range.messages_max.max(1));
+                    lagging = lagging.or(candidate.is_local.then_some((candidate.node, missing)));
+                    empty_batch.get_or_insert(batch);
+                }
                 Ok(ReadOutcome::UnknownTopic) => {
                     // If no local store knows the topic yet, it was just created and counts as empty.
                     if !candidates[index + 1..].iter().any(|other| other.is_local && !other.is_fallback) {
@@ -160,28 +198,46 @@ impl StoreClient {
                     }
                 }
                 Ok(ReadOutcome::Deleted) => return Err(ReadError::Deleted),
+                Err(error) if error.code() == Code::DeadlineExceeded => {
+                    let error = ReadError::Unreachable(Some(self.timeout_error().into()));
+                    return empty_batch.filter(|_| corrupt_count == 0).ok_or(error);
+                }
                 Ok(ReadOutcome::Corrupt) | Err(_) if candidate.is_fallback => {}
                 Ok(ReadOutcome::Corrupt) => corrupt_count += 1,
-                Err(error) => last_error = Some(error),
+                Err(_) if is_overloaded => {}
+                Err(error) => {
+                    is_overloaded = candidate.is_local && error.code() == Code::ResourceExhausted;
+                    last_error = Some(error);
+                }
             }
         }
         let replica_count = candidates.iter().filter(|candidate| !candidate.is_fallback).count();
         match empty_batch {
-            // Even a sleep that is over can take a millisecond.
-            Some(batch) if corrupt_count == 0 && form == Form::Unopened && range.wait.is_zero() => Ok(batch),
             Some(batch) if corrupt_count == 0 => {
-                self.pause_after_empty(until).await;
-                Ok(batch)
+                pause_after_empty(if is_deferred { LAGGING_PAUSE } else { PAUSE }, until).await;
+                Ok(ReadBatch { is_deferred, ..batch })
             }
-            None if corrupt_count == 0 => self
-                .read_from_other_stores(range, form, until)
-                .await
-                .ok_or(ReadError::Unreachable(last_error)),
+            None if corrupt_count == 0 && !is_overloaded => {
+                Box::pin(self.read_from_other_stores(range, form, until))
+                    .await
+                    .ok_or(ReadError::Unreachable(last_error))
+            }
             _ if corrupt_count == replica_count => {
                 Err(ReadError::Corrupt(pack(range.topic.partition(), range.from)))
             }
             _ => Err(ReadError::Unreachable(last_error)),
         }
+    }
+
+    /// Returns the bytes reserved for reading the `missing` messages of a lagging `store` from another datacenter, or `None`
+    /// if the read must wait.
+    fn reserve_remote_read(&self, store: NodeId, topic: TopicId, missing: u64) -> Option<u64> {
+        let ctx = self.peers.ctx();
+        // Under load, a short lag is a queue and not a broken link.
+        if ctx.load.is_congested() && self.lag.lagging_for(store, topic) < ctx.process.failure_timeout() {
+            return None;
+        }
+        self.remote_budget.reserve(missing)
     }
 
     /// Reads from the local stores that do not have the topic's bucket in this server's cluster map.
@@ -195,7 +251,7 @@ impl StoreClient {
             match self.read_from(store, range, form, until).await {
                 Ok(ReadOutcome::Batch(batch)) => return Some(batch),
                 Ok(ReadOutcome::Empty(batch) | ReadOutcome::Lagging(batch)) => {
-                    self.pause_after_empty(until).await;
+                    pause_after_empty(PAUSE, until).await;
                     return Some(batch);
                 }
                 Ok(ReadOutcome::UnknownTopic | ReadOutcome::Deleted | ReadOutcome::Corrupt) | Err(_) => {}
@@ -376,7 +432,11 @@ impl StoreClient {
             let wait =
                 if may_wait { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
             let (result, ended_wait) = self.send_read(candidate, range, wait).await;
-            self.track_reachability(candidate, result.as_ref().err());
+            // The link itself detects a silent store, so a timeout shows only that the caller's deadline was too short.
+            self.track_reachability(
+                candidate,
+                result.as_ref().err().filter(|error| error.code() != Code::DeadlineExceeded),
+            );
             let shared = match result {
                 // The store detected that the first batch is corrupt.
                 Err(error) if error.code() == Code::DataLoss => return Ok(ReadOutcome::Corrupt),
@@ -433,7 +493,7 @@ impl StoreClient {
         range: ReadRange<'_>,
         wait: Duration,
     ) -> (SharedReadResult, bool) {
-        let send = |long_poll, until| {
+        let send = |long_poll, deadline| {
             let params = ReadParams {
                 topic: range.topic,
                 principal: range.principal,
@@ -441,9 +501,11 @@ impl StoreClient {
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,
                 long_poll,
+                may_linger: range.may_linger,
+                deadline,
                 traceparent: trace::current(),
             };
-            self.links.read(to.node, &to.peer, params, until)
+            self.links.read(to.node, &to.peer, params)
         };
         if !wait.is_zero() {
             let result = send(true, Instant::now() + wait).await;
@@ -452,7 +514,7 @@ impl StoreClient {
             }
         }
         // There was no wait, or it timed out. An immediate read returns the store's current bounds.
-        (send(false, self.failure_deadline()).await, false)
+        (send(false, range.deadline).await, false)
     }
 
     /// Reads past the end of the topic, which returns its bounds and no messages.
@@ -532,9 +594,26 @@ impl StoreClient {
         }
     }
 
-    /// Sleeps briefly, so that early empty responses do not cause a busy loop.
-    async fn pause_after_empty(&self, until: Instant) {
-        tokio::time::sleep_until(until.min(Instant::now() + PAUSE)).await;
+    /// Updates the metric and the budget of remote reads, from which this read has `reserved` bytes.
+    fn count_read(&self, from: &Candidate, reserved: u64, outcome: &Result<ReadOutcome, Status>) {
+        let bytes = if let Ok(ReadOutcome::Batch(batch)) = outcome { Some(batch.read_bytes()) } else { None };
+        match bytes {
+            Some(bytes) if from.is_local => self.remote_budget.record_local_read(bytes),
+            Some(_) => self.count_if_remote(from),
+            None => {}
+        }
+        if reserved > 0 {
+            self.remote_budget.settle(reserved, bytes.unwrap_or(0));
+        }
+    }
+}
+
+/// Sleeps for `pause`, but at most until `until`, so that early empty responses do not cause a busy loop.
+async fn pause_after_empty(pause: Duration, until: Instant) {
+    let now = Instant::now();
+    // Even a sleep that is over can take a millisecond.
+    if now < until {
+        tokio::time::sleep_until(until.min(now + pause)).await;
     }
 }
 

@@ -21,6 +21,7 @@ mod lag;
 mod log;
 mod merging;
 mod modes;
+mod overload;
 mod partition_calls;
 mod popping;
 mod positions;

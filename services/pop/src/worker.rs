@@ -43,14 +43,15 @@ mod webhook;
 
 use std::ops::Range;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
-    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, SkipRules,
-    StoreRead, pack,
+    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, PopRejection,
+    SkipRules, StoreRead, pack,
 };
 use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag, Token};
 use trunkline_rpc::trace;
@@ -58,6 +59,7 @@ use trunkline_types::{MessageId, Partition, PartitionCount, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchProgress, DispatchStatus, StoredSubscription};
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
+use crate::calls::pacing::is_short_of_cpu;
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
 use crate::positions::ownership::policy;
@@ -84,6 +86,8 @@ use webhook::WebhookTask;
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which calls wait while the worker reads a changed subscription.
 const REVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// While the server is short of CPU time, a delivery fails this many milliseconds after its ack deadline.
+const ACK_GRACE_MS: u64 = 5_000;
 
 /// The state of the task that drives one subscription's [`Dispatcher`].
 pub(crate) struct Worker {
@@ -112,7 +116,7 @@ pub(crate) struct Worker {
 impl Worker {
     /// Creates a worker from the state that the acquisition by `principal` returned. Fails if the filter cannot be parsed.
     pub(crate) fn new(
-        context: WorkerContext,
+        context: Arc<WorkerContext>,
         key: SubscriptionKey,
         topic: TopicName,
         principal: Option<PrincipalTag>,
@@ -153,16 +157,21 @@ impl Worker {
 
     /// Serves the subscription until it is released or lost, or the server stops.
     ///
-    /// The worker is boxed because a future stores its arguments twice, and there are tens of thousands of workers.
+    /// The worker is boxed because a future stores its arguments twice, and there are tens of thousands of workers. For
+    /// the same reason, so are the large futures of rare steps.
     pub(crate) async fn run(mut self: Box<Self>, registration: Registration) {
         let shutdown = self.subscription.context.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
+        let mut timer = pin!(tokio::time::sleep_until(self.wake_at()));
         while !self.ownership.has_ended() {
             let wake = self.wake_at();
+            if timer.deadline() != wake {
+                timer.as_mut().reset(wake);
+            }
             tokio::select! {
                 biased;
                 () = &mut stopped => break,
-                () = self.inbox.stale.notified() => self.revalidate().await,
+                () = self.inbox.stale.notified() => Box::pin(self.revalidate()).await,
                 result = self.reads.next(&self.subscription) => match result {
                     Ok(events) => events.into_iter().for_each(|event| self.step(event)),
                     Err(TopicDeleted) => self.ownership.on_topic_deleted(&self.subscription),
@@ -187,7 +196,7 @@ impl Worker {
                 },
                 // Every step checks for cancelled calls.
                 () = self.inbox.cancelled.notified() => self.step(Event::Time),
-                () = tokio::time::sleep_until(wake) => self.step(Event::Time),
+                () = &mut timer => self.step(Event::Time),
             }
             self.housekeeping();
         }
@@ -397,6 +406,12 @@ impl Worker {
         let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
         self.commit_time_ms = self.subscription.commit_time_ms();
         self.dispatcher.set_commit_time(self.commit_time_ms);
+        self.dispatcher.set_ack_grace(if is_short_of_cpu(&self.subscription.context.ctx.load) {
+            ACK_GRACE_MS
+        } else {
+            0
+        });
+        self.dispatcher.set_server_busy(commits::is_server_busy(&self.subscription));
         while let Some(event) = events.pop() {
             let now_ms = self.subscription.now_ms();
             let mut effects = Vec::new();
@@ -414,6 +429,10 @@ impl Worker {
     fn execute(&mut self, effect: Effect<CachedMessage>) -> Option<Event<CachedMessage>> {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
+            Effect::PopRejected { pop, reason: PopRejection::Unreadable } => {
+                self.callers
+                    .reply_to_pop(pop, Reply::Rejected(self.subscription.context.stores.timeout_error()));
+            }
             Effect::PopRejected { pop, reason } => {
                 self.callers
                     .reply_to_pop(pop, self.ownership.rejection(PopError::from_pop_rejection(reason)));
@@ -455,7 +474,8 @@ impl Worker {
     }
 
     fn start_read(&mut self, request: StoreRead, further: Vec<Range<MessageId>>) {
-        self.reads.start(&self.subscription, request, further, self.eviction.is_memory_full());
+        let may_linger = self.eviction.take_pause();
+        self.reads.start(&self.subscription, request, further, self.eviction.is_memory_full(), may_linger);
     }
 
     /// Sends the response to a Pop. If the caller has cancelled, returns the event that takes the deliveries
@@ -527,7 +547,8 @@ impl Worker {
         let expiry_at = self.reads.expiry_due().filter(|_| self.may_wait_for_expired());
         let renewal_at = self.renewal.due().filter(|_| self.is_in_use());
         let renewal_at = renewal_at.map(|at| at.max(Instant::now() + HOUSEKEEPING_INTERVAL));
-        [dispatcher_at, expiry_at, renewal_at, self.ownership.check_due(), self.reads.eviction_due()]
+        let check_at = self.ownership.check_due(self.dispatcher.is_committing());
+        [dispatcher_at, expiry_at, renewal_at, check_at, self.reads.eviction_due()]
             .into_iter()
             .flatten()
             .fold(idle_at, Instant::min)
@@ -556,7 +577,7 @@ impl Worker {
         {
             self.step(Event::Renew);
         }
-        if self.ownership.check_due().is_some_and(|at| at <= Instant::now()) {
+        if self.ownership.check_due(self.dispatcher.is_committing()).is_some_and(|at| at <= Instant::now()) {
             self.ownership.start_check(&self.subscription);
         }
         if self.dispatcher.cached_bytes() > 0 {
@@ -591,5 +612,19 @@ impl Worker {
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_worker_is_small() {
+        fn size_of_future<F>(_: fn(Box<Worker>, Registration) -> F) -> usize {
+            size_of::<F>()
+        }
+        let sizes = (size_of::<Worker>(), size_of_future(Worker::run));
+        assert!(sizes.0 + sizes.1 <= 5_000, "{sizes:?}");
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -43,44 +44,46 @@ pub enum StartError {
 /// # Errors
 /// Returns [`StartError`], before any task is started, if the options are invalid or have no endpoint for this
 /// datacenter.
-#[allow(clippy::unused_async, reason = "every service starts alike")]
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     transport: GrpcTransport,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
-) -> Result<Service, StartError> {
-    let home = ctx.identity.datacenter.0.clone();
-    options.validate().map_err(StartError::Options)?;
-    let endpoints = options.endpoints_for(&home).map_err(StartError::Options)?;
-    let broker = options.kafka_address(&home).map(|address| Broker { transport, address });
-    let target = ProbeConfig {
-        network: ctx.network.clone(),
-        process: ctx.process.clone(),
-        endpoints,
-        // Use the datacenter's name. On Kubernetes the node's name changes on each start, and each name would
-        // leave topics behind.
-        name: home.clone(),
-        home: Some(home),
-        push_interval: options.interval,
-        first_large_transfer_at: Some(FIRST_LARGE_TRANSFER_DELAY),
-        map: None,
-    };
-    let (recorder_tx, recorder) = watch::channel(None::<Recorder>);
-    let probing = run(target, broker, ctx.map.clone(), Metrics::new(metrics), recorder_tx, shutdown);
-    let task = ctx.process.spawn("probe", probing);
-    let status = move || {
-        let convert = |recorder: &Recorder| report::convert(&recorder.report(WINDOW), recorder.datacenters());
-        let slo = recorder.borrow().as_ref().map_or_else(report::not_started, convert);
-        GetStatusResponse { slo: Some(slo), ..GetStatusResponse::default() }
-    };
-    Ok(Service {
-        internal: Router::new(),
-        public: Router::new(),
-        status: Arc::new(status),
-        ready: Arc::new(|| true),
-        drained: Box::pin(task.join()),
+) -> BoxFuture<'_, Result<Service, StartError>> {
+    Box::pin(async move {
+        let home = ctx.identity.datacenter.0.clone();
+        options.validate().map_err(StartError::Options)?;
+        let endpoints = options.endpoints_for(&home).map_err(StartError::Options)?;
+        let broker = options.kafka_address(&home).map(|address| Broker { transport, address });
+        let target = ProbeConfig {
+            network: ctx.network.clone(),
+            process: ctx.process.clone(),
+            endpoints,
+            // Use the datacenter's name. On Kubernetes the node's name changes on each start, and each name would
+            // leave topics behind.
+            name: home.clone(),
+            home: Some(home),
+            push_interval: options.interval,
+            first_large_transfer_at: Some(FIRST_LARGE_TRANSFER_DELAY),
+            map: None,
+        };
+        let (recorder_tx, recorder) = watch::channel(None::<Recorder>);
+        let probing = run(target, broker, ctx.map.clone(), Metrics::new(metrics), recorder_tx, shutdown);
+        let task = ctx.process.spawn("probe", probing);
+        let status = move || {
+            let convert =
+                |recorder: &Recorder| report::convert(&recorder.report(WINDOW), recorder.datacenters());
+            let slo = recorder.borrow().as_ref().map_or_else(report::not_started, convert);
+            GetStatusResponse { slo: Some(slo), ..GetStatusResponse::default() }
+        };
+        Ok(Service {
+            internal: Router::new(),
+            public: Router::new(),
+            status: Arc::new(status),
+            ready: Arc::new(|| true),
+            drained: Box::pin(task.join()),
+        })
     })
 }
 

@@ -98,7 +98,7 @@ impl Puller {
     }
 
     /// Waits up to `until` for messages. While a rate quota admits none, the response is empty, because Google's clients do
-    /// not retry a `Pull` after `RESOURCE_EXHAUSTED`.
+    /// not retry a `Pull` after `RESOURCE_EXHAUSTED`. For the same reason, overload is reported as `UNAVAILABLE`.
     async fn pop(
         &self,
         context: &CallContext,
@@ -119,6 +119,9 @@ impl Puller {
             };
             let error = match native.call_once(context, pop_service::POP, pop).await {
                 Err(error) if status::throttle_delay(&error).is_some() => error,
+                Err(error) if status::reason_of(&error).as_deref() == Some(reason::OVERLOADED) => {
+                    return Err(status::unavailable(reason::OVERLOADED, error.message()));
+                }
                 result => return result,
             };
             if !native.wait_for_quota(&error, until).await {

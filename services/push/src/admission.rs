@@ -79,8 +79,8 @@ impl Owner {
         Self { principal: caller.principal_tag(), topic }
     }
 
-    /// Returns the owner in [`NestedBudget::all`]. Without a principal, each topic has a share.
-    fn id(self) -> u64 {
+    /// Returns the tenant among which capacity is shared: the principal, or without one the topic.
+    pub(crate) fn id(self) -> u64 {
         self.principal.map_or(self.topic.0, u64::from)
     }
 }

@@ -1,5 +1,6 @@
 //! The components that the handlers share.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use trunkline_cluster::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Caller;
 use trunkline_rpc::data_access::Amount;
-use trunkline_types::{NodeId, TopicId, TopicName};
+use trunkline_types::{NodeId, Partition, TopicId, TopicName};
 
 use crate::admission::Admission;
 use crate::batch::PushTime;
@@ -22,6 +23,7 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replicas::Replicas;
 use crate::stream::Gaps;
+use crate::throttle::Throttle;
 use crate::writers::Writers;
 
 /// The time after its start in which a server normally learns the commit time.
@@ -79,6 +81,17 @@ impl PushContext {
             topic,
             [Amount { messages: messages as u64, bytes: bytes as u64 }],
         );
+    }
+
+    /// Returns the throttles of the stores that get `partitions` of `topic`.
+    pub(crate) fn throttles(
+        &self,
+        topic: &TopicInfo,
+        partitions: impl Iterator<Item = Partition>,
+    ) -> Vec<Throttle> {
+        let (layout, partitions) = (self.node.map().partition_layout(), partitions.collect::<BTreeSet<_>>());
+        self.coordinators
+            .throttles(partitions.into_iter().map(|one| layout.partition_id(topic.id, one).bucket()))
     }
 
     /// Updates the topic cache and the choice of the coordinator after an append or upload to `store` has failed with

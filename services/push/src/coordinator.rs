@@ -25,6 +25,7 @@ use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
 use crate::append::AppendStreamId;
 use crate::error::PushError;
 use crate::link::{Link, LinkState};
+use crate::throttle::Throttle;
 
 /// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -102,6 +103,15 @@ impl Coordinators {
     /// Returns the link to `store`, if that is in this datacenter.
     pub(crate) fn link(&self, store: NodeId) -> Option<Arc<Link>> {
         self.links.borrow().get(&store).cloned()
+    }
+
+    /// Returns the throttle of each store that has been the last coordinator of one of `buckets`.
+    pub(crate) fn throttles(&self, buckets: impl Iterator<Item = Bucket>) -> Vec<Throttle> {
+        let choices = self.choices();
+        let stores: BTreeSet<NodeId> =
+            buckets.filter_map(|bucket| Some(choices.get(&bucket)?.current?.0)).collect();
+        drop(choices);
+        stores.into_iter().filter_map(|store| Some(self.link(store)?.throttle().clone())).collect()
     }
 
     /// Returns the coordinator of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.

@@ -13,6 +13,8 @@ use trunkline_cluster::storage_quotas::StorageFull;
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::{Bucket, NodeId};
 
+use crate::throttle::Throttled;
+
 /// Retry delay suggested to a client that admission control has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -38,6 +40,8 @@ pub(crate) enum PushError {
     Draining,
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
     Overloaded(AckLevel),
+    #[error("the cluster is overloaded (bottleneck: {}); retry later, or push less", .0.bottleneck.as_str())]
+    Throttled(Throttled),
     #[error(transparent)]
     Topic(#[from] LookupError),
     #[error("no store of bucket {0} can be reached in this datacenter")]
@@ -125,6 +129,7 @@ impl PushError {
             | Self::StorageFull(_)
             | Self::Draining
             | Self::Overloaded(_)
+            | Self::Throttled(_)
             | Self::Topic(_)
             | Self::NoCoordinator(_)
             | Self::NotSent
@@ -156,14 +161,15 @@ impl PushError {
         )
     }
 
-    /// Returns whether a missing permission, a quota or a wrong partition has caused the error. The client will send the
-    /// message again, so no later one of its stream may be stored.
+    /// Returns whether a missing permission, a quota, overload or a wrong partition has caused the error. The client will
+    /// send the message again, so no later one of its stream may be stored.
     pub(crate) fn stops_stream(&self) -> bool {
         matches!(
             self,
             Self::Denied(_)
                 | Self::WrongPartition(_)
                 | Self::OverQuota(_)
+                | Self::Throttled(_)
                 | Self::StorageFull(_)
                 | Self::Topic(LookupError::CreationDenied { .. } | LookupError::OverQuota(_))
         )
@@ -201,6 +207,7 @@ impl From<PushError> for Status {
             PushError::PartitionsChanged => unavailable(reason::STALE),
             PushError::Draining => unavailable(reason::DRAINING),
             PushError::Overloaded(_) => status::overloaded(message, RETRY_AFTER),
+            PushError::Throttled(throttled) => status::overloaded(message, throttled.retry_after),
             PushError::Topic(LookupError::Overloaded(_)) => {
                 status::overloaded(format!("{message} at this push server"), RETRY_AFTER)
             }

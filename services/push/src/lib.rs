@@ -41,6 +41,7 @@ mod spans;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod topic_service;
 mod unary;
 mod upload;
@@ -49,6 +50,7 @@ mod writers;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -90,53 +92,58 @@ pub enum StartError {
 ///
 /// # Errors
 /// Returns [`StartError::Options`] if `options` is invalid. No task has been started in that case.
-#[allow(clippy::unused_async, reason = "all services share this signature")]
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
-) -> Result<Service, StartError> {
-    options.validate().map_err(StartError::Options)?;
-    let admission = Admission::new(&options, shutdown);
-    let coordinators = Coordinators::start(&ctx);
-    let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
-    let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
-    let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
-    let quotas = QuotaTracker::new(ctx.map.clone());
-    let storage = StorageQuotas::start(&ctx);
-    let metrics = Metrics::new(metrics, storage.clone());
-    let context = Arc::new(PushContext {
-        writers: Writers::new(ctx.clone(), coordinators.clone(), metrics.clone()),
-        lanes: LaneBarriers::new(coordinators.clone()),
-        gaps: stream::Gaps::new(),
-        replicas: Replicas::new(&ctx),
-        metrics,
-        authorizer: Authorizer::new(ctx.map.clone()),
-        stream_quotas: quotas.for_streams(),
-        quotas,
-        started_at: Instant::now(),
-        node: ctx,
-        options,
-        storage,
-        admission,
-        topics,
-        coordinators,
-    });
-    let (ready, drained) = (context.clone(), context.admission.clone());
-    let guard = ClientGuard::new(
-        context.node.map.clone(),
-        context.node.identity.datacenter.clone(),
-        context.metrics.quota_rejections(),
-    );
-    let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
-    Ok(Service {
-        internal: Router::new(),
-        public: Arc::new(PushHandlers(context)).into_router(guard).merge(topic_methods),
-        status: Arc::new(GetStatusResponse::default),
-        ready: Arc::new(move || {
-            !ready.admission.is_draining() && is_in_service(&ready.node) && ready.coordinators.any_reachable()
-        }),
-        drained: Box::pin(async move { drained.wait_for_calls().await }),
+) -> BoxFuture<'_, Result<Service, StartError>> {
+    Box::pin(async move {
+        options.validate().map_err(StartError::Options)?;
+        let admission = Admission::new(&options, shutdown);
+        // A push server calls no other datacenter, so it cannot measure this.
+        ctx.batching.record_round_trip(ctx.map().round_trip_worst());
+        let coordinators = Coordinators::start(&ctx);
+        let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
+        let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
+        let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
+        let quotas = QuotaTracker::new(ctx.map.clone());
+        let storage = StorageQuotas::start(&ctx);
+        let metrics = Metrics::new(metrics, storage.clone());
+        let context = Arc::new(PushContext {
+            writers: Writers::new(ctx.clone(), coordinators.clone(), metrics.clone()),
+            lanes: LaneBarriers::new(coordinators.clone()),
+            gaps: stream::Gaps::new(),
+            replicas: Replicas::new(&ctx),
+            metrics,
+            authorizer: Authorizer::new(ctx.map.clone()),
+            stream_quotas: quotas.for_streams(),
+            quotas,
+            started_at: Instant::now(),
+            node: ctx,
+            options,
+            storage,
+            admission,
+            topics,
+            coordinators,
+        });
+        let (ready, drained) = (context.clone(), context.admission.clone());
+        let guard = ClientGuard::new(
+            context.node.map.clone(),
+            context.node.identity.datacenter.clone(),
+            context.metrics.quota_rejections(),
+        );
+        let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
+        Ok(Service {
+            internal: Router::new(),
+            public: Arc::new(PushHandlers(context)).into_router(guard).merge(topic_methods),
+            status: Arc::new(GetStatusResponse::default),
+            ready: Arc::new(move || {
+                !ready.admission.is_draining()
+                    && is_in_service(&ready.node)
+                    && ready.coordinators.any_reachable()
+            }),
+            drained: Box::pin(async move { drained.wait_for_calls().await }),
+        })
     })
 }

@@ -1,8 +1,9 @@
 //! The connection to one store: a single Append stream that all pushes share and that is reopened when it breaks.
 //!
 //! Each caller's batches are sent in the order in which they were queued. Appends that are already queued share a frame,
-//! and small ones a batch, but there is no linger. Results are matched to callers by tag. When the stream breaks, the
-//! outcome of records already put into a frame is unknown, and all other records are rejected as "not stored".
+//! and small ones a batch. On a busy server, single pushes wait for the next tick. Results are matched to callers by tag.
+//! When the stream breaks, the outcome of records already put into a frame is unknown, and all other records are rejected
+//! as "not stored".
 
 mod frame;
 mod pending;
@@ -16,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
-use trunkline_ports::{NodeContext, Span};
+use trunkline_ports::{Batching, NodeContext, Pressure, Resource, Span};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::process::next_multiple;
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
@@ -24,13 +25,17 @@ use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::{AppendRequest, AppendResponse, TaggedBatch, store_service};
 
-use crate::append::{Append, AppendStreamId};
+use crate::append::{Append, AppendContent, AppendStreamId};
+use crate::batch::Batch;
 use crate::error::{PushError, level_name};
+use crate::throttle::Throttle;
 use frame::Frame;
 use pending::PendingAppends;
 
 /// Maximum number of appends queued for a link's task. Admission control bounds their bytes.
 const APPENDS_QUEUED_MAX: usize = 1_024;
+/// Single pushes stop waiting for a tick when there are this many, because they then share the cost of a frame well enough.
+const LINGERING_MAX: usize = 8;
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The state of the connection to a store.
@@ -68,6 +73,7 @@ pub(crate) struct Link {
     /// The highest `AppendResponse.foreign_writes` of the current stream.
     foreign_writes: Arc<AtomicU64>,
     state: watch::Receiver<LinkState>,
+    throttle: Throttle,
     _task: TaskGuard,
 }
 
@@ -76,13 +82,16 @@ impl Link {
         let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let foreign_writes = Arc::new(AtomicU64::new(0));
+        let throttle = Throttle::new(ctx);
         let task = LinkTask {
+            throttle: throttle.clone(),
             ctx: ctx.clone(),
             peer: Peer::new(store.address.as_str(), TrafficClass::Records),
             node: store.id,
             queue,
             foreign_writes: foreign_writes.clone(),
             state: state_tx,
+            lingering: Vec::new(),
             pending: PendingAppends::default(),
             streams_opened: 0,
         };
@@ -93,6 +102,7 @@ impl Link {
             appends,
             foreign_writes,
             state,
+            throttle,
             _task: task.abort_on_drop(),
         }
     }
@@ -103,6 +113,10 @@ impl Link {
 
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    pub(crate) fn throttle(&self) -> &Throttle {
+        &self.throttle
     }
 
     pub(crate) fn state(&self) -> LinkState {
@@ -157,6 +171,9 @@ struct LinkTask {
     queue: mpsc::Receiver<Queued>,
     foreign_writes: Arc<AtomicU64>,
     state: watch::Sender<LinkState>,
+    throttle: Throttle,
+    /// The appends that wait for the next tick.
+    lingering: Vec<Queued>,
     pending: PendingAppends,
     streams_opened: u64,
 }
@@ -168,6 +185,8 @@ impl LinkTask {
             let Err(error) = self.run_stream(&mut dialer).await;
             tracing::debug!(store = %self.node, %error, "the append stream has failed");
             self.pending.mark_all_lost();
+            self.lingering.drain(..).for_each(Queued::reject);
+            self.throttle.set_store_pressure(Pressure::default());
             self.state.send_replace(LinkState::Down);
             reject_during(&mut self.queue, dialer.back_off(), Queued::reject).await;
         }
@@ -186,11 +205,19 @@ impl LinkTask {
         self.foreign_writes.store(0, Ordering::Relaxed);
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
+        // Without a WAN, a tick would be most of a push's latency.
+        let has_wan = self.ctx.map().round_trip_worst() >= Batching::DEFAULT_INTERVAL_MAX;
+        let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         loop {
+            let is_lingering = !self.lingering.is_empty();
             // A store applies backpressure by not reading, so appends stay in the queue until they can be sent.
             let next_append = async {
                 outbound.ready().await?;
-                self.queue.recv().await.ok_or(StreamError::Closed)
+                tokio::select! {
+                    biased;
+                    () = &mut tick, if is_lingering => Ok(None),
+                    queued = self.queue.recv() => queued.map(Some).ok_or(StreamError::Closed),
+                }
             };
             tokio::select! {
                 biased;
@@ -199,36 +226,61 @@ impl LinkTask {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
                 }
-                first = next_append => {
-                    let batches = self.build_frame(first?, stream);
-                    if !batches.is_empty() {
-                        outbound.send(&AppendRequest { hello: None, batches }).await?;
+                next = next_append => {
+                    let next = next?;
+                    let may_linger = has_wan && next.as_ref().is_some_and(|next| self.may_linger(&next.append));
+                    self.lingering.extend(next);
+                    if !may_linger {
+                        let batches = self.build_frame(stream);
+                        if !batches.is_empty() {
+                            outbound.send(&AppendRequest { hello: None, batches }).await?;
+                        }
+                    } else if !is_lingering {
+                        tick.as_mut().reset(self.ctx.batching.next_tick(Instant::now()));
                     }
                 }
             }
         }
     }
 
+    /// Returns whether `append` waits for the next tick. The stores then write and replicate it together with its
+    /// neighbors. Batches and streams are efficient as they are, and the other levels wait for ticks later.
+    fn may_linger(&self, append: &Append) -> bool {
+        let is_single = matches!(&append.content, AppendContent::Batches { batches, .. } if matches!(batches[..], [Batch::Small(_)]));
+        is_single
+            && append.push_stream == 0
+            && append.level < AckLevel::Ordered
+            && self.lingering.len() + 1 < LINGERING_MAX
+            && self.ctx.batching.is_busy()
+    }
+
     fn on_response(&mut self, response: AppendResponse) {
+        let resource = Resource::ALL.get(response.pressure_resource as usize).copied().unwrap_or_default();
+        self.throttle.set_store_pressure(Pressure { resource, percent: response.pressure_percent });
         self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
         if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);
         }
     }
 
-    /// Puts `first` and further queued appends into one frame. Rejects those that were meant for an earlier stream.
-    fn build_frame(&mut self, first: Queued, stream: AppendStreamId) -> Vec<TaggedBatch> {
-        let (mut frame, mut next) = (Frame::default(), Some(first));
+    /// Puts the lingering appends and further queued ones into one frame. Rejects those that were meant for an earlier
+    /// stream.
+    fn build_frame(&mut self, stream: AppendStreamId) -> Vec<TaggedBatch> {
+        let (mut frame, mut lingering) = (Frame::default(), self.lingering.drain(..));
         // Appends can share a batch, so the lowest count applies to all.
-        let mut lowest = u64::MAX;
-        while let Some(Queued { append, foreign_writes }) = next {
-            if append.stream == stream {
+        let (mut lowest, now) = (u64::MAX, Instant::now());
+        while let Some(Queued { append, foreign_writes }) =
+            lingering.next().or_else(|| if frame.is_full() { None } else { self.queue.try_recv().ok() })
+        {
+            // A stream's batch is sent even after its deadline, because the next one must not overtake it.
+            if append.push_stream == 0 && append.deadline <= now {
+                append.reject_with(&PushError::TimedOutBeforeSend("sending to the coordinator"));
+            } else if append.stream == stream {
                 lowest = lowest.min(foreign_writes);
                 frame.add(append);
             } else {
                 append.reject();
             }
-            next = if frame.is_full() { None } else { self.queue.try_recv().ok() };
         }
         let mut batches = frame.finish(&mut self.pending);
         batches.iter_mut().filter(|batch| batch.fenced).for_each(|batch| batch.foreign_writes = lowest);

@@ -11,6 +11,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::storage_quotas::StorageQuotas;
+use trunkline_ports::Resource;
 use trunkline_runtime::metrics::collector;
 
 use crate::error::level_name;
@@ -30,6 +31,11 @@ struct LevelLabels {
     level: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct BottleneckLabels {
+    bottleneck: &'static str,
+}
+
 /// Handles to the push server's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
@@ -39,6 +45,7 @@ pub(crate) struct Metrics {
     streams: Gauge,
     quota_rejections: Counter,
     quota_pauses: Counter,
+    throttled: Family<BottleneckLabels, Counter>,
     write_conflicts: Counter,
     remote_appends: Counter,
 }
@@ -52,6 +59,7 @@ impl Metrics {
             streams: Gauge::default(),
             quota_rejections: Counter::default(),
             quota_pauses: Counter::default(),
+            throttled: Family::default(),
             write_conflicts: Counter::default(),
             remote_appends: Counter::default(),
         };
@@ -63,6 +71,12 @@ impl Metrics {
                 metrics.messages.get_or_create(&PushLabels { level, outcome }).inc_by(0);
             }
         }
+        for resource in Resource::ALL {
+            metrics.throttled.get_or_create(&BottleneckLabels { bottleneck: resource.as_str() }).inc_by(0);
+        }
+        let help =
+            "Times that overload has made a Push fail or a PushStream pause, by the resource that was short";
+        registry.register("push_throttled", help, metrics.throttled.clone());
         registry.register(
             "push_messages",
             "Pushed messages, by the requested ack level and the result",
@@ -148,6 +162,11 @@ impl Metrics {
     /// Counts a pause of a stream that has exceeded a rate quota.
     pub(crate) fn record_quota_pause(&self) {
         self.quota_pauses.inc();
+    }
+
+    /// Counts a rejected push, or a pause of a stream, that a shortage of `bottleneck` has caused.
+    pub(crate) fn record_throttled(&self, bottleneck: Resource) {
+        self.throttled.get_or_create(&BottleneckLabels { bottleneck: bottleneck.as_str() }).inc();
     }
 
     /// Counts a batch that the fence has discarded.

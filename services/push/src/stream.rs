@@ -10,7 +10,7 @@
 //!
 //! A missing permission (see [`access`]), the quota of a prefix, a wrong partition or the loss of all stores ends the stream
 //! instead of rejecting single messages, so that no message is stored after one that the client must send again. A rate
-//! quota pauses the reader, because messages on a new stream could overtake earlier ones.
+//! quota or overload pauses the reader, because messages on a new stream could overtake earlier ones.
 //!
 //! With `whole_batches`, most errors stop only their partition; see [`whole`].
 

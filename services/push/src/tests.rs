@@ -5,6 +5,7 @@ mod batches;
 mod compacted;
 mod large;
 mod metadata_quotas;
+mod overload;
 mod partitions;
 mod permissions;
 mod prefix_quotas;

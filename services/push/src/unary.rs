@@ -25,6 +25,7 @@ use crate::partitions::{self, Chooser, Part, Target, partition_id};
 use crate::producers::ProducerScope;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
+use crate::throttle::{Demand, Throttle};
 use crate::validate::{self, ContentSummary};
 use crate::writers::resend_deadline;
 
@@ -148,7 +149,12 @@ async fn push_request(
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
     let (chooser, encoder) = (Chooser::new(ctx, &topic), Encoder::new(&topic, now, &mut producers));
-    let (permit, summary, mut parts) = match content {
+    let take_turn = |partitions: &[Partition], messages, bytes| {
+        let stores = ctx.throttles(&topic, partitions.iter().copied());
+        let admitted = Throttle::admit(&stores, Demand::new(owner.id(), messages, bytes, stores.len()));
+        admitted.inspect_err(|why| ctx.metrics.record_throttled(why.bottleneck)).map_err(PushError::Throttled)
+    };
+    let (turn, permit, summary, mut parts) = match content {
         Content::Messages(messages) => {
             for (index, message) in messages.iter().enumerate() {
                 validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
@@ -156,6 +162,7 @@ async fn push_request(
             }
             let chosen = chooser.of_messages((0..).zip(&messages))?;
             let bytes: usize = messages.iter().map(validate::size).sum();
+            let turn = take_turn(&chosen, messages.len(), bytes)?;
             let permit =
                 ctx.admission.try_acquire(owner, level, messages.len(), bytes, entry_bytes(&messages))?;
             ctx.storage.admit(
@@ -165,19 +172,21 @@ async fn push_request(
             )?;
             ctx.record_push(caller, &target.name, messages.len(), bytes);
             let summary = ContentSummary::of_messages(&messages);
-            (permit, summary, partitions::split(encoder, (0..).zip(messages), &chosen))
+            (turn, permit, summary, partitions::split(encoder, (0..).zip(messages), &chosen))
         }
         Content::Encoded(batch) => {
             let mut part =
                 Part::of_one_batch(chooser.of_batch(batch.fields()[0].partition)?, batch.members(0));
+            let turn = take_turn(&[part.partition], batch.count(), batch.encoded_bytes())?;
             let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
             ctx.storage.admit(&target.name, topic.id, [batch.to_store()])?;
             ctx.record_push(caller, &target.name, batch.count(), batch.uncompressed_bytes());
             let summary = batch.summary();
             part.batches.push(encoder.wrap(*batch));
-            (permit, summary, vec![part])
+            (turn, permit, summary, vec![part])
         }
     };
+    turn.wait().await;
     let push = UnaryPush { ctx, caller, target, level, summary, permit, deadline, resend_until };
     let mut runs = Vec::with_capacity(parts.len());
     for part in &mut parts {

@@ -2,16 +2,21 @@
 //!
 //! The message is not stored until its record is appended, so every error here is marked "not stored".
 
+use tokio::time::timeout;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::PayloadChunk;
 use trunkline_cluster::append::Upload;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Caller;
+use trunkline_types::limits::PAYLOAD_IDLE_MAX;
 use trunkline_types::{Checksum, TopicId, checksum};
 use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::ChunkedPayload;
 
+use crate::admission::Owner;
 use crate::error::PushError;
+use crate::link::Link;
+use crate::throttle::{Demand, Throttle};
 
 /// The upload of a payload that a client sends. Dropping it discards the chunks unless a record refers to them.
 #[derive(Debug)]
@@ -21,22 +26,25 @@ pub(crate) struct ClientUpload {
     payload: ChunkedPayload,
     /// The running checksum of the whole payload.
     payload_checksum: Checksum,
+    throttle: Throttle,
+    tenant: u64,
 }
 
 impl ClientUpload {
     /// Opens an upload and waits until the store accepts it.
     pub(crate) async fn begin(
         ctx: &NodeContext,
-        address: &str,
+        store: &Link,
         topic: TopicId,
         caller: &Caller,
         bytes: u64,
         chunk_bytes: u32,
     ) -> Result<Self, PushError> {
-        let opening = Upload::open(ctx, address, topic, caller.principal_tag(), bytes, chunk_bytes);
+        let opening = Upload::open(ctx, store.address(), topic, caller.principal_tag(), bytes, chunk_bytes);
         let upload = opening.await.map_err(PushError::rejected)?;
         let payload = ChunkedPayload { bytes, chunk_bytes, ..ChunkedPayload::default() };
-        Ok(Self { upload, payload, payload_checksum: Checksum::default() })
+        let (throttle, tenant) = (store.throttle().clone(), Owner::new(caller, topic).id());
+        Ok(Self { upload, payload, payload_checksum: Checksum::default(), throttle, tenant })
     }
 
     /// See [`Upload::id`].
@@ -71,6 +79,9 @@ impl ClientUpload {
         {
             return Err(PushError::Invalid(invalid("chunk.payload_checksum", "does not fit the payload")));
         }
+        // The store ends an upload that pauses for too long.
+        let turn = self.throttle.pace(Demand::new(self.tenant, 0, chunk.data.len(), 1), |_| ());
+        let _ = timeout(PAYLOAD_IDLE_MAX / 4, turn).await;
         self.upload.send(chunk.data, sum).await.map_err(PushError::rejected)
     }
 

@@ -2,8 +2,8 @@
 //! current dispatcher, and each consumer group's members and offsets.
 //!
 //! The logic is in the state machine [`trunkline_delivery::position`], which every voter runs. This service
-//! never sees messages. The path of a commit: `service` decodes it, `groups` proposes it, `machine` applies it
-//! on every voter, and `service` returns the result.
+//! never sees messages. The path of a commit: `commits` decodes it, `groups` proposes it, `machine` applies it
+//! on every voter, and `commits` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
 //! - `hours`: counts the hours after which offsets expire.
@@ -11,6 +11,7 @@
 //! - `offsets`: serves the calls that concern consumer groups.
 //! - `sweep`: removes the subscriptions and offsets of deleted topics.
 
+mod commits;
 mod convert;
 mod error;
 mod groups;
@@ -26,6 +27,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use trunkline_ports::services::{OffsetService as _, PositionService as _};
 use trunkline_ports::{Consensus, NodeContext};
@@ -43,27 +45,29 @@ use service::PositionServer;
 ///
 /// # Errors
 /// Returns [`StartError`] if a group cannot be started from its state on disk.
-pub async fn start(
+pub fn start(
     ctx: NodeContext,
     consensus: Arc<dyn Consensus>,
     metrics: &mut Registry,
-) -> Result<Service, StartError> {
-    let metrics = Metrics::new(metrics);
-    let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
-    ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
-    let (status, ready) = (groups.clone(), groups.clone());
-    ctx.process.spawn("hours", hours::run(groups.clone()));
-    ctx.process.spawn("idle", idle::run(ctx.clone(), groups.clone()));
-    ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
-    Ok(Service {
-        internal: groups
-            .feed
-            .router(&ctx)
-            .merge(Arc::new(OffsetServer::new(ctx.clone(), groups.clone())).into_router())
-            .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
-        public: Router::new(),
-        status: Arc::new(move || status.status()),
-        ready: Arc::new(move || ready.all_have_leaders(&ctx)),
-        drained: Box::pin(async move { consensus.transfer_all().await }),
+) -> BoxFuture<'_, Result<Service, StartError>> {
+    Box::pin(async move {
+        let metrics = Metrics::new(metrics);
+        let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
+        ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
+        let (status, ready) = (groups.clone(), groups.clone());
+        ctx.process.spawn("hours", hours::run(groups.clone()));
+        ctx.process.spawn("idle", idle::run(ctx.clone(), groups.clone()));
+        ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
+        Ok(Service {
+            internal: groups
+                .feed
+                .router(&ctx)
+                .merge(Arc::new(OffsetServer::new(ctx.clone(), groups.clone())).into_router())
+                .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
+            public: Router::new(),
+            status: Arc::new(move || status.status()),
+            ready: Arc::new(move || ready.all_have_leaders(&ctx)),
+            drained: Box::pin(async move { consensus.transfer_all().await }),
+        })
     })
 }

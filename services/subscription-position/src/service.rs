@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::{Message as _, status};
+use trunkline_api::Message as _;
 use trunkline_delivery::position::{
-    Acquire, ApplyResult, Commit, Create, Delete, Entry, RecordRedrives, Redrives, Seek, Update,
+    Acquire, ApplyResult, Create, Delete, Entry, RecordRedrives, Redrives, Seek, Update,
 };
 use trunkline_delivery::token::TokenKey;
 use trunkline_ports::NodeContext;
@@ -15,17 +14,17 @@ use trunkline_ports::services::PositionService;
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
 use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, Partition, TopicId};
-use trunkline_wire::convert::{Malformed, dead_letter_keys};
-use trunkline_wire::internal::commit_outcome::Outcome;
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
-    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
-    CommitResponse, CreateSubscriptionRequest, CreateSubscriptionResponse, DeleteSubscriptionRequest,
-    DeleteSubscriptionResponse, Envelope, FindSubscriptionRequest, FindSubscriptionResponse, LowestPosition,
-    LowestPositionsRequest, LowestPositionsResponse, PositionListRequest, PositionListResponse,
-    RecordRedrivesRequest, RecordRedrivesResponse, SeekSubscriptionRequest, SeekSubscriptionResponse,
-    UpdateSubscriptionRequest, UpdateSubscriptionResponse,
+    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CreateSubscriptionRequest,
+    CreateSubscriptionResponse, DeleteSubscriptionRequest, DeleteSubscriptionResponse, Envelope,
+    FindSubscriptionRequest, FindSubscriptionResponse, LowestPosition, LowestPositionsRequest,
+    LowestPositionsResponse, PositionListRequest, PositionListResponse, RecordRedrivesRequest,
+    RecordRedrivesResponse, SeekSubscriptionRequest, SeekSubscriptionResponse, UpdateSubscriptionRequest,
+    UpdateSubscriptionResponse,
 };
 
+use crate::commits::commit_all;
 use crate::convert;
 use crate::error::PositionError;
 use crate::groups::{GroupMember, PositionGroups};
@@ -128,11 +127,6 @@ impl PositionService for PositionServer {
         Ok(AcquireResponse { acquired, subscription: Some(convert::encode_full(&subscription)) })
     }
 
-    /// Proposes all commits concurrently, so that they share frames and fsyncs, and responds when all have
-    /// completed.
-    ///
-    /// Errors are reported per commit. If this voter could process none of them, the whole call fails, so
-    /// that the caller tries another voter.
     async fn commit_all(
         &self,
         context: CallContext,
@@ -140,14 +134,7 @@ impl PositionService for PositionServer {
     ) -> Result<CommitAllResponse, PositionError> {
         let until = self.admit(&context, request.envelope.as_ref())?;
         at_most("commits", request.commits.len(), COMMITS_PER_CALL_MAX)?;
-        let mut results =
-            join_all(request.commits.into_iter().map(|commit| self.commit(commit, until))).await;
-        if results.iter().all(|result| result.as_ref().is_err_and(PositionError::is_retryable_elsewhere))
-            && let Some(Err(first)) = results.drain(..).next()
-        {
-            return Err(first);
-        }
-        Ok(CommitAllResponse { outcomes: results.into_iter().map(outcome).collect() })
+        Ok(CommitAllResponse { outcomes: commit_all(&self.ctx, &self.groups, request.commits, until).await? })
     }
 
     async fn seek_subscription(
@@ -356,37 +343,6 @@ impl PositionServer {
         self.groups.propose(member, "topic_deleted", &Entry::TopicDeleted(holder), until).await.map(drop)
     }
 
-    async fn commit(&self, request: CommitRequest, until: Instant) -> Result<CommitResponse, PositionError> {
-        let partitions = convert::partition_commits(&request)?;
-        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
-        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
-        let entry = Entry::Commit(Commit {
-            topic_id,
-            consumer: consumer.clone(),
-            instance: request.instance,
-            generation: Generation(request.generation),
-            fencing_token: FencingToken(request.fencing_token),
-            partitions,
-            dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
-            holds_messages: request.holds_messages,
-            errors: convert::errors(&request.delivery_counts),
-        });
-        let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
-            ApplyResult::Committed => None,
-            ApplyResult::Fenced(subscription) => Some(convert::encode_owner(&subscription)),
-            ApplyResult::NotFound => return Err(self.reject("commit", PositionError::NotFound)),
-            ApplyResult::TooManyRanges => return Err(self.reject("commit", PositionError::TooManyRanges)),
-            other => return Err(PositionError::Unexpected(Box::new(other))),
-        };
-        self.groups
-            .metrics
-            .record_proposal("commit", if subscription.is_none() { "applied" } else { "rejected" });
-        // The revision is read from the current state and not from this entry, so it is as recent as this
-        // voter.
-        let revision = member.state.read().find(topic_id, &consumer).map_or(0, |current| current.revision);
-        Ok(CommitResponse { committed: subscription.is_none(), subscription, revision })
-    }
-
     /// Counts a rejected proposal and returns `error`.
     fn reject(&self, call: &'static str, error: PositionError) -> PositionError {
         self.groups.metrics.record_proposal(call, "rejected");
@@ -406,12 +362,4 @@ pub(crate) fn admit(
 
 pub(crate) fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
     if count > max { Err(PositionError::TooMany { field, count, max }) } else { Ok(()) }
-}
-
-fn outcome(result: Result<CommitResponse, PositionError>) -> CommitOutcome {
-    let outcome = match result {
-        Ok(response) => Outcome::Response(response),
-        Err(error) => Outcome::Rejected(status::to_message(&error.into())),
-    };
-    CommitOutcome { outcome: Some(outcome) }
 }

@@ -346,6 +346,11 @@ async fn commit_all_reports_outcomes_individually() {
     let gone = CommitRequest { consumer: "gone".to_owned(), ..commit(1, 5, 9) };
     let commits = vec![commit(1, 5, 9), commit(0, 9, 10), commit(1, 9, 5), gone];
     let all = |commits| CommitAllRequest { envelope: cluster.envelope(), commits };
+    let applied =
+        || (cluster.voters[2].service.status)().groups.iter().map(|group| group.applied).sum::<u64>();
+    let before = applied();
+    let repeated = cluster.call(2, COMMIT_ALL, &all(vec![commit(1, 5, 9); 100])).await.unwrap();
+    assert_eq!((repeated.outcomes.len(), applied() - before), (100, 1), "the commits share an entry");
     let response = cluster.call(2, COMMIT_ALL, &all(commits)).await.unwrap();
     let outcomes: Vec<_> = response.outcomes.into_iter().map(|outcome| outcome.outcome.unwrap()).collect();
     let [

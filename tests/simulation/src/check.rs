@@ -151,6 +151,12 @@ pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = Invariant {
     name: "deletions reach the storage",
     description: "Once the faults have ended, no store keeps a batch of a deleted topic, or a large payload without its record.",
 };
+/// Checked by [`crate::overload`], because it needs a CPU, disks and links that take time.
+pub(crate) const OVERLOAD_IS_SHED: Invariant = Invariant {
+    id: "G25",
+    name: "overload is shed",
+    description: "An overloaded cluster rejects the excess, delivers most of its capacity, keeps its leaders and its small tenants, repeats no work, and is normal within 10 s.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -219,6 +225,7 @@ pub fn is_violation(finding: &str) -> bool {
         &REVOCATIONS_HOLD,
         &UPGRADES_ARE_SAFE,
         &DELETIONS_REACH_THE_STORAGE,
+        &OVERLOAD_IS_SHED,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

@@ -14,7 +14,7 @@ use trunkline_ports::{DiskFill, Identity};
 use trunkline_runtime::Service;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
-    Client, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
+    Client, Machine, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
 };
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, SupportedVersions, hash64};
 use trunkline_wire::internal::GetStatusResponse;
@@ -50,6 +50,8 @@ pub struct Cluster {
     /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
     gateways: Gateways,
+    /// The machine of all nodes, or `None` if their tasks take no time.
+    machine: Option<Machine>,
 }
 
 struct Disk {
@@ -151,7 +153,13 @@ impl Cluster {
             clock_offsets_ms: BTreeMap::new(),
             clients: world.network.process("clients", &map.datacenters[0].name),
             gateways: Gateways::new(&world.random),
+            machine: None,
         }
+    }
+
+    /// Makes all nodes share the CPU of `machine`, from their next start on.
+    pub fn run_on(&mut self, machine: Machine) {
+        self.machine = Some(machine);
     }
 
     /// Starts every node that is not running, and waits until all nodes are ready.
@@ -283,7 +291,8 @@ impl Cluster {
         disk.starts += 1;
         self.world.log(format_args!("{name} starts, {}", disk.starts));
         let storage = disk.storage.reopen();
-        let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
+        let mut started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
+        self.machine.iter().for_each(|machine| machine.host(&mut started));
         started.process.set_clock_offset_ms(clock_offset_ms);
         let address = node.address.clone();
         let learner = disk.map.updater(started.map_sender(), self.map.clone());

@@ -70,6 +70,7 @@ impl Fixture {
             traces: Traces::default(),
             data_access: trunkline_rpc::DataAccessLog::default(),
             batching: Batching::default(),
+            load: trunkline_ports::Load::default(),
             map: cache.watch(),
         };
         let committed = cache.clone();

@@ -66,6 +66,11 @@ impl ServiceHooks {
             feature_versions: Some(ctx.feature_versions()),
             map_committed: self.map_committed(),
             ready: self.is_ready(shutdown),
+            bottleneck: ctx
+                .load
+                .bottleneck()
+                .map(|resource| resource.as_str().to_owned())
+                .unwrap_or_default(),
             version: format!("{} ({:.8})", env!("CARGO_PKG_VERSION"), env!("TRUNKLINE_BUILT_COMMIT")),
             ..service_status
         }

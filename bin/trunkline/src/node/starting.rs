@@ -19,6 +19,7 @@ use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
 use super::hooks::ServiceHooks;
 use super::services::{MapCommitted, ServiceDeps, StartedService};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
+use crate::cpu_load::register_pressure;
 use crate::environment::{Environment, NodeSpec};
 use crate::events::log_retirement;
 use crate::features;
@@ -104,8 +105,6 @@ pub(super) fn node_context(
     };
     let network = env.node_network(&process, &spec.datacenter, spec.role);
     let traces = env.tracer.traces(&spec.name);
-    let batching = env.options.batching.policy();
-    env.cpu_load.register(&spec.name, batching.clone());
     let data_access = env.data_access.clone();
     NodeContext {
         identity: Arc::new(identity),
@@ -113,7 +112,8 @@ pub(super) fn node_context(
         network,
         traces,
         data_access,
-        batching,
+        batching: env.cpu_load.batching.clone(),
+        load: env.cpu_load.node_load(),
         map: cache.watch(),
     }
 }
@@ -189,6 +189,7 @@ impl ServiceStarter {
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels);
         self.env.events.peers(&identity.datacenter).register(&mut registry);
         features::register(&self.ctx, &mut registry);
+        register_pressure(&self.ctx.load, &mut registry);
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }

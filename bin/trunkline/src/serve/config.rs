@@ -76,6 +76,8 @@ pub struct Config {
     pub timeouts: crate::options::Timeouts,
     /// When nodes batch their network traffic and disk writes.
     pub batching: crate::options::Batching,
+    /// When nodes count as overloaded, so that pushes are throttled.
+    pub overload: crate::options::Overload,
     /// Settings of RocksDB, for the roles message-store, message-id and subscription-position.
     pub storage: trunkline_storage::Options,
     /// Settings of the Raft groups, for the roles message-id and subscription-position.
@@ -495,6 +497,7 @@ impl Config {
             probe: self.probe.clone(),
             timeouts: self.timeouts.clone(),
             batching: self.batching.clone(),
+            overload: self.overload.clone(),
             storage: self.storage.clone(),
             consensus: self.consensus.clone(),
             http: self.http.clone(),

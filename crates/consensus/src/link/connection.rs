@@ -14,6 +14,7 @@ use trunkline_cluster::stream::{
     Dialer, Inbound, Outbound, StreamError, expect_node, reject_during, standby_timeout,
 };
 use trunkline_ports::{Batching, GroupSchedules, NodeContext};
+use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
@@ -40,6 +41,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     pub(super) received_at: Option<Instant>,
+    /// When the first message since `received_at` was sent that needs a response.
+    pub(super) awaited_since: Option<Instant>,
     /// `true` from the start of a probe until the peer's next message.
     pub(super) is_probing: bool,
 }
@@ -47,7 +50,7 @@ pub(super) struct Contact {
 impl Contact {
     /// Records a message from the peer. Returns whether it has ended a probe.
     fn record(&mut self) -> bool {
-        self.received_at = Some(Instant::now());
+        (self.received_at, self.awaited_since) = (Some(Instant::now()), None);
         std::mem::take(&mut self.is_probing)
     }
 }
@@ -83,7 +86,7 @@ pub(super) async fn run(
                 let Err(error) = tokio::select! {
                     biased;
                     ended = read(inbound, &pending, on_message, on_round_trip) => ended,
-                    ended = write(outbound, &mut queue, contact.subscribe(), &pending, &ctx.batching, &guard) => ended,
+                    ended = write(outbound, &mut queue, &contact, &pending, &ctx.batching, &guard) => ended,
                     () = probe_timeout(contact.subscribe()) => Err(StreamError::Unresponsive),
                 };
                 is_up.send_replace(false);
@@ -119,7 +122,7 @@ async fn connect(
 async fn probe_timeout(mut contact: watch::Receiver<Contact>) {
     let wait = failure_timeout().saturating_sub(HEARTBEAT_INTERVAL);
     while contact.wait_for(|contact| contact.is_probing).await.is_ok() {
-        if tokio::time::timeout(wait, contact.changed()).await.is_err() {
+        if peer_timeout(wait, contact.changed()).await.is_none() {
             return;
         }
     }
@@ -150,25 +153,30 @@ async fn read(
     }
 }
 
-/// Sends batches of requests, or keepalives if there are none, until the link or the stream closes.
+/// Sends batches of requests until the link or the stream closes. Sends keepalives while there are no requests, or while
+/// none gets a response, for example because the peer's disk is slow.
 async fn write(
     mut outbound: Outbound<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
-    mut contact: watch::Receiver<Contact>,
+    contact: &watch::Sender<Contact>,
     pending: &PendingRequests,
     batching: &Batching,
     guard: &RollbackGuard,
 ) -> Result<Infallible, StreamError> {
     let (mut sent_at, mut writes, mut had_written) = (Instant::now(), guard.writes(), false);
     let mut notifications = GroupSchedules::default();
+    let (mut probes, mut keepalive_sent_at) = (contact.subscribe(), sent_at);
     loop {
         let keepalive_at = match pending.busy_since() {
-            Some(_) => Instant::now() + HEARTBEAT_INTERVAL,
+            Some(since) => {
+                contact.borrow().received_at.unwrap_or(since).max(since).max(keepalive_sent_at)
+                    + HEARTBEAT_INTERVAL
+            }
             None => align_timer(Instant::now() + IDLE_CHECK_INTERVAL),
         };
         let message = tokio::select! {
             biased;
-            () = next_probe(&mut contact) => RaftFrames::default(),
+            () = next_probe(&mut probes) => RaftFrames::default(),
             first = queue.recv() => {
                 let first = first.ok_or(StreamError::Closed)?;
                 let first = linger(first, queue, batching, &notifications).await;
@@ -192,6 +200,13 @@ async fn write(
         };
         if message.frames.is_empty() {
             pending.register_keepalive();
+            keepalive_sent_at = Instant::now();
+        }
+        if message.frames.is_empty() || message.frames.iter().any(|frame| frame.id != NO_RESPONSE_ID) {
+            contact.send_if_modified(|contact| {
+                contact.awaited_since.get_or_insert_with(Instant::now);
+                false
+            });
         }
         outbound.ready().await?;
         outbound.send(&message).await?;

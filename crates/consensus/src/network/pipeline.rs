@@ -1,17 +1,22 @@
 //! Pipelined appends to one follower: many requests are in flight, and responses are returned in order.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::task::{Context, Poll};
 
+use futures::future::OptionFuture;
 use futures::stream::{BoxStream, FuturesOrdered};
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::RaftAppend;
 use trunkline_wire::internal::raft_frame::Body;
 
 use super::{Error, PeerClient, malformed};
 use crate::convert;
-use crate::raft::{AppendRequest, AppendResponse, LogId, RPCTypes, StreamAppendError, StreamAppendResult};
+use crate::raft::{
+    AppendRequest, AppendResponse, LogId, RPCTypes, StreamAppendError, StreamAppendResult, Vote,
+};
 
 /// Maximum number of appends in flight. With a batch every few milliseconds, this covers the longest round
 /// trip.
@@ -119,6 +124,15 @@ fn send(
     let reply = reply.map(|reply| {
         client.await_response(reply, RPCTypes::AppendEntries, client.network.timing.append_timeout)
     });
+    let repeat =
+        OptionFuture::from(request.entries.is_empty().then(|| repeat_heartbeat(client, request.vote)));
+    let reply = reply.map(|reply| async move {
+        tokio::select! {
+            biased;
+            reply = reply => reply,
+            Some(never) = repeat => match never {},
+        }
+    });
     let reply = async move {
         let item = match reply {
             None => Ok(Ok(previous)),
@@ -140,6 +154,24 @@ fn send(
         (item, bytes, can_continue)
     };
     (bytes, reply)
+}
+
+/// Shows the follower that this voter still leads, once per heartbeat interval.
+///
+/// openraft sends no further heartbeat until the previous one has its response, which waits for the follower's fsyncs and
+/// for the queues of both nodes.
+fn repeat_heartbeat(client: &PeerClient, vote: Vote) -> impl Future<Output = Infallible> + Send + use<> {
+    let (link, log) = (client.link.clone(), client.network.log.clone());
+    let (group, interval) = (client.network.group, client.network.timing.heartbeat);
+    async move {
+        loop {
+            tokio::time::sleep(interval).await;
+            if !link.is_silent() && log.vote() == Some(vote) {
+                let heartbeat = RaftAppend { vote: Some(convert::from_vote(&vote)), ..RaftAppend::default() };
+                link.notify(group, Body::Append(heartbeat));
+            }
+        }
+    }
 }
 
 fn outcome_of(

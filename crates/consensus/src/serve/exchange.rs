@@ -6,10 +6,10 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::time::timeout;
 use trunkline_api::Status;
 use trunkline_cluster::stream::standby_timeout;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::{Receiver, Responder};
 use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
@@ -75,7 +75,7 @@ async fn next_event(requests: &mut Receiver<RaftFrames>, in_flight: &mut Pending
     tokio::select! {
         biased;
         Some(response) = in_flight.next() => Event::Completed(response),
-        message = timeout(standby_timeout(), requests.next()), if has_capacity => {
+        message = peer_timeout(standby_timeout(), requests.next()), if has_capacity => {
             message.map_or(Event::IdleTimeout, Event::Message)
         }
     }

@@ -56,11 +56,12 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
             check_log_ids(member, &request)?;
             check_entries(member, &request)?;
             let leader = request.vote.leader_id;
-            let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
+            let committed = request.leader_commit.as_ref().map(LogId::index);
             applied.inspect(|applied| member.leave_if_diverged(leader.node_id, *applied));
             if member.has_diverged() {
                 return Ok(None);
             }
+            member.election().record_contact(leader, member.log().vote());
             let response = raft.append_entries(request).await.ok();
             if response.as_ref().is_some_and(|response| !matches!(response, AppendResponse::HigherVote(_))) {
                 member.record_leader_contact(committed);
@@ -78,11 +79,13 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
             })
         }
         Body::PreVote(request) => {
-            let response = raft.pre_vote(convert::to_vote_request(&request)?).await.ok();
+            let request = convert::to_vote_request(&request)?;
+            member.election().record_candidate(request.vote.leader_id.node_id);
+            let response = raft.pre_vote(request).await.ok();
             response.map(|response| Body::Voted(convert::from_vote_response(&response)))
         }
         Body::Transfer(request) => {
-            member.expect_election();
+            member.election().suspect();
             let response = raft.handle_transfer_leader(convert::to_transfer(&request)?).await.ok();
             response.map(|response| Body::Transferred(RaftTransferred { accepted: response.is_ok() }))
         }

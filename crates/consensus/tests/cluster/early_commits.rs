@@ -150,7 +150,7 @@ async fn early_commit_after_the_leaders_crash_does_not_suppress_the_election() {
         _ = first.wait_for(|current| current.term > term) => {}
         _ = second.wait_for(|current| current.term > term) => {}
     }
-    // openraft's timer needs the fsync, the lease of 430 ms, a timeout of 215 ms, and a pre-vote.
+    // The early commit has renewed openraft's lease, which is much longer.
     assert!(start.elapsed() < Duration::from_millis(760), "{:?}", start.elapsed());
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_consensus::Options;
 use trunkline_testkit::Random;
 use trunkline_testkit::network::Side;
 
@@ -13,12 +14,13 @@ use crate::{no_balancing, propose, three_datacenters};
 /// The first response causes a commit notification, and openraft takes the second one as the response to it.
 #[tokio::test(start_paused = true)]
 async fn delayed_responses_do_not_confirm_read() {
-    // Longer than an election, and shorter than the timeouts of appends and links.
-    const DELAY: Duration = Duration::from_millis(1_500);
+    // Longer than an election, and shorter than the time after which a link is silent.
+    const DELAY: Duration = Duration::from_millis(900);
     // Longer than a round trip.
     const GAP: Duration = Duration::from_millis(30);
 
-    let mut cluster = Cluster::new(three_datacenters().round_trips(20), no_balancing());
+    let options = Options { election_timeout: Duration::from_millis(430), ..no_balancing() };
+    let mut cluster = Cluster::new(three_datacenters().round_trips(20), options);
     let mut voters = cluster.start_all().await;
     let old = voters.remove(leader(&voters).await);
     propose(&old, 0).await;

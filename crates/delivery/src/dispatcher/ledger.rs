@@ -73,6 +73,8 @@ pub(super) struct Ledger {
     acks: AckTracker,
     outstanding: Outstanding,
     redelivery: Redelivery,
+    /// How long after its ack deadline a delivery fails.
+    grace_ms: u64,
     receipts: Receipts,
     errors: NackErrors,
     /// Whether any delivery has had [`DeliveryOptions::confirms_receipt`], or [`DeliveryOptions::acks_in_key_order`]. Other
@@ -110,6 +112,7 @@ impl Ledger {
             acks: AckTracker::new(fencing_token, start_id, acknowledged),
             outstanding: Outstanding::new(policy.key_delivery, counts),
             redelivery: Redelivery::default(),
+            grace_ms: 0,
             receipts: Receipts::default(),
             errors: NackErrors::new(&errors),
             has_receipts: false,
@@ -133,6 +136,10 @@ impl Ledger {
 
     pub(super) fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
+    }
+
+    pub(super) fn set_grace(&mut self, grace_ms: u64) {
+        self.grace_ms = grace_ms;
     }
 
     pub(super) fn merge(&self) -> &Merge {
@@ -332,7 +339,7 @@ impl Ledger {
     /// Returns whether no client holds anything, no message is delayed, and everything is committed.
     pub(super) fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
-            && self.outstanding.next_due().is_none()
+            && self.outstanding.next_due(0).is_none()
             && !self.expired_ranges.are_outstanding()
             && self.acks.is_settled()
     }
@@ -342,7 +349,7 @@ impl Ledger {
     pub(super) fn wake_at(&self, commits_at_once: bool) -> Option<u64> {
         let Self { outstanding, expired_ranges, acks, .. } = self;
         [
-            outstanding.next_due(),
+            outstanding.next_due(self.grace_ms),
             expired_ranges.next_due(),
             acks.wake_at(commits_at_once),
             acks.next_ack_deadline(),
@@ -357,7 +364,7 @@ impl Ledger {
         if self.has_receipts {
             self.receipts.expire(&mut self.outstanding, now_ms);
         }
-        let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
+        let counts = self.redelivery.expire(&mut self.outstanding, now_ms, self.grace_ms, &self.policy);
         self.acks.record_counts(counts, now_ms);
         self.acks.expire_window(now_ms);
         self.expired_ranges.expire(now_ms);

@@ -96,7 +96,7 @@ impl<M: Payload> Prefetcher<M> {
         if self.polls_new && matches!(need, ReadNeed::Prefetch { from, .. } if from < merge.end()) {
             self.reads.cancel_long_poll();
         }
-        let read = self.reads.next_read(now_ms, need)?;
+        let read = self.reads.next_read(now_ms, need, merge.is_identity() && self.reads.has_more())?;
         let is_new = read.from >= merge.end();
         if read.wait {
             self.polls_new = is_new;

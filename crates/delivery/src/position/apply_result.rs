@@ -54,6 +54,20 @@ pub enum ApplyResult {
     NameTaken(TopicId),
     /// The outcome of an entry that concerns consumer groups.
     ConsumerGroup(Outcome),
+    /// The result of each commit of an [`Entry::Commits`](super::Entry::Commits), in order.
+    Commits(Vec<Result<(), CommitRejection>>),
+}
+
+/// The reason why a commit was not applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommitRejection {
+    /// See [`ApplyResult::Fenced`]. The subscription has no partitions and no state of messages, because one entry can
+    /// have hundreds of commits.
+    Fenced(Box<Subscription>),
+    /// The acknowledged IDs would have too many ranges.
+    TooManyRanges,
+    /// The subscription does not exist.
+    NotFound,
 }
 
 impl ApplyResult {

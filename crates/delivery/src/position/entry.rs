@@ -47,6 +47,8 @@ pub enum Entry {
         /// Must equal the current count, so that a repeated entry has no effect.
         hour_seen: u64,
     },
+    /// Records the acknowledgements of several subscriptions, in order. Each commit succeeds or fails by itself.
+    Commits(Vec<Commit>),
 }
 
 /// A Raft command that creates a subscription unless it already exists. Idempotent.

@@ -29,7 +29,11 @@ fn poll(follower: &mut Follower<NodeId>, node: NodeId) -> Vec<FollowerOutput<Nod
 }
 
 fn request(log: NodeId, from: u64, stop: bool) -> FollowerOutput<NodeId> {
-    Request(LogRequest { log: log_id(log), from: Sequence(from), stop })
+    Request(LogRequest { log: log_id(log), from: Sequence(from), stop, keeps_in_flight: true })
+}
+
+fn rewind(log: NodeId, from: u64) -> FollowerOutput<NodeId> {
+    Request(LogRequest { log: log_id(log), from: Sequence(from), stop: false, keeps_in_flight: false })
 }
 
 #[test]
@@ -130,7 +134,7 @@ fn skip_must_cover_the_accepted_end() {
             claim,
             is_claim.then_some(SkipClaim { log: RELAY, from: Sequence(4), until: Sequence(to) })
         );
-        assert_eq!(poll(&mut follower, RELAY) == [request(RELAY, 4, false)], !is_claim, "{from}..{to}");
+        assert_eq!(poll(&mut follower, RELAY) == [rewind(RELAY, 4)], !is_claim, "{from}..{to}");
     }
 }
 
@@ -139,16 +143,45 @@ fn gap_is_requested_only_after_a_pending_skip() {
     let mut store = Store::with_log(RELAY, 4);
     let mut follower = follower(&store, &[RELAY, SIBLING]);
     follower.on_gap(&store, SIBLING, RELAY);
-    assert_eq!(poll(&mut follower, SIBLING), [request(RELAY, 4, false)]);
+    assert_eq!(poll(&mut follower, SIBLING), [rewind(RELAY, 4)]);
     follower.on_skip(&store, RELAY, RELAY, Sequence(4), Sequence(9));
     follower.on_gap(&store, SIBLING, RELAY);
-    for (end, expected) in [(7, vec![]), (9, vec![request(RELAY, 9, false)])] {
+    for (end, expected) in [(7, vec![]), (9, vec![rewind(RELAY, 9)])] {
         store.set_end(RELAY, end);
         follower.on_skipped(&store, RELAY);
         assert_eq!(follower.retry_skips(&store).len(), usize::from(end < 9));
         for node in [RELAY, SIBLING] {
             assert_eq!(poll(&mut follower, node), expected, "skipped to {end}");
         }
+    }
+}
+
+#[test]
+fn slow_sibling_is_bypassed_only_when_it_is_silent_or_stuck() {
+    for (heard, at, is_bypassed) in
+        [(vec![SIBLING], 4_900, false), (vec![SIBLING], 5_000, true), (vec![], 500, true)]
+    {
+        let mut store = Store::with_log(RELAY, 4);
+        let mut follower = follower(&store, &[RELAY, SIBLING]);
+        store.heard = heard;
+        store.acks.extend([((RELAY, RELAY), 9), ((RELAY, SIBLING), 9)]);
+        follower.on_announced(&store, RELAY, Sequence(9), ms(0));
+        follower.check_progress(&store, ms(at));
+        assert_eq!(poll(&mut follower, RELAY) == [request(RELAY, 4, false)], is_bypassed, "after {at} ms");
+    }
+}
+
+#[test]
+fn paused_backlog_is_not_requested_elsewhere() {
+    let mut store = Store::with_log(RELAY, 4);
+    let mut follower = follower(&store, &[RELAY, SIBLING]);
+    store.heard = vec![SIBLING];
+    store.acks.extend([((RELAY, RELAY), 9), ((RELAY, SIBLING), 9)]);
+    follower.on_announced(&store, RELAY, Sequence(9), ms(0));
+    follower.on_backlog_paused(SIBLING, ms(50_000));
+    for (at, expected) in [(59_000, vec![]), (60_000, vec![request(RELAY, 4, false)])] {
+        follower.check_progress(&store, ms(at));
+        assert_eq!(poll(&mut follower, RELAY), expected);
     }
 }
 

@@ -58,7 +58,13 @@ fn drain(source: &mut TestSource, store: &Store, node: NodeId) -> Vec<Part> {
 }
 
 fn request(source: &mut TestSource, store: &Store, node: NodeId, log: NodeId, from: u64, stop: bool) {
-    source.on_request(store, node, log, LogRequest { log: log_id(log), from: Sequence(from), stop }, ms(0));
+    source.on_request(
+        store,
+        node,
+        log,
+        LogRequest { log: log_id(log), from: Sequence(from), stop, keeps_in_flight: false },
+        ms(0),
+    );
 }
 
 #[test]
@@ -260,6 +266,31 @@ fn backup_gets_announcements_when_the_relay_fails() {
 }
 
 #[test]
+fn relay_with_heartbeats_is_bypassed_only_when_it_is_stuck() {
+    let mut store = Store::with_log(ME, 4);
+    store.heard.push(RELAY);
+    let mut source = source(&store, &[RELAY, BACKUP]);
+    drain(&mut source, &store, RELAY);
+    drain(&mut source, &store, BACKUP);
+    for (at, expected) in [(5_000, vec![]), (5_001, vec![Announce(ME)])] {
+        source.check_progress(&store, ms(at));
+        assert_eq!(drain(&mut source, &store, BACKUP), expected);
+    }
+}
+
+#[test]
+fn request_repeats_records_in_flight_only_if_the_follower_has_dropped_some() {
+    for keeps_in_flight in [true, false] {
+        let store = Store::with_log(ME, 4);
+        let mut source = source(&store, &[RELAY]);
+        drain(&mut source, &store, RELAY);
+        let request = LogRequest { log: log_id(ME), from: Sequence(1), stop: false, keeps_in_flight };
+        source.on_request(&store, RELAY, ME, request, ms(0));
+        assert_eq!(drain(&mut source, &store, RELAY).is_empty(), keeps_in_flight);
+    }
+}
+
+#[test]
 fn follower_that_lost_acknowledged_records_is_rejected() {
     let mut store = Store::with_log(ME, 9);
     store.acks.insert((ME, RELAY), 5);
@@ -289,6 +320,40 @@ fn roles_decide_who_is_served() {
         assert_eq!(drain(&mut source, &store, SIBLING), unrequested, "{own:?} to {other:?}");
         request(&mut source, &store, SIBLING, ME, 1, false);
         assert_eq!(drain(&mut source, &store, SIBLING), requested, "{own:?} to {other:?}");
+    }
+}
+
+/// Connects `node` to a source, and pauses bulk after the first message. Each batch has 100 records and fills a message.
+fn pause_bulk(store: &mut Store, node: NodeId) -> TestSource {
+    (store.batch_records, store.batch_bytes) = (100, 512 << 10);
+    let (mut source, mut out) = (source(store, &[node]), Vec::new());
+    source.poll(store, store, node, ms(0), &mut out);
+    store.logs.keys().for_each(|&log| source.on_ack(node, log, Sequence(101), ms(0)));
+    source.pace_bulk(node, |bytes| bytes > 0);
+    source
+}
+
+#[test]
+fn paused_backlog_moves_only_as_its_log_grows() {
+    let mut store = Store::with_log(ME, 1_001);
+    store.acks.insert((ME, THIRD), 1_201);
+    let mut source = pause_bulk(&mut store, RELAY);
+    assert_eq!(drain(&mut source, &store, RELAY), []);
+    assert!(source.needs_progress_check(), "the caller must come back to resume it");
+    store.set_end(ME, 1_201);
+    source.on_grown(&store, ME);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 101..201)]);
+    source.pace_bulk(RELAY, |bytes| bytes > 0);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 201..1_201)], "the backlog is resumed");
+}
+
+#[test]
+fn backlog_is_not_bulk_while_pushes_wait_for_it() {
+    for (node, third_has, is_paused) in [(SIBLING, 1_001, false), (RELAY, 1, false), (RELAY, 1_001, true)] {
+        let mut store = Store::with_log(ME, 1_001);
+        store.acks.insert((ME, THIRD), third_has);
+        let mut source = pause_bulk(&mut store, node);
+        assert_eq!(drain(&mut source, &store, node).is_empty(), is_paused, "{node} {third_has}");
     }
 }
 

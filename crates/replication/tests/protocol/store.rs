@@ -67,6 +67,8 @@ pub(crate) struct Store {
     pub(crate) cached_from: u64,
     /// The peers that have paused the bucket.
     pub(crate) paused: Vec<NodeId>,
+    /// The peers whose heartbeats arrive.
+    pub(crate) heard: Vec<NodeId>,
 }
 
 impl Store {
@@ -80,6 +82,7 @@ impl Store {
             batch_bytes: 100,
             cached_from: 1,
             paused: Vec::new(),
+            heard: Vec::new(),
         };
         store.set_end(origin, end);
         store
@@ -130,6 +133,10 @@ impl StoreView<NodeId> for Store {
 
     fn has_paused(&self, peer: NodeId, _: Bucket) -> bool {
         self.paused.contains(&peer)
+    }
+
+    fn is_silent(&self, peer: NodeId) -> bool {
+        !self.heard.contains(&peer)
     }
 
     fn cached_batches(&self, log: NodeId, from: Sequence) -> Option<u64> {

@@ -23,14 +23,13 @@ use bytes::Bytes;
 use rocksdb::{FlushOptions, WriteBatch};
 use tokio::time::Instant;
 use trunkline_ports::{ScanLimit, StorageError};
-use trunkline_types::RateLimiter;
 
 use self::policy::Policy;
 use super::integrity::Integrity;
 use super::locations::{self, ScanError};
 use super::reader::{self, AccessTier, Direction, Range};
 use super::segments::{self, DELETIONS, Deletion, Deletions, Written, handle, is_log};
-use super::shared::{FailOnPanic, Shared};
+use super::shared::{FailOnPanic, PACE_SLACK, Shared};
 use crate::options::Options;
 use crate::segment::{Entry, Payload, is_damage};
 
@@ -40,12 +39,12 @@ const INDEX_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after an error, and the first delay before a segment with corrupt payloads is tried again.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(3_600);
-/// The cleaner may be this far ahead of its rate limit or behind it, so that it does not sleep for very short times.
-const PACE_SLACK: Duration = Duration::from_millis(20);
 /// The size of the frames of a sorted segment. Each is fsynced, so that commits do not queue behind a burst.
 const FRAME_BYTES: u64 = 1 << 20;
 /// The maximum number of locations per write to RocksDB. A commit may have to wait for one such write.
 const LOCATIONS_PER_WRITE: usize = 1_024;
+/// The number of queued commits whose deletions are applied together, and the size of their rows in the queue.
+const QUEUE_PAGE: ScanLimit = ScanLimit { rows: 256, bytes: 512 << 10 };
 /// Fewer locations are deleted one by one, because each range tombstone slows down reads.
 const RANGE_DELETION_MIN: usize = 64;
 
@@ -58,7 +57,6 @@ pub(super) fn start(shared: Arc<Shared>, options: Options) -> io::Result<JoinHan
         let now = Instant::now();
         let mut cleaner = Cleaner {
             shared: &shared,
-            rate: RateLimiter::new(options.reclaim_rate_limit.as_u64(), PACE_SLACK, now),
             options,
             next_segment,
             next_deletions: Bytes::new(),
@@ -85,8 +83,6 @@ struct Cleaner<'a> {
     sweep: BTreeSet<u32>,
     /// The bytes that had been committed at the last checkpoint.
     checkpointed_bytes: u64,
-    /// Limits the bytes that are read and written.
-    rate: RateLimiter<Instant>,
     /// The bytes that had been committed at an earlier time.
     last_sample: (Instant, u64),
     index_measured_at: Option<Instant>,
@@ -134,12 +130,17 @@ impl Cleaner<'_> {
             return self.remove(&empty).map(|()| true);
         }
         let is_quiet = self.is_quiet();
-        let victims = self.decide(|policy| policy.victims(is_quiet));
+        let mut victims = self.decide(|policy| policy.victims(is_quiet));
+        // Sorting can wait until the congestion is over.
+        if !victims.is_empty() && self.shared.reclaim_pacer.is_yielding() {
+            victims = self.decide(|policy| policy.victims(false));
+        }
         if victims.is_empty() {
             return Ok(false);
         }
-        let rate = self.decide(|policy| policy.rate());
-        self.rate.set_rate(rate, Instant::now());
+        let (rate, rate_min) = self.decide(|policy| (policy.rate(), policy.rate_min()));
+        self.shared.reclaim_pacer.set_rate(rate);
+        self.shared.reclaim_pacer.set_rate_min(rate_min);
         self.rewrite(&victims).map(|()| true)
     }
 
@@ -173,7 +174,7 @@ impl Cleaner<'_> {
     /// Updates the time of the oldest deletion that is not erased. It must not be called between the removal of a segment
     /// and the deletion of its file.
     fn publish_oldest_deletion(&self) -> Result<(), ScanError> {
-        let queued = self.first_queued()?.map(|(_, deletions)| deletions.at_ms);
+        let queued = self.queued(ScanLimit::rows(1))?.pop().map(|(_, deletions)| deletions.at_ms);
         let applied =
             self.shared.segments.lock().values().filter_map(|segment| segment.unerased_since_ms).min();
         self.shared.erasure.set_oldest(queued.into_iter().chain(applied).min());
@@ -192,55 +193,53 @@ impl Cleaner<'_> {
     fn apply_deletions(&mut self) -> Result<bool, ScanError> {
         let started = Instant::now();
         while started.elapsed() < INTERVAL {
-            let Some((key, Deletions { at_ms, ranges })) = self.first_queued()? else { return Ok(false) };
-            for Deletion { tag, from, to } in ranges {
-                let range = Range { from: from.into(), to: to.into() };
-                locations::scan(self.shared, tag, range, LOCATIONS_PER_WRITE, |page| {
-                    self.delete(&page, at_ms)
+            let (keys, queued): (Vec<Bytes>, Vec<Deletions>) = self.queued(QUEUE_PAGE)?.into_iter().unzip();
+            let Some(last) = keys.last() else { return Ok(false) };
+            let at_ms = queued.iter().fold(u64::MAX, |oldest, deletions| oldest.min(deletions.at_ms));
+            for (tag, ranges) in merge(queued.into_iter().flat_map(|deletions| deletions.ranges).collect()) {
+                locations::scan(self.shared, tag, &ranges, LOCATIONS_PER_WRITE, |page| {
+                    self.delete(&page, &ranges, at_ms)
                 })?;
             }
             self.shared.write(|database| {
-                let mut batch = WriteBatch::new();
-                batch.delete_cf(handle(database, DELETIONS), &key);
+                let (mut batch, queue) = (WriteBatch::new(), handle(database, DELETIONS));
+                keys.iter().for_each(|key| batch.delete_cf(queue, key));
                 Ok(segments::write(database, batch)?)
             })?;
-            self.next_deletions = key;
+            self.next_deletions = last.clone();
         }
         Ok(true)
     }
 
-    /// Returns the first row of the queue of deletions.
-    fn first_queued(&self) -> Result<Option<(Bytes, Deletions)>, ScanError> {
+    /// Returns the first rows of the queue of deletions.
+    fn queued(&self, limit: ScanLimit) -> Result<Vec<(Bytes, Deletions)>, StorageError> {
         let queue = Range { from: self.next_deletions.clone(), to: Bytes::from_static(&[0xff; 9]) };
-        let first = self.shared.read(|database| {
-            reader::rows(
-                database,
-                DELETIONS,
-                &queue,
-                ScanLimit::rows(1),
-                Direction::Ascending,
-                AccessTier::Disk,
-            )
+        let rows = self.shared.read(|database| {
+            reader::rows(database, DELETIONS, &queue, limit, Direction::Ascending, AccessTier::Disk)
         })?;
-        let Some((key, value)) = first.into_iter().next() else { return Ok(None) };
-        let deletions = postcard::from_bytes(&value)
-            .map_err(|_| StorageError::Corrupt("a queued deletion is malformed".into()))?;
-        Ok(Some((key, deletions)))
+        let decoded = rows.into_iter().map(|(key, value)| Some((key, postcard::from_bytes(&value).ok()?)));
+        let decoded: Option<Vec<_>> = decoded.collect();
+        decoded.ok_or_else(|| StorageError::Corrupt("a queued deletion is malformed".into()))
     }
 
-    /// Deletes consecutive locations of one column family, whose deletion was committed at `at_ms`.
-    fn delete(&self, entries: &[Entry], at_ms: u64) -> Result<(), ScanError> {
-        let (first, last) = (&entries[0], &entries[entries.len() - 1]);
+    /// Deletes a page of the locations in `ranges` with one write. Their deletion was committed at `at_ms` or later.
+    fn delete(&self, entries: &[Entry], ranges: &[Range], at_ms: u64) -> Result<(), ScanError> {
         let mut dead = BTreeMap::new();
         for entry in entries {
             *dead.entry(entry.location.segment).or_default() += entry.bytes().cast_signed();
         }
+        let range_of = |entry: &Entry| ranges.partition_point(|range| range.to <= entry.key);
         Ok(self.shared.write(|database| {
-            let (mut batch, family) = (WriteBatch::new(), handle(database, self.shared.family(first.tag)));
-            if entries.len() < RANGE_DELETION_MIN {
-                entries.iter().for_each(|entry| batch.delete_cf(family, &entry.key));
-            } else {
-                batch.delete_range_cf(family, &first.key[..], &reader::successor(&last.key)[..]);
+            let (mut batch, family) =
+                (WriteBatch::new(), handle(database, self.shared.family(entries[0].tag)));
+            // A range tombstone must not span two ranges, because a commit may add a key between them at any time.
+            for entries in entries.chunk_by(|a, b| range_of(a) == range_of(b)) {
+                if entries.len() < RANGE_DELETION_MIN {
+                    entries.iter().for_each(|entry| batch.delete_cf(family, &entry.key));
+                } else {
+                    let (first, last) = (&entries[0], &entries[entries.len() - 1]);
+                    batch.delete_range_cf(family, &first.key[..], &reader::successor(&last.key)[..]);
+                }
             }
             Ok(self.shared.segments.write_dead(database, batch, dead, at_ms)?)
         })?)
@@ -402,9 +401,81 @@ impl Cleaner<'_> {
     /// Waits until the rate limit allows `bytes` that were just read or written.
     fn pace(&mut self, bytes: u64) -> Result<(), ScanError> {
         self.checkpoint_if_due()?;
-        let now = Instant::now();
-        self.rate.charge(bytes, now);
-        let wait = self.rate.wait(now);
+        self.shared.reclaim_pacer.charge(bytes);
+        let wait = self.shared.reclaim_pacer.wait();
         Ok(self.shared.sleep(if wait > PACE_SLACK { wait } else { Duration::ZERO })?)
+    }
+}
+
+/// Returns the ranges of each column family by its tag, in ascending order. Ranges that overlap or touch become one.
+fn merge(mut deletions: Vec<Deletion>) -> BTreeMap<u8, Vec<Range>> {
+    deletions.retain(|deletion| deletion.from < deletion.to);
+    deletions.sort_unstable_by(|a, b| a.from.cmp(&b.from));
+    let mut families = BTreeMap::<u8, Vec<Range>>::new();
+    for Deletion { tag, from, to } in deletions {
+        let (ranges, from, to) = (families.entry(tag).or_default(), Bytes::from(from), Bytes::from(to));
+        match ranges.last_mut() {
+            Some(last) if from <= last.to => last.to = to.max(last.to.clone()),
+            _ => ranges.push(Range { from, to }),
+        }
+    }
+    families
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::BoxFuture;
+    use rocksdb::statistics::Ticker;
+    use trunkline_ports::{Batch, ColumnFamily, Storage as _};
+    use trunkline_rpc::{Process, ProcessPort};
+
+    use super::*;
+    use crate::{RocksStorage, SharedMemory};
+
+    const RECORDS: ColumnFamily = ColumnFamily::for_payloads("records");
+
+    struct TestProcess;
+
+    impl ProcessPort for TestProcess {
+        fn spawn(&self, name: &'static str, _: BoxFuture<'static, ()>) -> tokio::task::JoinHandle<()> {
+            panic!("the storage has spawned the task {name}")
+        }
+
+        fn wall_clock_ms(&self) -> u64 {
+            0
+        }
+
+        fn random(&self) -> u64 {
+            0
+        }
+
+        fn fail(&self, message: &str) {
+            panic!("{message}")
+        }
+    }
+
+    #[tokio::test]
+    async fn scattered_deletions_cost_an_iterator_and_a_write_per_page() {
+        let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
+        let (memory, process) = (SharedMemory::new(&options), Process::new(TestProcess));
+        let store = RocksStorage::open(directory.path(), &[RECORDS], &options, &memory, process).unwrap();
+        let key = |number: u32| Bytes::from(number.to_be_bytes().to_vec());
+        let (mut written, mut deleted) = (Batch::new(), Batch::new());
+        (0..10_000).for_each(|number| written.put(RECORDS, key(number), "x"));
+        // The ranges are in descending order, and some overlap.
+        (0..5_000).rev().for_each(|half| deleted.delete_range(RECORDS, key(2 * half), key(2 * half + 1)));
+        deleted.delete_range(RECORDS, key(0), key(2_000));
+        store.write(written).await.unwrap();
+        let count = |ticker| store.shared.tuning.get_ticker_count(ticker);
+        let costs = || count(Ticker::NoIteratorCreated) + count(Ticker::WriteDoneBySelf);
+        let before = costs();
+        store.write(deleted).await.unwrap();
+        // Each payload takes 15 bytes.
+        while store.shared.segments.lock()[&0].live_bytes() > 4_000 * 15 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(costs() - before < 50, "{} iterators and writes", costs() - before);
+        let rows = store.scan(RECORDS, key(0), key(10_000), ScanLimit::rows(usize::MAX)).await.unwrap();
+        assert!(rows.into_iter().map(|(key, _)| key).eq((2_001..10_000).step_by(2).map(key)));
     }
 }

@@ -5,9 +5,9 @@ use std::io;
 use bytes::Bytes;
 use rocksdb::ReadOptions;
 use thiserror::Error;
-use trunkline_ports::{ScanLimit, StorageError};
+use trunkline_ports::{KeyRange, ScanLimit, StorageError};
 
-use super::reader::{self, AccessTier, Direction, Range};
+use super::reader::{self, AccessTier, Range};
 use super::segments::{handle, tag};
 use super::shared::{Shared, Stopped};
 use crate::segment::{Entry, is_damage};
@@ -29,35 +29,42 @@ impl From<Stopped> for ScanError {
     }
 }
 
-/// Passes the payloads with keys in `range` to `visit`, in key order, in pages of 1 to `page_size` entries.
+/// Passes the payloads with keys in `ranges` to `visit`, in key order, in pages of 1 to `page_size` entries. Each page
+/// takes one iterator. The ranges must be in ascending order, and must not overlap.
 pub(super) fn scan(
     shared: &Shared,
     tag: u8,
-    mut range: Range,
+    ranges: &[Range],
     page_size: usize,
     mut visit: impl FnMut(Vec<Entry>) -> Result<(), ScanError>,
 ) -> Result<(), ScanError> {
     let (family, limit) = (shared.family(tag), ScanLimit::rows(page_size));
-    while !range.is_empty() {
+    let part = |range: &Range| KeyRange { from: range.from.clone(), to: range.to.clone(), rows: page_size };
+    let mut parts = Vec::from_iter(ranges.iter().map(part));
+    loop {
         shared.check_running()?;
         let page = shared.read(|database| {
-            let rows = reader::rows(database, family, &range, limit, Direction::Ascending, AccessTier::Bulk)?;
+            let rows = reader::parts(database, family, &parts, limit, AccessTier::Bulk)?;
             let entry =
                 |(key, row): (Bytes, Bytes)| Ok(Entry { tag, key, location: reader::location(&row)? });
             rows.into_iter().map(entry).collect::<Result<Vec<_>, _>>()
         })?;
-        let Some(last) = page.last() else { break };
-        range.from = if page.len() < page_size { range.to.clone() } else { reader::successor(&last.key) };
+        let Some(last) = page.last() else { return Ok(()) };
+        parts.drain(..parts.partition_point(|part| part.to <= last.key));
+        parts[0].from = reader::successor(&last.key);
+        let is_last = page.len() < page_size;
         visit(page)?;
+        if is_last {
+            return Ok(());
+        }
     }
-    Ok(())
 }
 
 /// Returns the live payloads of a segment whose frames are unreadable. This reads every location in the database.
 pub(super) fn find_in_segment(shared: &Shared, segment: u32) -> Result<Vec<Entry>, ScanError> {
     let mut entries = Vec::new();
     for family in shared.families.iter().filter(|family| family.has_payloads) {
-        scan(shared, tag(*family), Range::all(), 16_384, |page| {
+        scan(shared, tag(*family), &[Range::all()], 16_384, |page| {
             entries.extend(page.into_iter().filter(|entry| entry.location.segment == segment));
             Ok(())
         })?;

@@ -99,7 +99,8 @@ pub(super) async fn replay(
     let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
     let limit = ScanLimit { bytes: limit.bytes.min(shared.replay_limiter.acquire().await), ..limit };
     run_blocking(permit, move || {
-        let rows = from_disk(&shared, family, |database| parts(database, family, &ranges, limit))?;
+        let rows =
+            from_disk(&shared, family, |database| parts(database, family, &ranges, limit, AccessTier::Bulk))?;
         shared.replay_limiter.charge(rows.iter().map(|(key, value)| key.len() + value.len()).sum());
         Ok(rows)
     })
@@ -213,17 +214,24 @@ pub(super) fn rows(
 }
 
 /// Reads the rows of each part in turn, with one iterator.
-fn parts(
+pub(super) fn parts(
     database: &DB,
     family: ColumnFamily,
     parts: &[KeyRange],
     limit: ScanLimit,
+    tier: AccessTier,
 ) -> Result<Vec<Row>, ReadFailure> {
-    let mut cursor = database.raw_iterator_cf_opt(handle(database, family), options(AccessTier::Bulk));
-    let mut collector = RowCollector::new(family, limit, AccessTier::Bulk);
-    for part in parts {
-        // Ranges are often consecutive, and a seek would read the block again.
-        if cursor.key() != Some(&part.from[..]) {
+    let Some(end) = parts.iter().map(|part| &part.to).max() else { return Ok(Vec::new()) };
+    let mut options = options(tier);
+    options.set_iterate_upper_bound(end.as_ref());
+    let mut cursor = database.raw_iterator_cf_opt(handle(database, family), options);
+    let mut collector = RowCollector::new(family, limit, tier);
+    let mut previous_end = None;
+    for part in parts.iter().filter(|part| part.from < part.to) {
+        // A seek costs much more than a step, and would skip the same deleted rows again.
+        let is_ascending = previous_end.replace(&part.to).is_some_and(|end| *end <= part.from);
+        let is_in_place = is_ascending && cursor.key().is_none_or(|key| *key >= part.from[..]);
+        if !is_in_place {
             cursor.seek(&part.from);
         }
         for _ in 0..part.rows {

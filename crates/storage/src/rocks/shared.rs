@@ -8,7 +8,7 @@ use std::time::Duration;
 use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
-use trunkline_ports::{ColumnFamily, StorageError};
+use trunkline_ports::{ColumnFamily, Pacer, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
@@ -27,6 +27,8 @@ use crate::segment::SegmentFolder;
 
 /// Writes leave this much space free, for small files such as the cluster map and RocksDB's MANIFEST.
 const FREE_BYTES_MIN: u64 = 256 << 10;
+/// The cleaner may be this far ahead of its rate limit or behind it, so that it does not sleep for very short times.
+pub(super) const PACE_SLACK: Duration = Duration::from_millis(20);
 
 /// Background work must end, because the database has failed or is closing.
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +98,8 @@ pub(super) struct Shared {
     pub(super) replays: Arc<Semaphore>,
     /// Limits the bytes per second of replays.
     pub(super) replay_limiter: ReplayLimiter,
+    /// Limits the bytes per second that the cleaner reads and writes.
+    pub(super) reclaim_pacer: Pacer,
     /// The database's options, which hold its statistics counters.
     pub(super) tuning: rocksdb::Options,
     /// `None` for a database outside a node's data directory.
@@ -133,6 +137,7 @@ impl Shared {
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),
             replay_limiter: ReplayLimiter::new(options.replay_rate_limit),
+            reclaim_pacer: Pacer::with_burst(options.reclaim_rate_limit.as_u64(), PACE_SLACK),
             tuning,
             integrity,
             failed: OnceLock::new(),

@@ -44,7 +44,7 @@ fn run(shared: &Shared, mut history: UsageHistory) {
                     return complete(jobs, &Err(error));
                 }
                 if jobs.iter().flat_map(|job| &job.batch.changes).any(limits_replays) {
-                    shared.replay_limiter.record_write();
+                    shared.replay_limiter.record_write(bytes);
                 }
                 complete(jobs, &Ok(()));
             }

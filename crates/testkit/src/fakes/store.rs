@@ -77,6 +77,8 @@ struct State {
     compacted: BTreeMap<TopicId, Compacted>,
     /// The traceparent of each read, or an empty string if it had none.
     read_traces: Vec<String>,
+    /// The arguments of [`FakeStore::pause_reads`].
+    read_pause: Option<(Instant, bool)>,
 }
 
 /// One store that serves `StoreService`. It orders each record at once, in the [`FakeTopics`] that all stores share.
@@ -136,6 +138,11 @@ impl FakeStore {
     /// Makes a search by time cover only the IDs below `end`, as if the store had not learned of the others.
     pub fn limit_time_index(&self, end: u64) {
         self.state().index_end = Some(end);
+    }
+
+    /// Makes `Reads` streams send only heartbeats until `until`. These report a stalled disk if `disk_stalled` is set.
+    pub fn pause_reads(&self, until: Instant, disk_stalled: bool) {
+        self.state().read_pause = Some((until, disk_stalled));
     }
 
     /// Corrupts this store's copy of message `id`, and so its whole batch, in every topic.
@@ -423,7 +430,7 @@ impl FakeStore {
         let ctx = &self.node.ctx;
         let mut request = requests.next().await?.expect("a hello");
         ctx.check_sender(request.hello.as_ref())?;
-        let hello = ReadsResponse { hello: Some(ctx.envelope()), results: Vec::new() };
+        let hello = ReadsResponse { hello: Some(ctx.envelope()), ..ReadsResponse::default() };
         let _ = responses.send(&hello).await;
         let mut changed = self.topics.watch();
         // Each pending read, with the time at which its message was first seen to be ordered.
@@ -436,6 +443,7 @@ impl FakeStore {
             }
             waiting.retain(|(_, pending)| !request.cancelled.contains(&pending.tag));
             let mut results = Vec::new();
+            let pause = self.state().read_pause.filter(|(until, _)| Instant::now() < *until);
             waiting.retain_mut(|(ordered_at, pending)| {
                 let read = pending.read.as_ref().expect("a read");
                 let found = self.read(read);
@@ -444,7 +452,8 @@ impl FakeStore {
                 }
                 let late = ordered_at.is_some_and(|at| at.elapsed() >= READ_THROUGH_AFTER);
                 let ends_wait = found.unknown_topic || found.topic_deleted || found.lost || late;
-                let is_complete = !pending.wait || !found.batches.is_empty() || ends_wait;
+                let is_complete =
+                    pause.is_none() && (!pending.wait || !found.batches.is_empty() || ends_wait);
                 if is_complete {
                     let batches = found.batches.iter().filter_map(|selected| selected.batch.as_ref());
                     let counted_bytes = batches.map(StoredBatch::stored_bytes).sum();
@@ -454,7 +463,8 @@ impl FakeStore {
                 !is_complete
             });
             // An empty response is a heartbeat.
-            if responses.send(&ReadsResponse { hello: None, results }).await.is_err() {
+            let disk_stalled = pause.is_some_and(|(_, disk_stalled)| disk_stalled);
+            if responses.send(&ReadsResponse { hello: None, results, disk_stalled }).await.is_err() {
                 return Ok(());
             }
             tokio::select! {

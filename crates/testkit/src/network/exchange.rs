@@ -89,6 +89,14 @@ impl Message {
         }
     }
 
+    /// Returns the size of the message's content.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Call { body, .. } | Self::Response(Ok(body)) | Self::Frame((body, _)) => body.len(),
+            _ => 0,
+        }
+    }
+
     /// Returns a code for the message's kind and a hash of its content.
     pub(super) fn fingerprint(&self) -> (u64, u64) {
         match self {

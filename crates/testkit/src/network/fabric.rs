@@ -18,7 +18,8 @@ use super::cuts::{Cuts, Endpoint, Endpoints, Side};
 use super::degradation::Degradation;
 use super::exchange::{CallerChannels, Exchange, Message};
 use super::{RESET_AFTER, RESET_WITHOUT_PINGS_AFTER};
-use crate::process::{SimulatedProcess, millis};
+use crate::bandwidth::Bandwidth;
+use crate::process::{SimulatedProcess, charge_for_sending, millis};
 use crate::random::Random;
 
 enum Event {
@@ -45,6 +46,12 @@ pub(super) struct State {
     /// One-way latency by (source, destination) datacenter number.
     latency: FxHashMap<(u32, u32), Duration>,
     pub(super) jitter: Duration,
+    /// The bandwidth from each datacenter to each other one, or `None` if it is unlimited.
+    pub(super) wan_bytes_per_second: Option<u64>,
+    /// The queues of that bandwidth, by (source, destination) datacenter number.
+    wan: FxHashMap<(u32, u32), Bandwidth>,
+    /// Number of bytes sent between datacenters.
+    pub(super) wan_bytes: u64,
     cuts: Cuts,
     pub(super) degradation: Degradation,
     events: BTreeMap<(Instant, u64), Event>,
@@ -86,6 +93,9 @@ impl Fabric {
             listeners: BTreeMap::new(),
             latency: FxHashMap::default(),
             jitter: Duration::ZERO,
+            wan_bytes_per_second: None,
+            wan: FxHashMap::default(),
+            wan_bytes: 0,
             cuts: Cuts::default(),
             degradation: Degradation::default(),
             events: BTreeMap::new(),
@@ -378,13 +388,25 @@ impl State {
         let Some(exchange) = self.exchanges.get(&id) else { return };
         let (from, to) = exchange.ends(to_callee);
         let link: Link = (from.number, to.number, exchange.class);
-        let latency = self.latency.get(&(from.datacenter_number, to.datacenter_number));
-        let latency = latency.copied().unwrap_or_default();
+        let (datacenters, bytes) = ((from.datacenter_number, to.datacenter_number), message.bytes());
+        charge_for_sending(bytes);
+        if datacenters.0 != datacenters.1 {
+            self.wan_bytes += bytes as u64;
+        }
+        let latency = self.latency.get(&datacenters).copied().unwrap_or_default();
         let jitter = Duration::from_millis(self.random.below(millis(self.jitter) + 1));
         let earliest = Instant::now() + latency + jitter + self.degradation.delay(from, to);
         let at = self.last_arrival.get(&link).map_or(earliest, |last| earliest.max(*last));
         self.last_arrival.insert(link, at);
         self.schedule(at, Event::Arrival { exchange: id, to_callee, message });
+    }
+
+    /// Returns the bandwidth that limits one direction of an exchange, if any does.
+    pub(super) fn bandwidth(&mut self, id: u64, to_callee: bool) -> Option<Bandwidth> {
+        let rate = self.wan_bytes_per_second?;
+        let (from, to) = self.exchanges.get(&id)?.ends(to_callee);
+        let (from, to) = (from.datacenter_number, to.datacenter_number);
+        (from != to).then(|| self.wan.entry((from, to)).or_insert_with(|| Bandwidth::new(rate)).clone())
     }
 
     /// Resends the messages that cuts have blocked, and reschedules later messages on the same links behind

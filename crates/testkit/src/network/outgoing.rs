@@ -17,10 +17,13 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_
 use super::STREAM_FRAMES_MAX;
 use super::exchange::{CallerChannels, Frame, Message};
 use super::fabric::{Fabric, unreachable_error};
+use crate::bandwidth::Bandwidth;
 use crate::process::SimulatedProcess;
 
 /// Maximum number of bytes in flight in one direction of a stream.
 const WINDOW: usize = STREAM_WINDOW_BYTES as usize;
+/// The bytes that a stream sends over a limited link in one turn.
+const TURN_BYTES: usize = 4_096;
 /// The timeout of a stream that has no deadline: one year.
 const STREAM_DEADLINE_DEFAULT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -174,7 +177,7 @@ pub(super) async fn forward(
     stop: oneshot::Receiver<()>,
     window: Arc<Semaphore>,
 ) {
-    let mut stop = Some(stop);
+    let (mut stop, bandwidth) = (Some(stop), fabric.with(|state| state.bandwidth(id, to_callee)));
     loop {
         let bytes = match &mut stop {
             None => queue.recv().await,
@@ -192,7 +195,20 @@ pub(super) async fn forward(
         };
         let Some(bytes) = bytes else { return };
         let Some(permit) = admit(&window, bytes.len()).await else { return };
+        if let Some(bandwidth) = &bandwidth {
+            transmit(bandwidth, &bytes).await;
+        }
         fabric.send(id, to_callee, Message::Frame((bytes, permit)));
+    }
+}
+
+/// Waits until `frame` has passed a limited link. Streams take turns, so they share it as fairly as TCP connections do.
+/// A small frame does not wait, because it would share its turn with the next ones.
+async fn transmit(bandwidth: &Bandwidth, frame: &[u8]) {
+    for part in frame.chunks(TURN_BYTES) {
+        if let Some(timer) = bandwidth.timer(part.len()).filter(|_| frame.len() > TURN_BYTES) {
+            timer.await;
+        }
     }
 }
 

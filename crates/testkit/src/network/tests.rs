@@ -100,6 +100,30 @@ async fn call_takes_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn streams_share_the_wan_fairly() {
+    const COUNT: Streaming<String, u64> = Streaming::new("/test.Test/Count");
+    let (fixture, start) = (setup(), Instant::now());
+    fixture.network.limit_wan(1_000_000);
+    fixture.sea.listen(Router::new().streaming(
+        COUNT,
+        |_, mut requests, responses: Responder<u64>| async move {
+            let text: String = requests.next().await?.unwrap_or_default();
+            responses.send(&(text.len() as u64)).await.map_err(|_| Status::cancelled("closed"))
+        },
+    ));
+    let tenths_of_a_second = async |bytes: usize| {
+        let opened = fixture.nyc.ctx.network.open(&fixture.peer, COUNT, CallOptions::default());
+        let (sender, mut receiver) = opened.await.unwrap();
+        sender.send(&"x".repeat(bytes)).await.unwrap();
+        assert_eq!(receiver.next().await.unwrap(), Some(bytes as u64));
+        start.elapsed().as_millis() / 100
+    };
+    // Two round trips take 140 ms.
+    assert_eq!(tokio::join!(tenths_of_a_second(1_000_000), tenths_of_a_second(100_000)), (12, 3));
+    assert_eq!(fixture.network.wan_bytes() / 1_000, 1_100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_link_delays_until_healed() {
     let fixture = setup();
     let (nyc, sea) = (Side::datacenter("nyc"), Side::datacenter("sea"));

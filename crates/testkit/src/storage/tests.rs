@@ -25,6 +25,20 @@ async fn column_family_is_identified_by_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_and_payload_scans_queue_for_the_bandwidth() {
+    let (storage, payloads, start) =
+        (MemoryStorage::new(), ColumnFamily::for_payloads("payloads"), Instant::now());
+    storage.limit_bandwidth(1_000);
+    let mut batch = Batch::new();
+    batch.put(payloads, vec![1], vec![0; 99]);
+    drop(storage.write(batch));
+    storage.write(put(1)).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::from_millis(102));
+    storage.scan(payloads, Bytes::new(), Bytes::from_static(&[2]), ScanLimit::rows(1)).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::from_millis(200));
+}
+
+#[tokio::test(start_paused = true)]
 async fn concurrent_writes_share_one_fsync() {
     let storage = MemoryStorage::new().with_sync_latency(Duration::from_millis(5));
     let start = Instant::now();

@@ -9,7 +9,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_kafka_wire::ApiKey;
 use trunkline_rpc::{Backpressure, CallClass, Limits, Reservation};
 use trunkline_transport::admission::{Call, CallHead, Connection, Credential, InFlight};
-use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_types::limits::{DEADLINE_MAX, OVERLOAD_RETRY};
 
 /// Maximum size of a `Produce` request.
 const PRODUCE_BYTES_MAX: usize = 17 << 20;
@@ -68,7 +68,7 @@ pub(super) async fn admit(
     let started = Instant::now();
     loop {
         match InFlight::admit(connection.clone(), head, credential.clone()) {
-            Err(error) if may_retry(&error, started) => {}
+            Err(error) if may_retry(&error, api, started) => {}
             result => return result,
         }
         sleep(OVERLOAD_RETRY).await;
@@ -76,16 +76,18 @@ pub(super) async fn admit(
 }
 
 /// Reserves memory for a request, and waits while the budget is full.
-pub(super) async fn reserve(call: &Call, bytes: usize) -> Result<Reservation, Status> {
+pub(super) async fn reserve(call: &Call, api: ApiKey, bytes: usize) -> Result<Reservation, Status> {
     let started = Instant::now();
     loop {
         match call.reserve_request(bytes, true).await {
-            Err(error) if may_retry(&error, started) => {}
+            Err(error) if may_retry(&error, api, started) => {}
             result => return result,
         }
     }
 }
 
-fn may_retry(error: &Status, started: Instant) -> bool {
-    status::reason_of(error).as_deref() == Some(reason::OVERLOADED) && started.elapsed() < OVERLOAD_WAIT
+fn may_retry(error: &Status, api: ApiKey, started: Instant) -> bool {
+    // Throttled producers hold the budget for long, and closing the connection would lose writes with acks=0.
+    let wait_max = if api == ApiKey::Produce { DEADLINE_MAX } else { OVERLOAD_WAIT };
+    status::reason_of(error).as_deref() == Some(reason::OVERLOADED) && started.elapsed() < wait_max
 }

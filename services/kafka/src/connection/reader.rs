@@ -82,6 +82,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             let body = self.read_startup(size).await?;
             return Ok(answered(self.answer_startup(api, head, body).await?, permit));
         }
+        if api == ApiKey::Produce {
+            self.session.service.handlers.produce_ready().await;
+        }
         let permit = self.acquire(if is_administrative(api) { IN_FLIGHT_MAX } else { 1 }).await?;
         let in_flight = self.sasl.admit(api).await?;
         let read = self.read_request(in_flight.call(), api, head, size).await;
@@ -157,7 +160,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     ) -> Result<(Decoded<AnyRequest>, Memory), Status> {
         call.check_size(size)?;
         let (body, encoded) =
-            timeout(DEADLINE_MAX, self.read_counted(call, size)).await.map_err(|_| stalled())??;
+            timeout(DEADLINE_MAX, self.read_counted(call, api, size)).await.map_err(|_| stalled())??;
         // The handler may pass parts of the request on, so these keep the reservation too.
         let encoded = Arc::new(encoded);
         let body = counted(body.into(), encoded.clone());
@@ -168,20 +171,25 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if entries.is_none() {
             // The elements must not take memory while they wait for the budget.
             drop(decoded);
-            entries = Some(reserve(call, entry_bytes).await?);
+            entries = Some(reserve(call, api, entry_bytes).await?);
             decoded = decode(api, head, body)?;
         }
         Ok((decoded, Memory { _encoded: encoded, _entries: entries }))
     }
 
     /// Reads `size` bytes. The buffer grows when it is full, so that announcing a size reserves little.
-    async fn read_counted(&mut self, call: &Call, size: usize) -> Result<(Vec<u8>, Reservation), Status> {
+    async fn read_counted(
+        &mut self,
+        call: &Call,
+        api: ApiKey,
+        size: usize,
+    ) -> Result<(Vec<u8>, Reservation), Status> {
         let (mut body, mut capacity) = (Vec::new(), size.min(BUFFER_BYTES));
-        let mut reservation = reserve(call, capacity).await?;
+        let mut reservation = reserve(call, api, capacity).await?;
         self.extend(&mut body, capacity).await?;
         while capacity < size {
             let growth = size.min(GROWTH_FACTOR * capacity) - capacity;
-            reservation.absorb(reserve(call, growth).await?);
+            reservation.absorb(reserve(call, api, growth).await?);
             capacity += growth;
             self.extend(&mut body, capacity).await?;
         }

@@ -338,5 +338,5 @@ async fn request_waits_for_the_budget_for_a_limited_time() {
     }
     assert_eq!(started.elapsed().as_secs(), 4);
     client.send(&produce("a", 0, 2 * REQUEST_BUDGET_BYTES)).await.unwrap();
-    assert_eq!(seconds_until_closed(&mut client).await, 10);
+    assert_eq!(seconds_until_closed(&mut client).await, 60);
 }

@@ -19,7 +19,7 @@ use crate::call::{Backend, Call};
 /// An unused stream is closed after this time, to free its memory.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// The deadline of the stream as a whole.
-const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub(super) const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The connection's request budget bounds the bytes of the queued batches.
 const QUEUED_MAX: usize = 64;
 
@@ -68,6 +68,11 @@ impl BatchStream {
         let (reply, result) = oneshot::channel();
         let _ = self.queue.send((request, reply)).await;
         PendingResult(result)
+    }
+
+    /// Waits for room in the queue, without using it.
+    pub(super) async fn ready(&self) {
+        let _ = self.queue.reserve().await;
     }
 
     pub(super) fn has_failed(&self) -> bool {

@@ -118,6 +118,22 @@ fn request(topic: &str) -> ProduceRequest {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_stream_stops_the_reading_and_drops_no_batch_with_acks_0() {
+    let fixture = Fixture::new();
+    let requests =
+        (0..300).map(|_| fixture.produce(ProduceRequest { acks: 0, timeout_ms: 1_000, ..request("orders") }));
+    let waited = async {
+        sleep(LATENCY).await;
+        let started = Instant::now();
+        fixture.producer.ready().await;
+        started.elapsed()
+    };
+    let (results, waited) = tokio::join!(join_all(requests), waited);
+    assert!(results.iter().all(|result| result.error_code == ErrorCode::NONE) && !waited.is_zero());
+    assert_eq!(fixture.received().len(), 300);
+}
+
+#[tokio::test(start_paused = true)]
 async fn broker_that_is_cut_off_stores_only_local_writes() {
     for (fallback_id, topic, code) in [
         (None, "local", ErrorCode::NOT_LEADER_OR_FOLLOWER),

@@ -1,9 +1,12 @@
 //! The network side of an `Append` stream. Applies admission control, passes a push server's batches to the
 //! worker, and sends back the results.
 
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::{Message as _, Status, status};
+use trunkline_ports::{Load, Pressure};
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
@@ -15,6 +18,11 @@ use crate::convert;
 use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::stream_queue::StreamRx;
+
+/// A lower pressure is reported as none.
+const PRESSURE_PERCENT_MIN: u32 = 40;
+/// The time between reports of a pressure. A throttled push server gets few results, and must learn when it may send more.
+const PRESSURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves one push server's stream.
 pub(crate) async fn serve(
@@ -32,7 +40,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         ended = receive_appends(rpc, stream, first.batches, &mut requests, &responses) => ended,
-        ended = send_results(&mut rx, &responses) => ended,
+        ended = send_results(&rpc.ctx.load, &mut rx, &responses) => ended,
     }
 }
 
@@ -101,7 +109,8 @@ async fn admit(
     if rejected.is_empty() {
         return Ok(());
     }
-    send_response(responses, &AppendResponse { results: rejected, ..AppendResponse::default() }).await
+    let response = AppendResponse { results: rejected, ..AppendResponse::default() };
+    send_response(responses, &with_pressure(response, &rpc.ctx.load)).await
 }
 
 fn not_stored(error: StoreError) -> Status {
@@ -117,18 +126,33 @@ fn rejection(append: &TaggedBatch, status: &Status) -> AppendResult {
     }
 }
 
-/// Sends the worker's results to the push server, and heartbeats when there are none.
+/// Sends the worker's results to the push server, and heartbeats when there are none. Both report the pressure.
 async fn send_results(
+    load: &Load,
     rx: &mut StreamRx<AppendResponse>,
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
+    let mut has_pressure = false;
     loop {
-        match timeout_at(align_timer(Instant::now() + HEARTBEAT_INTERVAL), rx.next()).await {
-            Ok(Some(response)) => send_response(responses, &response).await?,
-            Ok(None) => {
-                return Err(StoreError::SlowCaller);
-            }
-            Err(_) => send_response(responses, &AppendResponse::default()).await?,
+        let now = Instant::now();
+        let heartbeat_at =
+            if has_pressure { now + PRESSURE_INTERVAL } else { align_timer(now + HEARTBEAT_INTERVAL) };
+        let response = match timeout_at(heartbeat_at, rx.next()).await {
+            Ok(response) => with_pressure(response.ok_or(StoreError::SlowCaller)?, load),
+            Err(_) if has_pressure => with_pressure(AppendResponse::default(), load),
+            // Reading the pressure would keep an idle process measuring it.
+            Err(_) => AppendResponse::default(),
+        };
+        has_pressure = response.pressure_percent > 0;
+        send_response(responses, &response).await?;
+    }
+}
+
+fn with_pressure(response: AppendResponse, load: &Load) -> AppendResponse {
+    match load.pressure() {
+        Pressure { percent: ..PRESSURE_PERCENT_MIN, .. } => response,
+        Pressure { resource, percent } => {
+            AppendResponse { pressure_percent: percent, pressure_resource: resource as u32, ..response }
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_api::Message as _;
 use trunkline_cluster::stream::Outbound;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{NodeContext, ScanLimit, Storage};
+use trunkline_ports::{NodeContext, Pacer, ScanLimit, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
@@ -40,6 +40,8 @@ const READ_LIMIT: ScanLimit = ScanLimit { rows: 16_384, bytes: 2 << 20 };
 const FRAME_BYTES: usize = 256 << 10;
 /// The delay after a round in which no source returned any records.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The bytes per second that this store still copies while it is congested.
+const CONGESTED_RATE: u64 = 1 << 20;
 /// The backoff between checks for pending payloads.
 const PAYLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
 
@@ -75,7 +77,8 @@ pub(super) async fn fetch_all(
     storage: Arc<dyn Storage>,
     incomplete: Vec<IncompleteLog>,
 ) {
-    let fetcher = LogFetcher { ctx, handle, storage };
+    let pacer = Pacer::bulk(&ctx.load, CONGESTED_RATE, Duration::from_secs(1));
+    let fetcher = LogFetcher { ctx, handle, storage, pacer };
     let fetched = futures::stream::iter(incomplete.into_iter().map(|log| fetcher.fetch_log(log)));
     let copied: u64 =
         fetched.buffer_unordered(LOGS_COPIED_AT_ONCE).fold(0, |total, count| ready(total + count)).await;
@@ -88,11 +91,14 @@ struct LogFetcher {
     ctx: NodeContext,
     handle: WorkerHandle,
     storage: Arc<dyn Storage>,
+    /// Delays only the start of a copy, because a stream that is not read would hold up others on its connection.
+    pacer: Pacer,
 }
 
 impl LogFetcher {
     /// Copies one log, trying each source until it is complete. Returns the number of sequences gained.
     async fn fetch_log(&self, mut log: IncompleteLog) -> u64 {
+        self.pacer.admit(0).await;
         let begin = log.next;
         for source in log.sources.clone() {
             if let Err(error) = self.fetch_from(&mut log, source.clone()).await {
@@ -121,7 +127,9 @@ impl LogFetcher {
             if frame == CopyLogResponse::default() {
                 continue; // A heartbeat of a source that is waiting for the rate limit of a change.
             }
-            let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
+            let bytes = frame.encoded_len();
+            self.pacer.charge(bytes as u64);
+            let permit = self.handle.reserve_replication(bytes).await?;
             let copied = validate(log, frame)?;
             self.skip_trimmed(log, copied.from).await?;
             if let Some(end) = copied.batches.last().map(LogBatch::end) {

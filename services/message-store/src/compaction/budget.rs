@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::Instant;
+use trunkline_ports::Pacer;
 use trunkline_types::ByteSize;
-
-use crate::pacer::Pacer;
 
 /// The rate limit in MiB per second that gives the budget a whole core.
 const CORE_MIB: u64 = 80;
@@ -21,6 +20,8 @@ const RATE_MIN_MIB: u64 = 10;
 /// The time that each new message of a compacted partition adds to the budget. It covers the merges, scans, copies and
 /// rebuilds that a small message causes, so compaction keeps up with sustained writes of such messages.
 const MICROS_PER_MESSAGE: u64 = 8;
+/// During congestion, the budget keeps the time for new messages, and its base divided by this number.
+const CONGESTED_DIVISOR: u64 = 8;
 /// The limit applies for this long after the store has received a record.
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(10);
 /// After this much time, work pauses at its next await point.
@@ -78,13 +79,12 @@ pub(super) struct Budget {
 
 impl Budget {
     /// The share grows with `rate_limit`, the bytes per second that compactions may write.
-    pub(super) fn new(rate_limit: ByteSize) -> Self {
+    pub(super) fn new(rate_limit: ByteSize, node_load: &trunkline_ports::Load) -> Self {
         let base_micros_per_second = (rate_limit.0 >> 20).max(RATE_MIN_MIB) * 1_000_000 / CORE_MIB;
-        Self {
-            base_micros_per_second,
-            micros: Pacer::new(base_micros_per_second),
-            is_suspended: AtomicBool::new(false),
-        }
+        let micros = Pacer::new(base_micros_per_second);
+        micros.set_rate_min(base_micros_per_second / CONGESTED_DIVISOR);
+        micros.yield_to(node_load);
+        Self { base_micros_per_second, micros, is_suspended: AtomicBool::new(false) }
     }
 
     /// Adapts the share to `load`. Lifts the limit while merges are late, or while the store receives no records.
@@ -92,6 +92,7 @@ impl Budget {
         self.is_suspended.store(load.are_merges_late || !load.is_written, Ordering::Relaxed);
         let added = load.messages_per_second.saturating_mul(MICROS_PER_MESSAGE);
         self.micros.set_rate(self.base_micros_per_second.saturating_add(added));
+        self.micros.set_rate_min((self.base_micros_per_second / CONGESTED_DIVISOR).saturating_add(added));
     }
 
     /// Runs `work` within the budget. It must yield often, because it can only be paused where it waits.

@@ -12,14 +12,13 @@ use thiserror::Error;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_ports::StorageError;
+use trunkline_ports::{Pacer, StorageError};
 use trunkline_types::ByteSize;
 
 use crate::compaction::budget::Budget;
 use crate::compaction::entry::Entry;
 use crate::compaction::runs::RunStore;
 use crate::error::StoreError;
-use crate::pacer::Pacer;
 use crate::rpc_context::RpcContext;
 
 /// The number of entries that wait in the memory of a store, for all partitions together.
@@ -48,6 +47,10 @@ pub(super) struct CompactionContext {
 
 impl CompactionContext {
     pub(super) fn new(rpc: RpcContext, rate_limit: ByteSize, registry: &mut Registry) -> Self {
+        let (copy_rate, budget) = (Pacer::new(rate_limit.0), Budget::new(rate_limit, &rpc.ctx.load));
+        // This is the lowest limit that the options allow, so appends still follow each other in time.
+        copy_rate.set_rate_min(ByteSize::mib(1).0);
+        copy_rate.yield_to(&rpc.ctx.load);
         Self {
             peers: PeerSelector::new(rpc.ctx.clone()),
             runs: RunStore::new(rpc.storage.clone(), rpc.ctx.identity.incarnation),
@@ -58,8 +61,8 @@ impl CompactionContext {
             paced_read_turns: Turns(Semaphore::new(1)),
             index_turns: Turns(Semaphore::new(2)),
             copy_turns: Turns(Semaphore::new(1)),
-            copy_rate: Pacer::new(rate_limit.0),
-            budget: Budget::new(rate_limit),
+            copy_rate,
+            budget,
         }
     }
 

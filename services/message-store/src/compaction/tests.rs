@@ -213,7 +213,10 @@ async fn busy() -> u32 {
 
 #[tokio::test(start_paused = true)]
 async fn budget_shares_an_eighth_of_the_time_unless_it_is_lifted() {
-    let (budget, started) = (Budget::new(crate::Options::default().compaction_rate_limit), Instant::now());
+    let (budget, started) = (
+        Budget::new(crate::Options::default().compaction_rate_limit, &trunkline_ports::Load::default()),
+        Instant::now(),
+    );
     assert_eq!(tokio::join!(budget.run(busy()), budget.run(busy())), (50, 50));
     assert!((780..820).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     assert!((1..20).contains(&budget.run_for(Duration::from_millis(80), busy()).await));
@@ -228,7 +231,8 @@ async fn budget_shares_an_eighth_of_the_time_unless_it_is_lifted() {
 
 #[tokio::test(start_paused = true)]
 async fn budget_grows_with_new_messages_and_applies_only_during_writes() {
-    let budget = Budget::new(crate::Options::default().compaction_rate_limit);
+    let budget =
+        Budget::new(crate::Options::default().compaction_rate_limit, &trunkline_ports::Load::default());
     let mut activity = WriteActivity::new();
     assert!(activity.is_written(0));
     sleep(Duration::from_secs(10)).await;

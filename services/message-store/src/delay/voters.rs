@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_placement::replicas;
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, Pacer};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{GroupId, NodeId, TopicId};
@@ -17,7 +17,6 @@ use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 
 use crate::delay::error::DelayError;
-use crate::pacer::Pacer;
 
 /// How often a group's commit time and leader are read while messages are waiting.
 pub(super) const SYNC_INTERVAL: Duration = Duration::from_secs(1);

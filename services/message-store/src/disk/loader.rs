@@ -12,11 +12,10 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{Discarded, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
-use trunkline_ports::{ScanLimit, Storage, StorageError};
+use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 
 use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow, TailMarker};
-use crate::disk::payloads;
 use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
 use crate::disk::selection::IndexPage;
 use crate::disk::tails::{self, Tail};
@@ -27,24 +26,46 @@ const LOADS_MAX: usize = 32;
 const SIZES_BYTES: usize = 1 << 20;
 /// The approximate maximum number of rows in a [`MergePage`].
 const MERGE_ROWS_MAX: usize = 32 * ROWS_MAX;
+/// The approximate maximum number of index runs in a [`PurgePage`]. Its topics share them equally.
+const PURGE_RUNS_MAX: usize = 4 * ROWS_MAX;
+/// A purge deletes a topic's index rows with range tombstones only when it passes a multiple of this ID. They cover all
+/// earlier rows, but RocksDB sorts all such tombstones in memory again for the first read after each new one.
+const RANGE_DELETION_IDS: u64 = 256;
 
-/// The rows needed to purge the next part of a topic.
+/// The rows needed to purge the next part of several topics.
 #[derive(Debug)]
 pub(crate) struct PurgePage {
+    pub(crate) topics: Vec<TopicRows>,
+    pub(crate) payloads: PayloadNumbers,
+}
+
+/// The rows of one topic in a [`PurgePage`].
+#[derive(Debug)]
+pub(crate) struct TopicRows {
     pub(crate) purge: PurgePlan,
     /// The topic's next index runs.
     pub(crate) runs: Vec<IndexRun>,
     /// There are no index runs after `runs`.
     pub(crate) is_last: bool,
-    /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
-    pub(crate) times_from: MessageId,
-    pub(crate) payloads: PayloadNumbers,
+    /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted. It is `None`
+    /// unless range tombstones are due (see [`RANGE_DELETION_IDS`]).
+    pub(crate) times_from: Option<MessageId>,
+    /// The last IDs of the timestamp blocks that end in `runs`.
+    pub(crate) timestamps: Vec<MessageId>,
     /// The producer sequence numbers of the messages in `runs`.
     pub(crate) sequences: Vec<SequenceRow>,
     /// The merges that wait for the trim of a message in `runs`, or of an earlier one.
     pub(crate) merges: Vec<MergeMarker>,
     /// The batches that wait for such a trim.
     pub(crate) tails: Vec<TailMarker>,
+}
+
+impl TopicRows {
+    /// Returns the IDs that the rows cover.
+    fn ids(&self) -> Range<MessageId> {
+        let first = self.runs.first().map_or(self.purge.from, |run| run.first.min(self.purge.from));
+        first..self.runs.last().filter(|_| !self.is_last).map_or(self.purge.until, IndexRun::end)
+    }
 }
 
 /// The ordered runs around the first merge markers that are due.
@@ -230,34 +251,14 @@ impl Loader {
         });
     }
 
-    /// Reads the next page of a topic's purge, after `written` has resolved.
-    pub(crate) fn purge_page(&mut self, purge: PurgePlan, written: Option<oneshot::Receiver<()>>) {
-        let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
+    /// Reads the next page of the purges of different topics, after `written` has resolved.
+    pub(crate) fn purge_page(&mut self, purges: Vec<PurgePlan>, written: Option<oneshot::Receiver<()>>) {
+        let storage = self.storage.clone();
         self.push(async move {
             if let Some(written) = written {
                 let _ = written.await;
             }
-            let runs = rows::index_runs(&*storage, topic, from, purge.until, ROWS_MAX).await?;
-            let is_last = runs.len() < ROWS_MAX - 1;
-            let times_from =
-                rows::commit_time(&*storage, topic, from).await?.map_or(MessageId(0), |(first, _)| first);
-            let ranges = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
-            let payloads = payload_numbers(&*storage, ranges).await?;
-            let first = runs.first().map_or(from, |run| run.first.min(from));
-            let end = runs.last().filter(|_| !is_last).map_or(purge.until, IndexRun::end);
-            let sequences = rows::sequence_ids(&*storage, topic, first..end, usize::MAX).await?;
-            let merges = merge_markers(&*storage, topic, end, usize::MAX).await?;
-            let tails = tails::markers(&*storage, topic, end).await?;
-            Ok(LoadResult::PurgePage(PurgePage {
-                purge,
-                runs,
-                is_last,
-                times_from,
-                payloads,
-                sequences,
-                merges,
-                tails,
-            }))
+            Ok(LoadResult::PurgePage(purge_page(&*storage, purges).await?))
         });
     }
 
@@ -294,7 +295,7 @@ impl Loader {
     pub(crate) fn discarded_records(&mut self, ranges: Vec<(LogNo, Range<Sequence>)>) {
         let storage = self.storage.clone();
         self.push(async move {
-            let payloads = payload_numbers(&*storage, ranges.clone().into_iter()).await?;
+            let payloads = payload_numbers(&*storage, ranges.clone()).await?;
             let mut runs = Vec::with_capacity(ranges.len());
             for (log, seqs) in ranges {
                 let tail = tails::of_run(&*storage, log, seqs.clone()).await?;
@@ -372,46 +373,107 @@ async fn batch_sizes(
     Ok(sizes)
 }
 
+/// Reads each column family once for all topics. Only a topic whose last trim has split a run, or whose range tombstones
+/// are due, needs a read of its own.
+async fn purge_page(storage: &dyn Storage, purges: Vec<PurgePlan>) -> Result<PurgePage, StorageError> {
+    let runs_max = (PURGE_RUNS_MAX / purges.len()).clamp(1, ROWS_MAX);
+    let ranges = Vec::from_iter(purges.iter().map(|purge| (purge.topic, purge.from..purge.until)));
+    let mut index = rows_by_topic(storage, keys::INDEX, &ranges, runs_max, keys::decode_index_run).await?;
+    let mut topics = Vec::with_capacity(purges.len());
+    for purge in purges {
+        let mut runs = index.remove(&purge.topic).unwrap_or_default();
+        let is_last = runs.len() < runs_max;
+        if runs.first().is_none_or(|run| run.first > purge.from) {
+            let containing = rows::index_runs(storage, purge.topic, purge.from, purge.until, 1).await?;
+            runs = [containing, runs].concat();
+        }
+        let (timestamps, sequences, merges, tails) = Default::default();
+        topics.push(TopicRows {
+            purge,
+            runs,
+            is_last,
+            times_from: None,
+            timestamps,
+            sequences,
+            merges,
+            tails,
+        });
+    }
+    let ids = Vec::from_iter(topics.iter().map(|rows| (rows.purge.topic, rows.ids())));
+    let all = usize::MAX;
+    let mut sequences = rows_by_topic(storage, keys::SEQUENCE_IDS, &ids, all, SequenceRow::decode).await?;
+    let last_id = |key: &[u8], _: &[u8]| keys::decode_id_key(key).map(|(_, id)| id);
+    let mut timestamps = rows_by_topic(storage, keys::TIMESTAMPS, &ids, all, last_id).await?;
+    // A marker can be written after the trim that it waits for.
+    let below = Vec::from_iter(ids.iter().map(|(topic, ids)| (*topic, MessageId(0)..ids.end)));
+    let mut merges =
+        rows_by_topic(storage, keys::MERGES, &below, all, |key, _| MergeMarker::decode(key)).await?;
+    let mut tails =
+        rows_by_topic(storage, keys::TAILS, &below, all, |key, _| TailMarker::decode(key)).await?;
+    for (rows, (topic, ids)) in topics.iter_mut().zip(ids) {
+        rows.sequences = sequences.remove(&topic).unwrap_or_default();
+        rows.timestamps = timestamps.remove(&topic).unwrap_or_default();
+        rows.merges = merges.remove(&topic).unwrap_or_default();
+        rows.tails = tails.remove(&topic).unwrap_or_default();
+        let (from, end) = (rows.purge.from, ids.end.min(rows.purge.until));
+        if from.0 / RANGE_DELETION_IDS < end.0 / RANGE_DELETION_IDS {
+            let time = rows::commit_time(storage, topic, from).await?;
+            rows.times_from = Some(time.map_or(MessageId(0), |(first, _)| first));
+        }
+    }
+    let records =
+        topics.iter().flat_map(|rows| &rows.runs).map(|run| (run.log, run.seq..run.seq + run.count));
+    let records = Vec::from_iter(records);
+    Ok(PurgePage { payloads: payload_numbers(storage, records).await?, topics })
+}
+
+/// Reads at most `rows_max` rows for each of `ranges` from a column family whose keys start with a topic and an ID.
+async fn rows_by_topic<T>(
+    storage: &dyn Storage,
+    family: ColumnFamily,
+    ranges: &[(TopicId, Range<MessageId>)],
+    rows_max: usize,
+    decode: fn(&[u8], &[u8]) -> Option<T>,
+) -> Result<BTreeMap<TopicId, Vec<T>>, StorageError> {
+    let ranges = Vec::from_iter(ranges.iter().map(|(topic, ids)| KeyRange {
+        from: keys::id_key(*topic, ids.start),
+        to: keys::id_key(*topic, ids.end),
+        rows: rows_max,
+    }));
+    let mut topics = BTreeMap::<TopicId, Vec<T>>::new();
+    for (key, value) in storage.scan_ranges(family, ranges, ScanLimit::rows(usize::MAX)).await? {
+        let row = keys::decode_topic_key(&key).zip(decode(&key, &value));
+        let (topic, row) = row.ok_or_else(|| rows::corrupt(family.name))?;
+        topics.entry(topic).or_default().push(row);
+    }
+    Ok(topics)
+}
+
 /// Returns the large payloads of the records in `ranges`.
 async fn payload_numbers(
     storage: &dyn Storage,
-    ranges: impl Iterator<Item = (LogNo, Range<Sequence>)>,
+    mut ranges: Vec<(LogNo, Range<Sequence>)>,
 ) -> Result<PayloadNumbers, StorageError> {
-    let mut logs: BTreeMap<LogNo, Vec<Range<Sequence>>> = BTreeMap::new();
-    ranges.for_each(|(log, range)| logs.entry(log).or_default().push(range));
-    let mut payloads = PayloadNumbers::new();
-    for (log, ranges) in logs {
-        // Most logs have no large payloads, which one read shows. The catalog does not know the lanes of closed logs.
-        let first = ranges.iter().map(|range| range.start).min().unwrap_or_default();
-        let (from, to) = (keys::record_key(log, first), keys::log_end_key(log));
-        if storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(1)).await?.is_empty() {
-            continue;
-        }
-        for range in ranges {
-            let found = payloads::find_in_range(storage, log, range).await?;
-            payloads.extend(found.into_iter().map(|(seq, payload)| ((log, seq), payload.number)));
-        }
-    }
-    Ok(payloads)
-}
-
-/// Reads at most `max` of the markers that wait for a message of `topic` below the ID `end`.
-async fn merge_markers(
-    storage: &dyn Storage,
-    topic: TopicId,
-    end: MessageId,
-    max: usize,
-) -> Result<Vec<MergeMarker>, StorageError> {
-    let (from, to) = (keys::topic_key(topic), keys::id_key(topic, end));
-    let rows = storage.scan(keys::MERGES, from, to, ScanLimit::rows(max)).await?;
-    rows.iter().map(|(key, _)| MergeMarker::decode(key).ok_or_else(|| rows::corrupt("merges"))).collect()
+    ranges.sort_unstable_by_key(|(log, seqs)| (*log, seqs.start));
+    let ranges = Vec::from_iter(ranges.into_iter().map(|(log, seqs)| KeyRange {
+        from: keys::record_key(log, seqs.start),
+        to: keys::record_key(log, seqs.end),
+        rows: usize::MAX,
+    }));
+    let rows = storage.scan_ranges(keys::PAYLOADS, ranges, ScanLimit::rows(usize::MAX)).await?;
+    let numbers =
+        rows.iter().map(|(key, value)| Some((keys::decode_record_key(key)?, keys::decode_payload(value)?.0)));
+    numbers.collect::<Option<_>>().ok_or_else(|| rows::corrupt("payloads"))
 }
 
 async fn merge_page(storage: &dyn Storage) -> Result<MergePage, StorageError> {
     // One read of `orders` covers a block and the rows on both sides of it.
     const _: () = assert!(MergeMarker::BLOCK < ROWS_MAX as u64);
     let (topic, id) = MergeMarker::DUE;
-    let markers = merge_markers(storage, topic, id + 1, ROWS_MAX).await?;
+    let due = [(topic, id..id + 1)];
+    let mut markers =
+        rows_by_topic(storage, keys::MERGES, &due, ROWS_MAX, |key, _| MergeMarker::decode(key)).await?;
+    let markers = markers.remove(&topic).unwrap_or_default();
     let mut page = MergePage { more: markers.len() == ROWS_MAX, ..MergePage::default() };
     let mut rows_read = 0;
     for marker in markers {

@@ -4,13 +4,11 @@
 //! after a crash was therefore never acknowledged, and is deleted at the next start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::storage::Row;
-use trunkline_ports::{Batch, ScanLimit, Storage, StorageError};
+use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_wire::internal::ChunkedPayload;
 
 use trunkline_types::Sequence;
@@ -74,23 +72,6 @@ pub(crate) fn drop_chunks(batch: &mut Batch, payload: PayloadNo) {
 pub(crate) fn drop_pending(batch: &mut Batch, payload: PayloadNo) {
     drop_chunks(batch, payload);
     batch.delete(keys::META, keys::pending_payload_key(payload));
-}
-
-/// Returns the sequence and payload of each record in `seqs` that has a large payload.
-pub(crate) async fn find_in_range(
-    storage: &dyn Storage,
-    log: LogNo,
-    seqs: Range<Sequence>,
-) -> Result<Vec<(Sequence, PayloadRef)>, StorageError> {
-    let (from, to) = (keys::record_key(log, seqs.start), keys::record_key(log, seqs.end));
-    let rows = storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(usize::MAX)).await?;
-    let payload = |(key, value): &Row| {
-        let ((_, seq), (number, descriptor)) =
-            keys::decode_record_key(key).zip(keys::decode_payload(value))?;
-        Some((seq, PayloadRef { number, descriptor: Arc::new(descriptor) }))
-    };
-    let payloads: Option<Vec<(Sequence, PayloadRef)>> = rows.iter().map(payload).collect();
-    payloads.ok_or_else(|| rows::corrupt("payloads"))
 }
 
 /// Deletes the payload of a record. `batch` must also delete the record.

@@ -88,7 +88,7 @@ pub(crate) async fn index_runs(
 }
 
 /// Reads at most `max` rows of `sequence-ids` whose first ID is in `ids`, including those of forgotten producers.
-pub(crate) async fn sequence_ids(
+async fn sequence_ids(
     storage: &dyn Storage,
     topic: TopicId,
     ids: Range<MessageId>,
@@ -150,11 +150,13 @@ pub(crate) async fn batches(
 
 /// Reads the durable batches that hold several ranges of records, in order and within `limit`. Stops at a corrupt one.
 ///
-/// A missing batch is left out, or replaced with a later one, so the caller must check each batch's position.
+/// A missing batch is left out, or replaced with a later one, so the caller must check each batch's position. `is_bulk`
+/// subjects the read to the storage's rate limit for replays.
 pub(crate) async fn replay(
     storage: &dyn Storage,
     ranges: &[(LogNo, Range<Sequence>)],
     limit: ScanLimit,
+    is_bulk: bool,
 ) -> Result<Vec<(LogNo, LogBatch)>, StorageError> {
     let part = |log: LogNo, ends: Range<Sequence>, rows: u64| KeyRange {
         from: keys::record_key(log, ends.start),
@@ -168,7 +170,12 @@ pub(crate) async fn replay(
         parts.extend((seqs.start < last).then(|| part(*log, seqs.start..last, last - seqs.start)));
         parts.push(part(*log, possible_keys(last), 1));
     }
-    let mut rows = match storage.replay(keys::RECORDS, parts, limit).await {
+    let read = if is_bulk {
+        storage.replay(keys::RECORDS, parts, limit)
+    } else {
+        storage.scan_ranges(keys::RECORDS, parts, limit)
+    };
+    let mut rows = match read.await {
         // Some range is corrupt, so read as much of the first one as possible.
         Err(StorageError::Corrupt(_)) => {
             let Some((log, seqs)) = ranges.first() else { return Ok(Vec::new()) };

@@ -80,17 +80,6 @@ pub(crate) async fn of_record(
     Ok(Tail::None)
 }
 
-/// Reads the markers that wait for a message of `topic` below the ID `end`.
-pub(crate) async fn markers(
-    storage: &dyn Storage,
-    topic: TopicId,
-    end: MessageId,
-) -> Result<Vec<TailMarker>, StorageError> {
-    let (from, to) = (keys::topic_key(topic), keys::id_key(topic, end));
-    let found = storage.scan(keys::TAILS, from, to, ScanLimit::rows(usize::MAX)).await?;
-    found.iter().map(|(key, _)| TailMarker::decode(key).ok_or_else(|| rows::corrupt("tails"))).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use trunkline_ordering::group::OrderedRun;

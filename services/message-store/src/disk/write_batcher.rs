@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -32,6 +33,8 @@ const WRITES_MAX: usize = 4;
 const RUNS_PER_DELETION: u32 = 256;
 /// The approximate size of a row in a batch, in bytes.
 const ROW_BYTES: usize = 64;
+/// Fewer unwritten bytes are no queue. If they take long, the disk is slow at any load.
+const QUEUE_BYTES_MIN: u64 = 128 << 10;
 
 /// The rows of `runs` of one open log that are deleted next. A row is needed only until its records are sequenced.
 #[derive(Debug, Default)]
@@ -77,6 +80,8 @@ pub(crate) struct BatchCompletion {
     pub(crate) rewritten: Vec<(LogId, oneshot::Sender<()>)>,
     /// The approximate size of the batch.
     pub(crate) bytes: usize,
+    /// When the batch stopped accepting writes.
+    sealed_at: Option<Instant>,
     /// The queue capacity that the batch's records occupy. Released on drop.
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -393,6 +398,15 @@ impl WriteBatcher {
         closed.chain([&self.open.completion]).map(|completion| completion.bytes as u64).sum()
     }
 
+    /// Returns how long the oldest unwritten batch has waited, if writes are queueing. Call it after a completion, so that
+    /// a single slow fsync does not count.
+    pub(crate) fn delay(&self) -> Duration {
+        let oldest = self.in_flight.front().or(self.sealed.front().map(|(_, completion)| completion));
+        let sealed_at =
+            oldest.and_then(|oldest| oldest.sealed_at).filter(|_| self.pending_bytes() >= QUEUE_BYTES_MIN);
+        sealed_at.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
     /// Lets `edit` add operations, usually deletions, to the next write.
     pub(crate) fn edit_batch(&mut self, edit: impl FnOnce(&mut Batch)) {
         let before = self.open.batch.changes.len();
@@ -456,7 +470,7 @@ impl WriteBatcher {
                 batch.put(keys::PRODUCERS, keys::producer_key(topic, &producer), value);
             }
         }
-        self.sealed.push_back((batch, completion));
+        self.sealed.push_back((batch, BatchCompletion { sealed_at: Some(Instant::now()), ..completion }));
     }
 
     /// Waits for the oldest write in flight to complete. Stays pending if there is none. Cancel safe.

@@ -22,6 +22,9 @@ use crate::repair::Repairer;
 /// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
 const INDEX_RETRY_DELAY: Duration = Duration::from_millis(10);
 const INDEX_ATTEMPTS_MAX: usize = 10;
+/// A reader that is at most this many messages behind is merely late, and is not limited like a replay. At the planned
+/// load, an average topic receives them in seven minutes.
+const LATE_MESSAGES_MAX: u64 = 64;
 
 /// Fills `response` with messages from disk, from its `first_id` up to its watermark. `cached_runs` are the
 /// index runs that the worker had in memory.
@@ -43,7 +46,8 @@ pub(crate) async fn read(
     let record_ranges = record_ranges(&runs, from, until);
     let mut index = IndexPage::new(storage, topic, watermark + 1, runs);
     let (mut next, mut bytes) = (from, 0);
-    for (log, batch) in rows::replay(storage, &record_ranges, limit).await? {
+    let is_bulk = watermark.saturating_since(from) >= LATE_MESSAGES_MAX;
+    for (log, batch) in rows::replay(storage, &record_ranges, limit, is_bulk).await? {
         let Some(selection) = index.select(log, batch, next).await? else { break };
         bytes += selection.read_bytes();
         if next >= until || (bytes > bytes_max && !response.batches.is_empty()) {

@@ -1,12 +1,19 @@
 //! A queue of reads that is fair across topics.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_ports::Span;
 use trunkline_types::TopicId;
+use trunkline_types::limits::READ_RESPONSE_BYTES_MAX;
 use trunkline_wire::internal::ReadRequest;
 
 use crate::error::StoreError;
+
+/// The size limit of a disk read is halved each time that it has been queued for this long.
+const HALVED_AFTER: Duration = Duration::from_millis(1_500);
+const HALVINGS_MAX: u128 = 4;
 
 /// A read that has no result yet.
 #[derive(Debug)]
@@ -17,6 +24,19 @@ pub(super) struct PendingRead {
     pub(super) rejection: Option<Box<StoreError>>,
     /// The read's tracing span, if its call is traced.
     pub(super) span: Option<Span>,
+    /// When the read became ready to be looked up.
+    pub(super) ready_at: Instant,
+    /// The read fails if it has not started by then.
+    pub(super) deadline: Option<Instant>,
+}
+
+impl PendingRead {
+    /// Returns the size limit for reading from disk at `now`. Smaller reads shorten a long queue, so that every reader
+    /// gets some messages before its deadline.
+    pub(super) fn disk_bytes_max(&self, now: Instant) -> u64 {
+        let halvings = (now - self.ready_at).as_millis() / HALVED_AFTER.as_millis();
+        self.request.max_bytes.min(READ_RESPONSE_BYTES_MAX >> halvings.min(HALVINGS_MAX))
+    }
 }
 
 /// Reads in round-robin order by topic, so that one topic's backlog does not delay the others. The reads of one topic

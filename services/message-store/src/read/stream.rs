@@ -1,9 +1,12 @@
 //! The network side of a `Reads` stream. Passes a pop server's reads to the worker and sends back the
 //! results, reading from disk if necessary. Both sides send heartbeats when idle, and close the stream after
-//! the failure timeout.
+//! the failure timeout. A pop server waits for a store whose heartbeats arrive, unless they report a stalled disk.
+
+use std::sync::atomic::Ordering;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use tokio::time::Instant;
 use trunkline_api::status;
 use trunkline_cluster::stream::{Inbound, Outbound, StreamError, accept};
 use trunkline_rpc::{Receiver, Responder};
@@ -22,7 +25,7 @@ pub(crate) async fn serve(
 ) -> Result<(), StoreError> {
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
     let sender = *rpc.ctx.check_sender(first.hello.as_ref())?;
-    let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
+    let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), ..ReadsResponse::default() };
     outbound.send(&hello_response).await?;
     let (tx, rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
@@ -61,9 +64,12 @@ async fn send_results(
 ) -> Result<(), StoreError> {
     // The flow-control window bounds the number of these reads.
     let mut from_disk = FuturesUnordered::new();
+    // The store's number of finished disk reads, and the time since which this stream has waited for it to change.
+    let (mut finished, mut waiting_since) = (0, Instant::now());
 
     loop {
-        let mut response = ReadsResponse::default();
+        let (mut response, was_idle, mut is_heartbeat_due) =
+            (ReadsResponse::default(), from_disk.is_empty(), false);
         tokio::select! {
             biased;
             Some(result) = from_disk.next() => response.results.push(result),
@@ -79,9 +85,14 @@ async fn send_results(
                     }
                 }
             }
-            () = outbound.heartbeat_due() => outbound.send(&response).await?,
+            () = outbound.heartbeat_due() => is_heartbeat_due = true,
         }
-        if !response.results.is_empty() {
+        let finished_now = rpc.finished_reads.load(Ordering::Relaxed);
+        if was_idle || finished_now != finished {
+            (finished, waiting_since) = (finished_now, Instant::now());
+        }
+        response.disk_stalled = waiting_since.elapsed() >= rpc.ctx.process.failure_timeout();
+        if is_heartbeat_due || !response.results.is_empty() {
             outbound.send(&response).await?;
         }
     }
@@ -93,6 +104,7 @@ async fn read_from_disk(rpc: &RpcContext, read: PreparedRead) -> ReadResult {
         Ok(lookup) => rpc.complete_read(&request, lookup).await,
         Err(error) => Err(error),
     };
+    rpc.finished_reads.fetch_add(1, Ordering::Relaxed);
     read_result(tag, counted_bytes, found)
 }
 

@@ -24,7 +24,7 @@ pub(super) fn follower_status(status: internal::FollowerStatus) -> Result<Follow
 
 pub(super) fn log_request(request: internal::LogRequest) -> Result<LogRequest, Malformed> {
     let (log, from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
-    Ok(LogRequest { log, from, stop: request.stop })
+    Ok(LogRequest { log, from, stop: request.stop, keeps_in_flight: request.keeps_in_flight })
 }
 
 /// Returns the message that rejects a follower.
@@ -86,8 +86,13 @@ pub(super) fn to_source(
                 });
             }
             FollowerOutput::CursorsDone => frame.cursors_done = true,
-            FollowerOutput::Request(LogRequest { log, from, stop }) => {
-                frame.requests.push(internal::LogRequest { log: Some(log.into()), from: from.0, stop });
+            FollowerOutput::Request(LogRequest { log, from, stop, keeps_in_flight }) => {
+                frame.requests.push(internal::LogRequest {
+                    log: Some(log.into()),
+                    from: from.0,
+                    stop,
+                    keeps_in_flight,
+                });
             }
             FollowerOutput::AckClosed { log, end } => {
                 let (log, other_datacenters) = (Some(log.into()), Vec::new());

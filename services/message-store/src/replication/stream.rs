@@ -86,6 +86,7 @@ async fn receive_responses(
     let mut aliases = AliasDecoder::default();
     loop {
         let mut frame = inbound.next().await?;
+        handle.contacts.record(node);
         aliases.decode(&mut frame)?;
         let bytes = frame.encoded_len();
         if frame.records.iter().flat_map(|log| &log.batches).any(|batch| batch.verify().is_err()) {
@@ -132,6 +133,7 @@ async fn receive_requests(
             Err(StreamError::Closed) => return Ok(()),
             frame => frame?,
         };
+        handle.contacts.record(node);
         aliases.decode(&mut frame)?;
         if frame.encoded_len() > 0 {
             handle.send(ReplicationInput::FollowerFrame { node, stream, frame }).await?;

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{BucketState, LogNo, TRIMMED_TOPIC};
-use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, NodeContext, Pacer, ScanLimit, Storage, StorageError};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::Bucket;
 
@@ -23,6 +24,8 @@ use crate::state::StoreState;
 
 /// The number of operations at which a batch is written.
 const BATCH_CHANGES_MAX: usize = 1_024;
+/// The operations per second that remain while the store is congested, unless its disk is full.
+const CONGESTED_RATE: u64 = 4_096;
 
 /// The column families whose keys start with a topic ID.
 const BY_TOPIC: [ColumnFamily; 13] = [
@@ -69,11 +72,13 @@ impl BucketDeleter {
         store.batcher.notify_when_durable(notify);
         let (process, handle, storage) =
             (self.ctx.process.clone(), self.handle.clone(), self.storage.clone());
+        let pacer = Pacer::bulk(&self.ctx.load, CONGESTED_RATE, Duration::from_secs(1));
         let task = async move {
             if written.await.is_err() {
                 return;
             }
-            match (Deletion { storage: &*storage, buckets: &buckets, batch: Batch::new() }).run().await {
+            match (Deletion { storage: &*storage, buckets: &buckets, pacer, batch: Batch::new() }).run().await
+            {
                 // Sending fails only if the process is shutting down.
                 Ok(()) => drop(handle.send(ChangeInput::Deleted(buckets)).await),
                 Err(error) => process.fail(&format!("the store cannot delete a dropped bucket: {error}")),
@@ -99,6 +104,7 @@ impl BucketDeleter {
 struct Deletion<'a> {
     storage: &'a dyn Storage,
     buckets: &'a BTreeSet<Bucket>,
+    pacer: Pacer,
     batch: Batch,
 }
 
@@ -172,6 +178,9 @@ impl Deletion<'_> {
     async fn write_if_full(&mut self) -> Result<(), StorageError> {
         if self.batch.changes.len() < BATCH_CHANGES_MAX {
             return Ok(());
+        }
+        if self.storage.has_free_space() {
+            self.pacer.admit(self.batch.changes.len() as u64).await;
         }
         self.storage.write(std::mem::take(&mut self.batch)).await
     }

@@ -13,14 +13,14 @@ use trunkline_ports::Batch;
 use trunkline_types::{MessageId, Sequence};
 
 use crate::disk::keys::{self, MergeMarker};
-use crate::disk::loader::{MergePage, PurgePage};
+use crate::disk::loader::{MergePage, TopicRows};
 
 /// The minimum number of rows that are deleted with a range tombstone, which slows down later reads.
 const RANGE_ROWS_MIN: usize = 64;
 
 /// Adds the markers that become due when the messages of `page` below the ID `below` are purged. Returns whether
 /// there are any.
-pub(super) fn mark_purged(batch: &mut Batch, page: &PurgePage, below: MessageId) -> bool {
+pub(super) fn mark_purged(batch: &mut Batch, page: &TopicRows, below: MessageId) -> bool {
     let purged = page.runs.iter().filter(|run| run.end() <= below);
     let mut due: BTreeSet<MergeMarker> = purged.map(|run| MergeMarker::due(run.log, run.seq)).collect();
     for waiting in page.merges.iter().filter(|marker| marker.after.1 < below) {

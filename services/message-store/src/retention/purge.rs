@@ -4,27 +4,40 @@
 //! A batch is deleted with its last record. If that record is discarded and the batch has retained messages, a
 //! [`TailMarker`] defers the deletion until they are trimmed.
 //!
-//! Topics take turns, so that the deletion of a large topic does not delay the others.
+//! A page covers several topics, because expiry removes only a few messages of each. Topics take turns, so that the deletion
+//! of a large topic does not delay the others.
 //!
 //! A topic is purged in ID order, and its purge waits at a record that has not arrived. No record arrives at a full store,
 //! so such a store *purges ahead*: it deletes the later records that it has, and leaves their index rows for the purge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use trunkline_ordering::store::{BucketState, LogNo};
-use trunkline_ports::Batch;
+use trunkline_ordering::store::{BucketState, LogNo, PurgeBatch};
+use trunkline_ports::{Batch, Load, Pacer};
 use trunkline_types::{MessageId, Sequence, TopicId};
 
-use crate::disk::keys::{self, MergeMarker, SequenceRow, TailMarker, TopicRow};
-use crate::disk::loader::{DiscardedPage, DiscardedRecords, MergePage, PayloadNumbers, PurgePage};
+use crate::disk::keys::{self, MergeMarker, TailMarker, TopicRow};
+use crate::disk::loader::{DiscardedPage, DiscardedRecords, MergePage, PayloadNumbers, PurgePage, TopicRows};
 use crate::disk::payloads;
 use crate::disk::tails::Tail;
 use crate::metrics::Metrics;
 use crate::retention::merge;
 use crate::state::{Effect, StoreState};
+
+/// The maximum number of topics in one page.
+const PAGE_TOPICS_MAX: usize = 64;
+/// The runs per second that are purged while the store is congested, in addition to twice the rate of new records.
+const CONGESTED_RATE: u64 = 1_024;
+/// A merge reads this many rows in the time in which one run is purged.
+const MERGE_ROWS_PER_RUN: u64 = 16;
+/// Pauses between series of merges limit the rows that they read to this rate. A merge reads a whole block, so it should
+/// wait until many topics have been purged from it.
+const MERGE_ROWS_PER_SECOND: u64 = 8_192;
+const MERGE_PAUSE_SECONDS_MAX: u64 = 60;
 
 /// The kinds of pages, which take turns.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +52,10 @@ enum PageKind {
 pub(crate) struct Purger {
     metrics: Metrics,
     is_busy: bool,
+    /// Limits the runs per second while the store is congested.
+    pacer: Pacer,
+    /// The number of records that the store had received a second ago.
+    received: u64,
     /// The kinds of pages, starting with the one whose turn it is.
     turns: [PageKind; 3],
 
@@ -49,8 +66,8 @@ pub(crate) struct Purger {
     deferred_topics: BTreeSet<TopicId>,
     /// For each topic that is being purged ahead, the ID at which its next page starts.
     ahead: BTreeMap<TopicId, MessageId>,
-    /// The page in flight is one of those.
-    is_page_ahead: bool,
+    /// The topics of the page in flight, and whether each is being purged ahead.
+    in_flight: BTreeMap<TopicId, bool>,
     /// Tail markers were written since the last page of a topic was requested.
     has_new_tails: bool,
 
@@ -65,27 +82,32 @@ pub(crate) struct Purger {
     merge: bool,
     /// Merge markers were written in this second. Merges wait, because each page costs an fsync.
     deferred_merge: bool,
+    /// The rows that merges have read, and that no pause has made up for yet.
+    merge_rows: u64,
     /// The index version when the last merge page was requested.
     merge_version: u64,
 }
 
 impl Purger {
-    pub(crate) fn new(metrics: Metrics) -> Self {
+    pub(crate) fn new(metrics: Metrics, load: &Load) -> Self {
         Self {
             metrics,
             is_busy: false,
+            pacer: Pacer::bulk(load, CONGESTED_RATE, Duration::from_secs(1)),
+            received: 0,
             turns: [PageKind::Topic, PageKind::Discarded, PageKind::Merge],
             topics: BTreeSet::new(),
             last_topic: TopicId(0),
             deferred_topics: BTreeSet::new(),
             ahead: BTreeMap::new(),
-            is_page_ahead: false,
+            in_flight: BTreeMap::new(),
             has_new_tails: false,
             discarded: false,
             discarded_from: None,
             deferred_discarded: false,
             merge: false,
             deferred_merge: false,
+            merge_rows: 0,
             merge_version: 0,
         }
     }
@@ -102,9 +124,8 @@ impl Purger {
 
     /// Returns the number of messages that are trimmed or deleted, and have not been purged yet.
     pub(crate) fn pending_messages(&self, store: &StoreState) -> u64 {
-        // The topic that is being read is in neither set.
         let mut topics: BTreeSet<TopicId> = self.topics.union(&self.deferred_topics).copied().collect();
-        topics.insert(self.last_topic);
+        topics.extend(self.in_flight.keys());
         // A deleted topic is scheduled only when every datacenter knows of its deletion.
         topics.extend(store.catalog.topics().iter().filter(|(_, topic)| topic.deleted).map(|(id, _)| id));
         topics.into_iter().map(|topic| store.catalog.unpurged_messages(topic)).sum()
@@ -117,15 +138,31 @@ impl Purger {
         }
         self.topics.append(&mut self.deferred_topics);
         self.discarded |= std::mem::take(&mut self.deferred_discarded);
-        self.merge |= std::mem::take(&mut self.deferred_merge);
+        self.merge_rows = self
+            .merge_rows
+            .min(MERGE_ROWS_PER_SECOND * MERGE_PAUSE_SECONDS_MAX)
+            .saturating_sub(MERGE_ROWS_PER_SECOND);
+        self.merge |= self.merge_rows == 0 && std::mem::take(&mut self.deferred_merge);
+        // Expiry must keep up with pushes, however long the congestion lasts.
+        let received = self.metrics.appended.get() + self.metrics.replicated_in.get();
+        self.pacer
+            .set_rate_min(CONGESTED_RATE + 2 * (received - std::mem::replace(&mut self.received, received)));
         self.metrics.purge_pending.set(i64::try_from(self.pending_messages(store)).unwrap_or(i64::MAX));
     }
 
     /// Starts reading the next page, unless one is in flight. `index_version` is `None` while the index is being
     /// copied to or from this store, which prevents merges.
     pub(crate) fn flush(&mut self, store: &mut StoreState, index_version: Option<u64>) {
+        let has_work =
+            !self.topics.is_empty() || self.discarded || self.discarded_from.is_some() || self.merge;
+        if self.is_busy || !has_work || store.batcher.is_backlogged() {
+            return;
+        }
+        if !store.is_full && !self.pacer.wait().is_zero() {
+            return;
+        }
         for _ in 0..self.turns.len() {
-            if self.is_busy || store.batcher.is_backlogged() {
+            if self.is_busy {
                 return;
             }
             self.is_busy = match self.turns[0] {
@@ -137,26 +174,32 @@ impl Purger {
         }
     }
 
-    /// Starts reading a page of the next topic. Returns `false` if no topic has anything to purge.
+    /// Starts reading a page of the next topics. Returns `false` if no topic has anything to purge.
     fn read_topic_page(&mut self, store: &mut StoreState) -> bool {
-        loop {
+        let mut purges = Vec::new();
+        while purges.len() < PAGE_TOPICS_MAX {
             let mut later = self.topics.range((Bound::Excluded(self.last_topic), Bound::Unbounded));
-            let Some(&topic) = later.next().or(self.topics.first()) else { return false };
+            let Some(&topic) = later.next().or(self.topics.first()) else { break };
             self.topics.remove(&topic);
             self.last_topic = topic;
             if let Some(mut purge) = store.catalog.begin_purge(topic) {
                 let ahead = self.ahead.get(&topic).copied();
-                (self.is_page_ahead, purge.from) = (ahead.is_some(), ahead.unwrap_or(purge.from));
-                // A deleted topic is purged only once, so a marker that the read missed would keep its batch forever.
-                let written = std::mem::take(&mut self.has_new_tails).then(|| {
-                    let (notify, written) = oneshot::channel();
-                    store.batcher.notify_when_durable(notify);
-                    written
-                });
-                store.loader.purge_page(purge, written);
-                return true;
+                purge.from = ahead.unwrap_or(purge.from);
+                self.in_flight.insert(topic, ahead.is_some());
+                purges.push(purge);
             }
         }
+        if purges.is_empty() {
+            return false;
+        }
+        // A deleted topic is purged only once, so a marker that the read missed would keep its batch forever.
+        let written = std::mem::take(&mut self.has_new_tails).then(|| {
+            let (notify, written) = oneshot::channel();
+            store.batcher.notify_when_durable(notify);
+            written
+        });
+        store.loader.purge_page(purges, written);
+        true
     }
 
     fn read_discarded_page(&mut self, store: &mut StoreState) -> bool {
@@ -179,12 +222,20 @@ impl Purger {
         true
     }
 
-    /// Deletes the records and index rows of one page of a topic.
-    pub(crate) fn purge_page(&mut self, store: &mut StoreState, loaded: &PurgePage) {
+    /// Deletes the records and index rows of one page.
+    pub(crate) fn purge_page(&mut self, store: &mut StoreState, page: &PurgePage) {
         self.is_busy = false;
-        if self.is_page_ahead {
-            return self.purge_ahead(store, loaded);
+        for loaded in &page.topics {
+            self.pacer.charge(loaded.runs.len() as u64 + 1);
+            if self.in_flight.remove(&loaded.purge.topic) == Some(true) {
+                self.purge_ahead(store, loaded, &page.payloads);
+            } else {
+                self.purge_topic(store, loaded, &page.payloads);
+            }
         }
+    }
+
+    fn purge_topic(&mut self, store: &mut StoreState, loaded: &TopicRows, payloads: &PayloadNumbers) {
         let topic = loaded.purge.topic;
         let Some(page) = store.catalog.next_purge_batch(&loaded.purge, &loaded.runs, loaded.is_last) else {
             return;
@@ -194,20 +245,10 @@ impl Purger {
         let purged_below = purged.map_or(MessageId::MAX, |(_, purged_below)| purged_below);
         store.batcher.edit_batch(|batch| {
             for (log, range) in &page.records {
-                delete_records(batch, *log, range.start, range.end, &loaded.payloads);
+                delete_records(batch, *log, range.start, range.end, payloads);
             }
-            let (index_end, times_end) = if page.whole_topic {
-                (MessageId::MAX, MessageId::MAX)
-            } else {
-                (page.index_below, loaded.times_from)
-            };
-            for (family, end) in
-                [(keys::INDEX, index_end), (keys::TIMES, times_end), (keys::TIMESTAMPS, purged_below)]
-            {
-                batch.delete_range(family, keys::id_key(topic, MessageId(0)), keys::id_key(topic, end));
-            }
+            delete_index_rows(batch, loaded, &page, purged_below);
             delete_tails(batch, &loaded.tails, purged_below);
-            delete_sequences(batch, topic, &loaded.sequences, purged_below);
             self.deferred_merge |= merge::mark_purged(batch, loaded, purged_below);
             match purged {
                 Some((earliest, purged)) => {
@@ -230,12 +271,12 @@ impl Purger {
     }
 
     /// Deletes the records of one page that are on disk. The topic stays scheduled, because its purge is not complete.
-    fn purge_ahead(&mut self, store: &mut StoreState, loaded: &PurgePage) {
+    fn purge_ahead(&mut self, store: &mut StoreState, loaded: &TopicRows, payloads: &PayloadNumbers) {
         let topic = loaded.purge.topic;
         let (records, next) = store.catalog.stored_records(&loaded.purge, &loaded.runs);
         store.batcher.edit_batch(|batch| {
             for (log, range) in records {
-                delete_records(batch, log, range.start, range.end, &loaded.payloads);
+                delete_records(batch, log, range.start, range.end, payloads);
             }
             delete_tails(batch, &loaded.tails, next);
         });
@@ -249,6 +290,7 @@ impl Purger {
 
     /// Selects the runs of one page that every datacenter knows to be discarded, and starts to read their batches.
     pub(crate) fn select_discarded(&mut self, store: &mut StoreState, page: DiscardedPage) {
+        self.pacer.charge(page.discarded_runs.len() as u64);
         let mut ranges = Vec::new();
         for (log, seq, discarded) in page.discarded_runs {
             if discarded.index > store.catalog.groups().durable_everywhere(discarded.group) {
@@ -302,6 +344,9 @@ impl Purger {
         index_version: Option<u64>,
     ) {
         self.is_busy = false;
+        let rows: u64 = page.logs.values().map(|orders| orders.runs.len() as u64).sum();
+        self.merge_rows += rows;
+        self.pacer.charge(rows / MERGE_ROWS_PER_RUN);
         let is_current = index_version == Some(self.merge_version);
         self.merge |= page.more || !is_current;
         if is_current {
@@ -324,13 +369,31 @@ fn delete_tails(batch: &mut Batch, markers: &[TailMarker], below: MessageId) {
     }
 }
 
-/// Deletes those of a topic's `rows` whose messages are all below the ID `below`. The producers' ranges of sequence
-/// numbers stay, so a retry of such a message is still a duplicate (I6).
-fn delete_sequences(batch: &mut Batch, topic: TopicId, rows: &[SequenceRow], below: MessageId) {
-    let rows = &rows[..rows.partition_point(|row| row.first_id + row.count <= below)];
-    let Some(last) = rows.last() else { return };
-    rows.iter().for_each(|row| batch.delete(keys::SEQUENCES, row.key(topic)));
-    batch.delete_range(keys::SEQUENCE_IDS, keys::topic_key(topic), keys::id_key(topic, last.first_id + 1));
+/// Deletes the rows that describe only messages below the ID `below`. The producers' ranges of sequence numbers stay, so
+/// a retry of such a message is still a duplicate (I6).
+fn delete_index_rows(batch: &mut Batch, loaded: &TopicRows, page: &PurgeBatch, below: MessageId) {
+    let key = |id| keys::id_key(loaded.purge.topic, id);
+    let sequences =
+        &loaded.sequences[..loaded.sequences.partition_point(|row| row.first_id + row.count <= below)];
+    sequences.iter().for_each(|row| batch.delete(keys::SEQUENCES, row.key(loaded.purge.topic)));
+    let ends = if page.whole_topic {
+        Some((MessageId::MAX, MessageId::MAX))
+    } else {
+        loaded.times_from.map(|times_from| (page.index_below, times_from))
+    };
+    if let Some((index_end, times_end)) = ends {
+        let ends = [(keys::INDEX, index_end), (keys::TIMES, times_end), (keys::TIMESTAMPS, below)];
+        let sequences_end = sequences.last().map(|last| (keys::SEQUENCE_IDS, last.first_id + 1));
+        for (family, end) in ends.into_iter().chain(sequences_end) {
+            batch.delete_range(family, key(MessageId(0)), key(end));
+        }
+    } else {
+        let runs = loaded.runs.iter().filter(|run| run.first < page.index_below);
+        runs.for_each(|run| batch.delete(keys::INDEX, key(run.first)));
+        let timestamps = loaded.timestamps.iter().filter(|last| **last < below);
+        timestamps.for_each(|last| batch.delete(keys::TIMESTAMPS, key(*last)));
+        sequences.iter().for_each(|row| batch.delete(keys::SEQUENCE_IDS, key(row.first_id)));
+    }
 }
 
 /// Deletes the batches of a log that end in `from..to`, and their payloads.

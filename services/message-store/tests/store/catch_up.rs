@@ -9,6 +9,7 @@ use trunkline_wire::internal::ReplicationStatus;
 use trunkline_wire::internal::append_result::Kind;
 
 use crate::cluster::{Cluster, LONG, bodies};
+use crate::retention::{rows, three_stores, wait_for_rows};
 
 const SEA: &str = "sea-message-store-1";
 const NYC: &str = "nyc-message-store-1";
@@ -107,6 +108,26 @@ async fn restarted_store_catches_up_from_disk() {
     assert_eq!(all, (0..1_000).map(large).collect::<Vec<_>>());
     nyc.send(topic, &bodies("fresh", 0..1), AckLevel::Everywhere).await;
     assert!(matches!(nyc.results(3).await[2], (1_001, Kind::Everywhere(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_yields_to_congestion_on_either_side_and_is_sent_once() {
+    for congested in [NYC, SEA] {
+        let mut cluster = three_stores().await;
+        cluster.crash(SEA);
+        for n in 0..20 {
+            let topic = cluster.orderer.create_topic(&format!("t{n}"));
+            cluster.pusher(NYC).await.push(topic, &bodies(&"x".repeat(10_000), 0..20)).await;
+            cluster.read_all("mci-message-store-1", topic, 20).await;
+        }
+        cluster.start(SEA).await;
+        cluster.congest(congested);
+        let before = cluster.wan_bytes();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert!((100..300).contains(&rows(&cluster, SEA, "records")), "{congested}");
+        wait_for_rows(&cluster, SEA, "records", 400).await;
+        assert!(cluster.wan_bytes() - before < 4.4e6, "{congested}: {}", cluster.wan_bytes() - before);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -289,6 +289,11 @@ impl Cluster {
         *values.get(&format!("{metric}_total")).unwrap_or_else(|| &values[&metric])
     }
 
+    /// Makes a running store short of CPU time.
+    pub(crate) fn congest(&self, name: &str) {
+        self.running[name].node.ctx.load.record(trunkline_ports::Resource::Cpu, LONG / 2, LONG);
+    }
+
     pub(crate) fn is_ready(&self, name: &str) -> bool {
         (self.running[name].service.ready)()
     }

@@ -150,7 +150,7 @@ async fn request_overrides_follower_cursor() {
     let cursors = vec![LogCursor { log, next: 11, on_disk: 11 }];
     follower.send(ReplicateRequest { cursors, cursors_done: true, ..ReplicateRequest::default() }).await;
     for from in [4, 1] {
-        let wants = vec![LogRequest { log, from, stop: false }];
+        let wants = vec![LogRequest { log, from, ..LogRequest::default() }];
         follower.send(ReplicateRequest { requests: wants, ..ReplicateRequest::default() }).await;
         assert_eq!(follower.records().await, (from, 11 - usize::try_from(from).unwrap()));
     }
@@ -180,7 +180,7 @@ async fn skip_pauses_log_until_requested() {
     }
     assert_eq!(skipped, [(1, 6)]);
     assert!(!sent.contains(&log), "the rest of the log was not requested");
-    let wants = vec![LogRequest { log: Some(log.into()), from: 6, stop: false }];
+    let wants = vec![LogRequest { log: Some(log.into()), from: 6, ..LogRequest::default() }];
     follower.send(ReplicateRequest { requests: wants, ..ReplicateRequest::default() }).await;
     assert_eq!(follower.records().await, (6, 5));
 }
@@ -192,7 +192,7 @@ async fn lower_end_is_rollback_unless_closed() {
     for closed in [true, false] {
         let mut follower = FakeFollower::open(&cluster, &node).await;
         let on_disk = vec![DurableAck { log: Some(log.into()), end: 5, closed, ..DurableAck::default() }];
-        let wants = vec![LogRequest { log: Some(log.into()), from: 5, stop: false }];
+        let wants = vec![LogRequest { log: Some(log.into()), from: 5, ..LogRequest::default() }];
         follower
             .send(ReplicateRequest {
                 on_disk,
@@ -309,7 +309,7 @@ async fn invalid_numbers_close_follower_stream() {
                 ..ReplicateRequest::default()
             },
             ReplicateRequest {
-                requests: vec![LogRequest { log, from: invalid, stop: false }],
+                requests: vec![LogRequest { log, from: invalid, ..LogRequest::default() }],
                 ..ReplicateRequest::default()
             },
             ReplicateRequest {

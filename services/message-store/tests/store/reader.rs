@@ -63,8 +63,13 @@ impl Reader {
 
     /// Confirms all results received so far, which opens the window.
     pub(crate) async fn confirm_received(&self) {
+        self.request_and_confirm(Vec::new()).await;
+    }
+
+    /// Like [`Self::confirm_received`], with new reads in the same message.
+    pub(crate) async fn request_and_confirm(&self, reads: Vec<TaggedRead>) {
         let received_bytes = self.counted_bytes;
-        self.sender.send(&ReadsRequest { received_bytes, ..ReadsRequest::default() }).await.unwrap();
+        self.sender.send(&ReadsRequest { reads, received_bytes, ..ReadsRequest::default() }).await.unwrap();
     }
 
     /// Returns the results of the next message that is not a heartbeat, or the status that ended the stream.
@@ -75,6 +80,17 @@ impl Reader {
             if !next.results.is_empty() {
                 self.counted_bytes += next.results.iter().map(|result| result.counted_bytes).sum::<u64>();
                 return Ok(next.results);
+            }
+        }
+    }
+
+    /// Waits until the store reports a stalled disk. Panics if a read finishes first.
+    pub(crate) async fn wait_for_stall(&mut self) {
+        loop {
+            let next = self.receiver.next().await.unwrap().unwrap();
+            assert_eq!(next.results, []);
+            if next.disk_stalled {
+                return;
             }
         }
     }

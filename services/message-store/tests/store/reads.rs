@@ -195,3 +195,33 @@ async fn topics_take_turns_on_a_stream() {
     reader.request_all(backlog.chain([tagged_read(101, other, 1, false)]).collect()).await;
     assert_eq!([reader.next_result().await.0, reader.next_result().await.0], [1, 101]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn queued_disk_reads_keep_their_turn_shrink_and_expire() {
+    let options = Options { record_cache_bytes: ByteSize(10_000), ..Options::default() };
+    let cluster =
+        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(ONE).await;
+    for digit in 0..4 {
+        pusher.push(topic, &[digit.to_string().repeat(100_000)]).await;
+    }
+    cluster.read_all(TWO, topic, 4).await;
+    let mut reader = cluster.reader(TWO).await;
+    // The first four reads fill the window.
+    let mut reads = Vec::from_iter((1..=6).map(|tag| tagged_read(tag, topic, 1, false)));
+    reads[4].timeout_ms = 1_000;
+    reader.request_all(reads).await;
+    for _ in 0..4 {
+        assert_eq!(reader.next_result().await.1.unwrap().count(), 4);
+    }
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    reader.request_and_confirm((7..=10).map(|tag| tagged_read(tag, topic, 1, false)).collect()).await;
+    let mut results = Vec::new();
+    for _ in 0..5 {
+        let (tag, result) = reader.next_result().await;
+        results.push((tag, result.map(|found| found.count()).map_err(|error| error.code())));
+    }
+    results.sort_by_key(|(tag, _)| *tag);
+    assert_eq!(results, [(5, Err(Code::DeadlineExceeded)), (6, Ok(1)), (7, Ok(4)), (8, Ok(4)), (9, Ok(4))]);
+}

@@ -198,3 +198,17 @@ async fn source_repairs_unreadable_record() {
         assert_eq!(cluster.read_all(ONE, topic, 10).await, bodies("a", 0..10));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_report_a_disk_read_that_makes_no_progress() {
+    let stores = [ONE, TWO, MCI, "mci-message-store-2"];
+    let (mut cluster, topic) = cluster_with_ten_messages(MapBuilder::three_datacenters(), &stores).await;
+    damage_records(&mut cluster, TWO, &["a-0"], Damage::Flipped).await;
+    for other in cluster.stores().iter().filter(|name| *name != TWO) {
+        cluster.network.cut(&Side::node(TWO), &Side::node(other));
+    }
+    let (mut reader, began) = (cluster.reader(TWO).await, Instant::now());
+    reader.request(1, topic, 1, false).await;
+    reader.wait_for_stall().await;
+    assert!((2_000..3_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+}

@@ -1,10 +1,13 @@
 //! Retention: trimmed messages are reported as expired, purged from disk, and skipped by stores that never
 //! received them.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use trunkline_api::v1::AckLevel;
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
+use trunkline_ports::storage::Change;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ByteSize, Role, TopicId};
 use trunkline_wire::internal::append_result::Kind;
@@ -308,6 +311,52 @@ async fn trimmed_runs_merge_into_one_row() {
         assert_eq!((read.count(), read.earliest), (1, 51), "{store}");
     }
     cluster.assert_no_store_exited();
+}
+
+/// Gives each topic `count` messages, which alternate with those of the others in one log.
+async fn interleave(cluster: &Cluster, topics: usize, count: u64) -> Vec<TopicId> {
+    let first = cluster.orderer.create_topic("t0");
+    let others = (1..topics).map(|n| cluster.orderer.create_topic_beside(&format!("t{n}"), first));
+    let (topics, mut pusher) = (Vec::from_iter(others.chain([first])), cluster.pusher(NYC).await);
+    for n in 0..count {
+        for &topic in &topics {
+            pusher.send(topic, &bodies("a", n..n + 1), AckLevel::Local).await;
+        }
+        pusher.results(topics.len()).await;
+    }
+    wait_for_rows(cluster, NYC, "index", topics.len() * usize::try_from(count).unwrap()).await;
+    topics
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_trims_need_no_range_tombstones_in_the_index() {
+    let cluster = three_stores().await;
+    let topics = interleave(&cluster, 100, 3).await;
+    let tombstones = Arc::new(AtomicUsize::new(0));
+    let counted = tombstones.clone();
+    cluster.disk(NYC).watch_disk(move |change| {
+        let is_tombstone = matches!(change, Change::DeleteRange(family, ..) if !family.has_payloads);
+        counted.fetch_add(is_tombstone.into(), Ordering::Relaxed);
+    });
+    topics.iter().for_each(|&topic| cluster.orderer.trim(topic, 3));
+    for family in ["records", "index"] {
+        wait_for_rows(&cluster, NYC, family, 100).await;
+    }
+    assert!(tombstones.load(Ordering::Relaxed) < 5, "{tombstones:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_yields_to_congestion() {
+    let cluster = three_stores().await;
+    let topics = interleave(&cluster, 20, 300).await;
+    wait_for_records(&cluster, MCI, 6_000).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.congest(NYC);
+    topics.iter().for_each(|&topic| cluster.orderer.trim(topic, 301));
+    wait_for_records(&cluster, MCI, 0).await;
+    assert!(rows(&cluster, NYC, "records") > 0);
+    wait_for_records(&cluster, NYC, 0).await;
+    assert_eq!(rows(&cluster, NYC, "index"), 0);
 }
 
 /// Waits until a column family of a store has exactly `count` rows.

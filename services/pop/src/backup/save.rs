@@ -241,6 +241,8 @@ impl Saver {
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             filter: None,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
+            deadline,
+            may_linger: false,
         };
         let batch = loop {
             let read = timeout_at(deadline, self.stores.read(range)).await;
@@ -291,6 +293,8 @@ impl Saver {
             overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
+            deadline,
+            may_linger: false,
             filter: None,
         };
         let batch =

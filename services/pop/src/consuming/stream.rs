@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_api::status::reason;
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_ports::NodeContext;
@@ -135,7 +136,11 @@ impl ConsumeHandler {
             let ended = stream.run(&mut requests, Outbox::new(responses)).await;
             // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
             // stream.
-            if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
+            if let Err(error) = &ended
+                && (error.code() == Code::Unavailable
+                    || matches!(error, PopError::Overloaded(_))
+                    || error.is_rpc_with(reason::OVERLOADED))
+            {
                 stream.source.keep_deliveries();
             }
             ended

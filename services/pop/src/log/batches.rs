@@ -19,6 +19,7 @@ use trunkline_types::{MessageId, TopicName};
 
 use super::targets::{self, Ranges};
 use crate::calls::access::AccessControl;
+use crate::calls::pacing::{Paced, Poller};
 use crate::calls::validate;
 use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
@@ -32,6 +33,8 @@ const STORED_BYTES_MAX: u64 = 7 << 20;
 const UNCOMPRESSED_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of partitions whose bounds are read at the same time.
 const BOUNDS_CONCURRENCY_MAX: usize = 256;
+/// A response that has batches starts no further reads after this time, so that slow reads do not use up its deadline.
+const FILL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The index of a partition in the request, and the result of a read from it.
 type Outcome = (usize, Result<ReadBatch, PopError>);
@@ -46,9 +49,11 @@ pub(super) struct BatchReader<'a> {
 }
 
 impl BatchReader<'_> {
+    /// Serves `request`, and reports the size of the response to `paced`.
     pub(super) async fn read(
         &self,
         request: &v1::ReadBatchesRequest,
+        paced: Paced<'_>,
     ) -> Result<v1::ReadBatchesResponse, PopError> {
         let (caller, wait) = (&self.context.caller, validate::wait(request.wait)?.min(DEADLINE_MAX));
         let until = (Instant::now() + wait).min(respond_by(self.deadline));
@@ -79,7 +84,16 @@ impl BatchReader<'_> {
         }
         let debt = self.access.stream_quotas().check(caller).err();
         let throttle = debt.and_then(|exceeded| exceeded.retry_after.try_into().ok());
-        Ok(v1::ReadBatchesResponse { results: response.into_results(), throttle })
+        let size = paced.measure(response.amounts().flat_map(|(_, amounts)| amounts), 0, request.max_bytes);
+        let results = response.into_results();
+        let positions = request.partitions.iter().zip(&results);
+        paced.finish(size, || {
+            Poller::reader(
+                caller,
+                positions.map(|(read, result)| (&*read.topic, read.partition, result.next)),
+            )
+        });
+        Ok(v1::ReadBatchesResponse { results, throttle })
     }
 
     fn room(&self, request: &v1::ReadBatchesRequest) -> Room {
@@ -112,7 +126,8 @@ impl BatchReader<'_> {
     /// Reads the messages that exist, until the response is full. A store limits a read by its uncompressed size, so a
     /// partition can need several.
     async fn read_existing(&self, response: &mut Response) {
-        loop {
+        let started = Instant::now();
+        while response.is_empty() || started.elapsed() < FILL_TIME_MAX {
             let mut reads = Vec::new();
             for wanted in response.next_reads(CONCURRENCY_MAX) {
                 reads.push(self.read_store(wanted, Duration::ZERO));
@@ -186,9 +201,11 @@ impl BatchReader<'_> {
             overrun_max: 0,
             bytes_max: wanted.bytes_max,
             wait,
+            deadline: self.deadline,
+            may_linger: false,
             filter: None,
         });
-        let result = timeout_at(self.deadline, read).await.map_err(|_| PopError::StoresUnreadable);
+        let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
         (wanted.index, result.and_then(|read| read.map_err(PopError::from)))
     }
 }

@@ -130,6 +130,8 @@ impl IdFinder<'_> {
             overrun_max: 0,
             bytes_max: 1,
             wait: BATCH_WAIT,
+            deadline: self.deadline,
+            may_linger: false,
             filter: None,
         });
         let read = timeout_at(self.deadline, read).await.map_err(|_| PopError::StoresUnreadable)??;

@@ -261,7 +261,7 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<bool, PopError> {
-        let read = self.stores.read(ReadRange {
+        let range = ReadRange {
             topic,
             principal: None,
             from: id,
@@ -269,12 +269,18 @@ impl StartResolver {
             overrun_max: 0,
             bytes_max: 1,
             wait: PROBE_WAIT,
+            deadline,
+            may_linger: false,
             filter: None,
-        });
-        let batch = match timeout_at(deadline, read).await {
-            Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
-            Ok(batch) => batch?,
-            Err(_) => return Err(PopError::StoresUnreadable),
+        };
+        let batch = loop {
+            match timeout_at(deadline, self.stores.read(range)).await {
+                // Treating the message as older would skip it.
+                Ok(Ok(batch)) if batch.is_deferred => {}
+                Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
+                Ok(batch) => break batch?,
+                Err(_) => return Err(PopError::StoresUnreadable),
+            }
         };
         let message = batch.messages.first().filter(|message| message.id() == id);
         // A delayed message joins the topic when it is due, which can be long after its push.

@@ -4,13 +4,18 @@
 //! peer is therefore pinged in parallel. After the failure timeout (2 s by default) without a response, it is
 //! considered dead and the subscription is acquired. A false positive is safe, because the acquisition
 //! invalidates the peer's fencing token.
+//!
+//! Pings do not wait for each other, and a late response counts. A peer that is slow therefore keeps its subscriptions,
+//! whose takeover would cost a Raft entry and redeliveries each.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use trunkline_api::retry;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::process::failure_timeout;
@@ -21,14 +26,16 @@ use trunkline_wire::internal::{Dispatcher, PingRequest};
 
 /// How long an unused peer is still pinged, so that the next call knows its liveness immediately.
 const LINGER: Duration = Duration::from_secs(10);
+/// The timeout of a ping, as a multiple of the failure timeout.
+const PING_TIMEOUT_FACTOR: u32 = 4;
 
 /// The liveness of a peer, as determined by pings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
     /// The peer has not responded yet, and the failure timeout has not passed.
     Unknown,
-    /// The peer responded within the failure timeout. Holds the number of responses so far.
-    Alive(u64),
+    /// The peer responded within the failure timeout. Holds the time at which that ping was sent.
+    Alive(Instant),
     /// The peer did not respond within the failure timeout, or another node responds at its address.
     Dead,
 }
@@ -74,12 +81,12 @@ impl LivenessWatch {
     /// Waits until the peer has responded to a ping sent after this call, or is considered dead.
     pub(crate) async fn probe(&self) -> Liveness {
         let mut liveness = self.0.as_ref().clone();
-        let response_count =
-            |liveness: Liveness| if let Liveness::Alive(responses) = liveness { responses } else { 0 };
-        let before = response_count(*liveness.borrow());
-        // Wait for two responses, because the first may belong to a ping that was already in flight.
-        let proven =
-            |liveness: &Liveness| *liveness == Liveness::Dead || response_count(*liveness) >= before + 2;
+        let called_at = Instant::now();
+        let proven = |liveness: &Liveness| match *liveness {
+            Liveness::Unknown => false,
+            Liveness::Alive(sent_at) => sent_at > called_at,
+            Liveness::Dead => true,
+        };
         let verdict = liveness.wait_for(proven).await.ok().map(|verdict| *verdict);
         match verdict {
             Some(verdict) => verdict,
@@ -116,7 +123,7 @@ impl PeerMonitor {
         let until = Instant::now() + failure_timeout();
         while Instant::now() < until {
             let began = Instant::now();
-            if let Some(is_expected_node) = self.ping(to, began + failure_timeout() / 2).await {
+            if let Some(is_expected_node) = self.ping(to, until).await {
                 return is_expected_node;
             }
             tokio::time::sleep_until(began + HEARTBEAT_INTERVAL).await;
@@ -126,28 +133,36 @@ impl PeerMonitor {
 
     /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
     async fn ping_loop(self, to: Dispatcher, liveness: watch::Sender<Liveness>) {
-        let mut last_response = Instant::now();
-        let mut last_used = Instant::now();
-        let mut responses = 0;
+        let (mut last_response, mut last_used) = (Instant::now(), Instant::now());
+        let (mut pings, mut sent_since_response) = (FuturesUnordered::new(), 0_u32);
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let began = Instant::now();
-            match self.ping(&to, began + failure_timeout() / 2).await {
-                Some(true) => {
-                    last_response = Instant::now();
-                    responses += 1;
-                    liveness.send_replace(Liveness::Alive(responses));
+            tokio::select! {
+                biased;
+                Some((sent_at, response)) = pings.next() => match response {
+                    Some(true) => {
+                        (last_response, sent_since_response) = (Instant::now(), 0);
+                        liveness.send_replace(Liveness::Alive(sent_at));
+                    }
+                    Some(false) => drop(liveness.send_replace(Liveness::Dead)),
+                    None => {}
+                },
+                _ = ticks.tick() => {
+                    let now = Instant::now();
+                    if self.is_used(&to) {
+                        last_used = now;
+                    } else if last_used.elapsed() >= LINGER && self.remove_if_unused(&to) {
+                        return;
+                    }
+                    let ping = self.ping(&to, now + failure_timeout() * PING_TIMEOUT_FACTOR);
+                    pings.push(async move { (now, ping.await) });
+                    sent_since_response += 1;
                 }
-                Some(false) => drop(liveness.send_replace(Liveness::Dead)),
-                None if last_response.elapsed() >= failure_timeout() => {
-                    liveness.send_replace(Liveness::Dead);
-                }
-                None => {}
             }
-            tokio::time::sleep_until(began + HEARTBEAT_INTERVAL).await;
-            if self.is_used(&to) {
-                last_used = Instant::now();
-            } else if last_used.elapsed() >= LINGER && self.remove_if_unused(&to) {
-                return;
+            // Counting the pings leaves out the time for which this server itself did not run.
+            if last_response.elapsed().min(HEARTBEAT_INTERVAL * sent_since_response) >= failure_timeout() {
+                liveness.send_replace(Liveness::Dead);
             }
         }
     }

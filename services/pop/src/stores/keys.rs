@@ -153,6 +153,8 @@ impl StoreClient {
             overrun_max: 0,
             bytes_max: 1,
             wait: Duration::ZERO,
+            deadline: Instant::now(),
+            may_linger: false,
             filter: None,
         };
         let mut outcome = self.decode(range, Form::Opened, &response, store);

@@ -2,19 +2,64 @@
 //!
 //! A record may reach a store shortly after its ID does. A store is *lagging* only if it still lacks the
 //! record after [`READ_THROUGH_AFTER`]. Reads then go to other stores.
+//!
+//! A slow WAN link causes lag too, and reading the same messages over it once per subscription would make it slower.
+//! Such reads therefore have a [`RemoteBudget`].
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
-use trunkline_types::limits::READ_THROUGH_AFTER;
-use trunkline_types::{MessageId, NodeId, TopicId};
+use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_THROUGH_AFTER};
+use trunkline_types::{MessageId, NodeId, RateLimiter, TopicId};
 
 /// How long a store counts as lagging. After that it may have caught up, so reads wait for it again.
 const LAGGING_FOR: Duration = Duration::from_secs(5);
 /// Maximum number of tracked (store, topic) pairs. When it is reached, all entries are cleared.
 const TRACKED_MAX: usize = 1 << 16;
+
+/// The rate of remote reads that a server may always use, and for how long it can save that up.
+const REMOTE_BYTES_PER_SECOND: u64 = 4 << 20;
+const REMOTE_BURST: Duration = Duration::from_secs(4);
+/// This many bytes of local reads allow one further byte of remote reads.
+const LOCAL_BYTES_PER_REMOTE_BYTE: u64 = 10;
+/// The assumed size of a message until its read has finished.
+const MESSAGE_BYTES_ASSUMED: u64 = 32 << 10;
+
+/// Limits the bytes that a server reads from other datacenters because its local stores are lagging.
+pub(super) struct RemoteBudget(Mutex<RateLimiter<Instant>>);
+
+impl RemoteBudget {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(RateLimiter::new(REMOTE_BYTES_PER_SECOND, REMOTE_BURST, Instant::now()).filled()))
+    }
+
+    /// Reserves bytes for a read of up to `messages`, and returns their number. Returns `None` if the budget is used up.
+    pub(super) fn reserve(&self, messages: u64) -> Option<u64> {
+        let (mut limiter, now) = (self.lock(), Instant::now());
+        let bytes = messages.saturating_mul(MESSAGE_BYTES_ASSUMED).min(READ_RESPONSE_BYTES_MAX);
+        limiter.wait(now).is_zero().then(|| {
+            limiter.charge(bytes, now);
+            bytes
+        })
+    }
+
+    /// Replaces the `reserved` bytes of a remote read with those that it has `read`.
+    pub(super) fn settle(&self, reserved: u64, read: u64) {
+        let (mut limiter, now) = (self.lock(), Instant::now());
+        limiter.charge(read, now);
+        limiter.refund(reserved, now);
+    }
+
+    pub(super) fn record_local_read(&self, bytes: u64) {
+        self.lock().refund(bytes / LOCAL_BYTES_PER_REMOTE_BYTE, Instant::now());
+    }
+
+    fn lock(&self) -> MutexGuard<'_, RateLimiter<Instant>> {
+        self.0.lock().expect("the lock is not poisoned")
+    }
+}
 
 /// The missing message of each (store, topic). Topics are tracked separately, because a missing message
 /// blocks only the later messages of its own topic.
@@ -49,6 +94,11 @@ impl LagTracker {
     pub(super) fn is_lagging(&self, store: NodeId, topic: TopicId) -> bool {
         let missing = self.lock();
         missing.get(&(store, topic)).is_some_and(|missing| missing.is_lagging() && !missing.is_expired())
+    }
+
+    /// Returns for how long `store` has been lagging on one message of `topic`.
+    pub(super) fn lagging_for(&self, store: NodeId, topic: TopicId) -> Duration {
+        self.lock().get(&(store, topic)).map_or(Duration::ZERO, |missing| missing.lagging_from.elapsed())
     }
 
     /// Records a store's watermark. Clears its entry if the missing message has arrived or the entry has

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::Instant;
 use tracing::debug;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::Payload as _;
@@ -31,7 +32,7 @@ use trunkline_types::{MessageId, Partition, PartitionCount, TopicId};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
 use super::memory::CachedMessage;
-use super::{ReadBatch, ReadError, ReadRange, StoreClient};
+use super::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
 
 /// How long one long poll waits at a store. A check detects one that misses a message.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
@@ -407,6 +408,8 @@ impl PartitionReader {
                 overrun_max: POP_MESSAGES_MAX as u64,
                 bytes_max,
                 wait,
+                deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
+                may_linger: false,
                 filter: filters.as_deref(),
             };
             (partition, stores.read(range).await)

@@ -54,6 +54,8 @@ pub(crate) struct ReadBatch {
     pub(crate) further: Vec<Self>,
     /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
     pub(crate) has_relative_times: bool,
+    /// Whether the result is empty although another datacenter may have the message, because that read has to wait.
+    pub(crate) is_deferred: bool,
 }
 
 impl ReadBatch {
@@ -92,6 +94,11 @@ impl ReadBatch {
     /// Returns the number of messages that were read, including those that the filter has left out.
     pub(crate) fn read_count(&self) -> u64 {
         self.messages.len() as u64 + self.filtered + self.unopened_count
+    }
+
+    /// Returns the size of the messages that were read, in either form and without compression.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.bytes + self.unopened.iter().map(|batch| batch.uncompressed_bytes).sum::<u64>()
     }
 
     /// Returns the first ID at or after `from` that this batch does not report as expired or lost.

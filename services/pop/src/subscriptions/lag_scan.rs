@@ -56,6 +56,9 @@ const REUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
 const PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(600);
 /// The limit of that minimum, which 50,000 subscriptions reach.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The same two values while the machine is busy.
+const BUSY_PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_millis(3);
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(50);
 
 type Latest = Option<Arc<LagSnapshot>>;
 
@@ -98,7 +101,11 @@ impl LagScans {
                 }
                 let snapshot = scanner.scan().await;
                 let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
-                pause = interval.max(PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count));
+                pause = interval.max(if scanner.ctx.batching.is_busy() {
+                    BUSY_PAUSE_MAX.min(BUSY_PAUSE_PER_SUBSCRIPTION * count)
+                } else {
+                    PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count)
+                });
                 publish.send_replace(Some(Arc::new(snapshot)));
             }
         });

@@ -26,9 +26,13 @@ async fn acknowledge(cluster: &TestCluster, popped: Vec<(String, Vec<bytes::Byte
     }
 }
 
-/// Waits until the groups have committed one entry per consumer beyond the first `entries`.
-async fn wait_for_commits(cluster: &TestCluster, entries: u64) {
-    while cluster.committed() < entries + CONSUMERS as u64 {
+fn successful_commits(cluster: &TestCluster) -> u64 {
+    cluster.metric("nyc", "pop_commits_total{outcome=\"committed\"}")
+}
+
+/// Waits until one commit per consumer has succeeded beyond the first `commits`.
+async fn wait_for_commits(cluster: &TestCluster, commits: u64) {
+    while successful_commits(cluster) < commits + CONSUMERS as u64 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -37,9 +41,9 @@ async fn wait_for_commits(cluster: &TestCluster, entries: u64) {
 async fn commits_of_many_subscriptions_are_batched() {
     let cluster = TestCluster::new().await;
     let popped = subscribe_and_pop(&cluster).await;
-    let (before, entries) = (cluster.request_count(COMMIT_ALL.path()), cluster.committed());
+    let (before, commits) = (cluster.request_count(COMMIT_ALL.path()), successful_commits(&cluster));
     acknowledge(&cluster, popped).await;
-    wait_for_commits(&cluster, entries).await;
+    wait_for_commits(&cluster, commits).await;
     let calls = cluster.request_count(COMMIT_ALL.path()) - before;
     let max = 2 * u64::from(cluster.map.position_groups);
     assert!((1..=max).contains(&calls), "{calls} calls for {CONSUMERS} subscriptions, expected up to {max}");
@@ -49,7 +53,7 @@ async fn commits_of_many_subscriptions_are_batched() {
 async fn commits_back_off_without_quorum() {
     let cluster = TestCluster::new().await;
     let popped = subscribe_and_pop(&cluster).await;
-    let entries = cluster.committed();
+    let commits = successful_commits(&cluster);
     cluster.set_quorum(false);
     acknowledge(&cluster, popped).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -60,5 +64,5 @@ async fn commits_back_off_without_quorum() {
     let max = 10 * 2 * 3 * u64::from(cluster.map.position_groups);
     assert!((1..=max).contains(&calls), "{calls} calls in 10 s, expected up to {max}");
     cluster.set_quorum(true);
-    wait_for_commits(&cluster, entries).await;
+    wait_for_commits(&cluster, commits).await;
 }

@@ -14,6 +14,14 @@ use super::in_flight::RetryDelay;
 use crate::positions::{CommitData, CommitResult};
 use crate::stores::memory::CachedMessage;
 
+/// The batching interval from which background commits are less frequent.
+const BUSY_INTERVAL_MIN: Duration = Duration::from_millis(8);
+
+/// Returns whether the server is so busy that background commits should wait longer.
+pub(super) fn is_server_busy(of: &Dispatched) -> bool {
+    of.context.ctx.batching.interval() >= BUSY_INTERVAL_MIN
+}
+
 /// A commit that has completed.
 pub(super) struct FinishedCommit {
     /// The event that reports the result to the state machine.

@@ -45,7 +45,7 @@ pub(crate) struct WorkerContext {
 
 /// The subscription that one worker dispatches. It never changes, and all components of the worker read it.
 pub(super) struct Dispatched {
-    pub(super) context: WorkerContext,
+    pub(super) context: Arc<WorkerContext>,
     pub(super) key: SubscriptionKey,
     pub(super) topic: TopicName,
     /// The owner of the subscription's webhook, or else the principal whose call has acquired the subscription. The

@@ -11,6 +11,8 @@ use crate::stores::memory::{CachedMessage, MemoryReservation};
 
 /// Cached messages are evicted after this long without a call.
 const EVICT_AFTER: Duration = Duration::from_secs(15);
+/// A client that has made no call for this long does not notice a delay of one batching tick.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Tracks how recently a subscription was used, and the memory that its cached messages take.
 pub(super) struct Eviction {
@@ -18,13 +20,15 @@ pub(super) struct Eviction {
     /// Whether the last call came [`EVICT_AFTER`] or more after the one before. The next probably will too,
     /// so caching is pointless.
     is_rarely_called: bool,
+    /// See [`Self::take_pause`].
+    follows_pause: bool,
     reservation: MemoryReservation,
 }
 
 impl Eviction {
     pub(super) fn new(context: &WorkerContext, principal: Option<PrincipalTag>) -> Self {
         let reservation = context.memory.reservation(principal);
-        Self { last_call: Instant::now(), is_rarely_called: false, reservation }
+        Self { last_call: Instant::now(), is_rarely_called: false, follows_pause: false, reservation }
     }
 
     pub(super) fn last_call(&self) -> Instant {
@@ -37,8 +41,14 @@ impl Eviction {
     }
 
     pub(super) fn record_call(&mut self) {
-        self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
-        self.last_call = Instant::now();
+        let pause = self.last_call.elapsed();
+        (self.is_rarely_called, self.follows_pause) = (pause >= EVICT_AFTER, pause >= PAUSE_MIN);
+        self.last_call += pause;
+    }
+
+    /// Returns whether the last call came [`PAUSE_MIN`] or more after the one before. Returns `true` only once for each call.
+    pub(super) fn take_pause(&mut self) -> bool {
+        std::mem::take(&mut self.follows_pause)
     }
 
     /// Returns when the cached messages are evicted or, if there are none, when the worker counts as idle.

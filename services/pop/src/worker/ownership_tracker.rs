@@ -17,8 +17,8 @@ use crate::positions::route::Route;
 
 /// A worker that receives calls checks its ownership if no commit has confirmed it for this long.
 const INTERVAL: Duration = Duration::from_secs(20);
-/// How long after a call the ownership check waits for that call's commit. The commit confirms ownership too,
-/// so a subscription that is popped once a minute needs no linearizable read each time.
+/// How long after a call the ownership check waits for something to commit. A commit confirms ownership too, so a
+/// subscription that is popped once a minute needs no linearizable read each time.
 const COMMIT_GRACE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -121,10 +121,11 @@ impl OwnershipTracker {
         )
     }
 
-    /// Returns when the next check is due, unless a commit succeeds first. Returns `None` if a check is in flight
-    /// or there was no call since the last one.
-    pub(super) fn check_due(&self) -> Option<Instant> {
-        let first_call_at = self.first_call_at.filter(|_| self.check.is_idle())?;
+    /// Returns when the next check is due, unless a commit succeeds first. Returns `None` if a check is in flight, if
+    /// there was no call since the last one, or if the dispatcher `is_committing`. However slow that commit is, a check
+    /// would only queue behind it.
+    pub(super) fn check_due(&self, is_committing: bool) -> Option<Instant> {
+        let first_call_at = self.first_call_at.filter(|_| self.check.is_idle() && !is_committing)?;
         Some((first_call_at + COMMIT_GRACE).max(self.confirmed_at + INTERVAL))
     }
 

@@ -21,7 +21,7 @@ use super::expiry::ExpiryCheck;
 use super::in_flight::{InFlight, RetryDelay};
 use super::new_reads::{Answer, NewReads};
 use crate::stores::memory::CachedMessage;
-use crate::stores::{ReadBatch, ReadError, ReadRange};
+use crate::stores::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
 
 /// How long one long poll waits at a store.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
@@ -96,12 +96,14 @@ impl Reads {
         request: StoreRead,
         further: Vec<Range<MessageId>>,
         is_memory_full: bool,
+        may_linger: bool,
     ) {
         if let Some(new_reads) = &mut self.new_reads {
             new_reads.cancel(request.wait);
         }
         let (stores, filters) = (of.context.stores.clone(), self.filters.clone());
         let bytes_max = if is_memory_full { READ_BYTES_WHEN_FULL } else { u64::MAX };
+        let wait = if request.wait { LONG_POLL_WAIT } else { Duration::ZERO };
         let range = ReadRange {
             topic: of.key.topic,
             principal: of.principal,
@@ -110,7 +112,9 @@ impl Reads {
             // A Pop can receive a batch of this size whole.
             overrun_max: POP_MESSAGES_MAX as u64,
             bytes_max: request.bytes_max.min(bytes_max),
-            wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
+            wait,
+            deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
+            may_linger: may_linger && further.is_empty(),
             filter: None,
         };
         self.slot(request.wait).start(trace::scope(trace::current(), async move {

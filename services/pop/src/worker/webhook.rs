@@ -214,7 +214,7 @@ struct Job {
 }
 
 struct Sender {
-    context: WorkerContext,
+    context: Arc<WorkerContext>,
     topic: TopicName,
     key: SubscriptionKey,
     worker: WorkerHandle,

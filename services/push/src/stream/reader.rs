@@ -18,6 +18,7 @@ use trunkline_api::status::{invalid, throttle_delay};
 use trunkline_api::v1::{AckLevel, EncodedBatch, LargeMessage, Message, PayloadChunk, PushStreamRequest};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::topics::{LookupError, TopicInfo};
+use trunkline_ports::Resource;
 use trunkline_rpc::Receiver;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{
@@ -29,6 +30,7 @@ use self::whole_batches::WholeBatchReader;
 use super::access::StreamAccess;
 use super::submitter::{Submission, Submitter};
 use super::window::StreamWindow;
+use crate::admission::Owner;
 use crate::batch::{CheckedBatch, Encoder, PushTime};
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
@@ -37,6 +39,7 @@ use crate::members::Members;
 use crate::partitions::{self, Chooser, Part, Target};
 use crate::producers::ProducerScope;
 use crate::spans::SendSpans;
+use crate::throttle::{Demand, Throttled};
 use crate::upload::ClientUpload;
 use crate::validate;
 
@@ -51,7 +54,7 @@ pub(super) struct Reader<'a> {
     producers: ProducerScope<'a>,
     /// The deadline of the whole call.
     deadline: Instant,
-    /// The stream waits for a rate quota only until this time. A later message might be stored without a result.
+    /// The stream pauses only until this time. A later message might be stored without a result.
     pause_deadline: Instant,
     /// The earliest time of the next report that the stream is throttled.
     notice_at: Instant,
@@ -240,7 +243,7 @@ impl<'a> Reader<'a> {
                 Err(PushError::Topic(LookupError::OverQuota(error)))
                     if let Some(delay) = throttle_delay(&error) =>
                 {
-                    if self.pause(sleep(delay.min(THROTTLE_NOTICE_INTERVAL))).await? {
+                    if self.pause_for_quota(sleep(delay.min(THROTTLE_NOTICE_INTERVAL))).await? {
                         continue;
                     }
                     return Err(LookupError::OverQuota(error).into());
@@ -268,20 +271,60 @@ impl<'a> Reader<'a> {
     /// Pauses the stream until the caller's rate quota allows more messages. All earlier ones must have been submitted.
     async fn wait_for_rate(&mut self) -> Result<(), PushError> {
         let (ctx, caller) = (self.ctx, self.access.caller());
-        if !self.pause(ctx.stream_quotas.wait(caller)).await? {
+        if !self.pause_for_quota(ctx.stream_quotas.wait(caller)).await? {
             ctx.stream_quotas.check(caller)?;
         }
         Ok(())
     }
 
+    /// Pauses the stream until its stores have capacity for small messages, and then sends them.
+    async fn send_small(&mut self, mut submission: Submission<'a>) -> Result<(), PushError> {
+        let (ctx, topic) = (self.ctx, submission.topic);
+        let stores = ctx.throttles(&topic, submission.parts.iter().map(|part| part.partition));
+        let tenant = Owner::new(self.access.caller(), topic.id).id();
+        let demand = Demand::new(tenant, submission.count(), submission.bytes, stores.len());
+        let (paused_at, mut bottleneck) = (Instant::now(), Resource::default());
+        let turn = async {
+            for store in &stores {
+                let on_pause = |resource| {
+                    bottleneck = resource;
+                    ctx.metrics.record_throttled(resource);
+                };
+                store.pace(demand, on_pause).await;
+            }
+        };
+        let has_turn = self.pause(turn, submission.indexes.start, || ()).await;
+        if !matches!(has_turn, Ok(true)) {
+            self.submitter.refund(&submission);
+            has_turn?;
+            return Err(PushError::Throttled(Throttled {
+                bottleneck,
+                retry_after: THROTTLE_NOTICE_INTERVAL,
+            }));
+        }
+        submission.deadline = self.deadline.min(submission.deadline + paused_at.elapsed());
+        self.submitter.send_small(submission).await
+    }
+
+    async fn pause_for_quota(&mut self, turn: impl Future<Output = ()>) -> Result<bool, PushError> {
+        let metrics = &self.ctx.metrics;
+        self.pause(turn, self.next, || metrics.record_quota_pause()).await
+    }
+
     /// Waits for `turn`, and reports the pause to the client. Returns `false` if the pause deadline comes first.
-    async fn pause(&mut self, turn: impl Future<Output = ()>) -> Result<bool, PushError> {
-        let (ctx, accepted) = (self.ctx, self.next);
+    /// `accepted` is the number of messages that have been submitted.
+    async fn pause(
+        &mut self,
+        turn: impl Future<Output = ()>,
+        accepted: u64,
+        on_pause: impl FnOnce(),
+    ) -> Result<bool, PushError> {
+        let ctx = self.ctx;
         let mut turn = pin!(turn);
         if poll_immediate(&mut turn).await.is_some() {
             return Ok(true);
         }
-        ctx.metrics.record_quota_pause();
+        on_pause();
         loop {
             tokio::select! {
                 biased;
@@ -360,7 +403,7 @@ impl<'a> Reader<'a> {
         submission.parts =
             partitions::split(encoder, valid(&submission.invalid, self.next, messages), &chosen);
         self.next = submission.indexes.end;
-        self.submitter.send_small(submission).await
+        self.send_small(submission).await
     }
 
     /// Sends a batch that the producer has encoded. Fails if it is invalid or has a wrong partition, or if a storage
@@ -404,7 +447,7 @@ impl<'a> Reader<'a> {
         submission.parts[0]
             .batches
             .push(Encoder::new(&submission.topic, now, &mut self.producers).wrap(checked));
-        self.submitter.send_small(submission).await
+        self.send_small(submission).await
     }
 
     async fn on_large(&mut self, target: &Target, mut large: LargeMessage) -> Result<(), PushError> {

@@ -64,7 +64,7 @@ pub(super) struct Submission<'a> {
 
 impl Submission<'_> {
     /// Returns the number of valid messages.
-    fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.parts.iter().map(Part::count).sum()
     }
 
@@ -215,7 +215,7 @@ impl<'a> Submitter<'a> {
         while attempts_left > 0 {
             let opening = ClientUpload::begin(
                 &ctx.node,
-                coordinator.link.address(),
+                &coordinator.link,
                 if is_delayed { topic.delay_log() } else { topic },
                 self.access.caller(),
                 bytes,
@@ -471,7 +471,7 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Reports to the client that the stream waits for a rate quota. A client that does not read gets no report.
+    /// Reports to the client that the stream has paused. A client that does not read gets no report.
     pub(super) fn report_throttling(&self) {
         let _ = self.events.try_send(StreamEvent::Throttled);
     }

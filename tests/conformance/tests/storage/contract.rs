@@ -269,6 +269,9 @@ async fn replay_parts_share_one_limit(store: &dyn Storage) {
     let replay = async |parts, limit| keys(&store.replay(INDEX, parts, limit).await.unwrap());
     let parts = vec![part("f", "h", 9), part("b", "e", 2), part("x", "z", 9), part("a", "b", 1)];
     assert_eq!(replay(parts.clone(), ALL).await, "f g b c a");
+    let bounds = [("a", "c"), ("c", "cc"), ("cd", "ce"), ("z", "a"), ("d", "e"), ("g", "x"), ("y", "z")];
+    let ascending = bounds.map(|(from, to)| part(from, to, 1)).to_vec();
+    assert_eq!(keys(&store.scan_ranges(INDEX, ascending, ALL).await.unwrap()), "a c d g");
     assert_eq!(replay(parts.clone(), ScanLimit::rows(3)).await, "f g b");
     assert_eq!(replay(parts.clone(), ScanLimit { rows: 9, bytes: 7 }).await, "f g b");
     assert_eq!(

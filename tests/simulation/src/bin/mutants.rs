@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use trunkline_simulation::early_commits::{self, Script};
 use trunkline_simulation::faults::{Case, FaultKind};
+use trunkline_simulation::overload::{self, Bottleneck};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
@@ -60,6 +61,7 @@ enum Scenario {
     CutOff,
     EarlyCommits(Script),
     LostPayload,
+    Overload(overload::Script),
     RevokedCredentials,
     RevokedOwner,
     StrandedWrites(Stranded),
@@ -144,7 +146,22 @@ impl Scenario {
             | Mutant::TwoDatacentersNeedOne
             | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
             Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
-            _ => Self::early_commit_script(mutant).map_or(Self::Faults(Profile::Basic), Self::EarlyCommits),
+            _ => Self::overload_script(mutant)
+                .map(Self::Overload)
+                .or(Self::early_commit_script(mutant).map(Self::EarlyCommits))
+                .unwrap_or(Self::Faults(Profile::Basic)),
+        }
+    }
+
+    fn overload_script(mutant: Mutant) -> Option<overload::Script> {
+        use overload::Script::{Backlog, Cut, Excess};
+        match mutant {
+            Mutant::PushesNeverThrottled | Mutant::LateHeartbeatsIgnored => Some(Excess(Bottleneck::Cpu, 10)),
+            Mutant::DiskPressureIgnored => Some(Excess(Bottleneck::Disk, 3)),
+            Mutant::WanPressureIgnored | Mutant::SlowReplicationRewound => Some(Excess(Bottleneck::Wan, 3)),
+            Mutant::SlowReadsRepeated => Some(Backlog),
+            Mutant::CutReportedAsPressure => Some(Cut),
+            _ => None,
         }
     }
 
@@ -177,6 +194,7 @@ impl Scenario {
             Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
             Self::Upgrade => Box::pin(upgrade::explore_with(world, hooks)).await,
             Self::LostPayload => Box::pin(lost_payload::explore_with(world, hooks)).await,
+            Self::Overload(script) => Box::pin(overload::explore_with(world, script, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

@@ -4,6 +4,8 @@
 //! Two cases depend on other datacenters, so any fault excuses them: a datacenter with only one store, and a
 //! publisher that changes lanes. A change of the placement excuses only the end of a stream at the switch, and the pushes
 //! in a datacenter that is joining or leaving.
+//!
+//! The invariant's exception for overload does not apply, because the load of a seed never exceeds the capacity.
 
 use std::time::Duration;
 

@@ -16,6 +16,7 @@ mod latency;
 mod lost_payload;
 mod metadata;
 mod over_http2;
+mod overload;
 mod recovery;
 mod replaced_dispatcher;
 mod resizing;

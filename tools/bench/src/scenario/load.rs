@@ -12,9 +12,6 @@ use crate::metric::*;
 use crate::run::Run;
 
 const LOST_DATACENTER: &str = "sea";
-/// Environment variables that enable huge pages for mimalloc and for glibc, which RocksDB uses.
-const HUGE_PAGES: [(&str, &str); 2] =
-    [("MIMALLOC_ALLOW_THP", "2"), ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
 
 pub(super) async fn steady(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
     with_flags(run, workload, &[]).await
@@ -77,9 +74,7 @@ async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Clus
         // The two stores of a datacenter divide the messages between their caches. Older stores each cache all of them.
         let stores = if run.supports(BATCH_API)? { 2 } else { 1 };
         let cache = format!("--record-cache-bytes={}", cached_bytes / stores);
-        // Six stores share one flush thread, and this rate keeps it busy a third of the time.
-        let flushes = format!("--flush-rate-limit={}", bytes_per_second.max(1 << 20) * 6 * 3);
-        cluster.command_of(DEV).args([cache, flushes]).envs(HUGE_PAGES);
+        cluster.command_of(DEV).arg(cache);
     }
     cluster.start_dev().await?;
     Ok(cluster)

@@ -29,6 +29,8 @@ use crate::token::Delivery;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
+/// The commit interval of a slow subscription on a busy server. A multiple of the normal one, so that both share calls.
+const BUSY_COMMIT_INTERVAL_MS: u64 = 5 * COMMIT_INTERVAL_MS;
 /// The minimum time between the starts of two commits that are in flight together. Every commit costs an fsync on
 /// each voter, so changes that arrive within this time share one.
 const COMMIT_SPACING_MS: u64 = 50;
@@ -116,6 +118,7 @@ pub(crate) struct AckTracker {
     /// Whether to commit without waiting for the commit interval, because a client is waiting or a newer
     /// dispatcher may exist.
     is_urgent: bool,
+    is_server_busy: bool,
 }
 
 impl AckTracker {
@@ -139,6 +142,7 @@ impl AckTracker {
             not_before_ms: 0,
             window: CommitWindow::new(),
             is_urgent: false,
+            is_server_busy: false,
         }
     }
 
@@ -278,6 +282,11 @@ impl AckTracker {
         self.window.expire(now_ms);
     }
 
+    /// See [`Dispatcher::set_server_busy`](crate::dispatcher::Dispatcher::set_server_busy).
+    pub(crate) fn set_server_busy(&mut self, is_busy: bool) {
+        self.is_server_busy = is_busy;
+    }
+
     /// Requests a commit without waiting for the commit interval.
     pub(crate) fn request_commit(&mut self) {
         self.is_urgent = true;
@@ -368,7 +377,10 @@ impl AckTracker {
         } else if !self.has_changed() {
             None
         } else {
-            let tick_ms = (self.uncommitted_since_ms / COMMIT_INTERVAL_MS + 1) * COMMIT_INTERVAL_MS;
+            // Attempt counts do not wait longer, because they carry the retry delays.
+            let may_wait = self.is_server_busy && self.counts.is_empty() && self.window.is_almost_empty();
+            let interval_ms = if may_wait { BUSY_COMMIT_INTERVAL_MS } else { COMMIT_INTERVAL_MS };
+            let tick_ms = (self.uncommitted_since_ms / interval_ms + 1) * interval_ms;
             Some(self.not_before_ms.max(tick_ms))
         }
     }
@@ -525,6 +537,22 @@ mod tests {
             tracker.commit_if_due(COMMIT_INTERVAL_MS, false, &mut effects);
             let [Effect::Commit { is_urgent, .. }] = &effects[..] else { panic!("no commit has started") };
             assert_eq!(*is_urgent, is_requested);
+        }
+    }
+
+    #[test]
+    fn busy_server_commits_slow_subscriptions_once_a_second() {
+        // Whether the server is busy, the deliveries, whether one has failed, and when the commit is due.
+        for (is_busy, deliveries, has_failed, expected) in
+            [(false, 2, false, 200), (true, 2, false, 1_000), (true, 2, true, 200), (true, 125, false, 200)]
+        {
+            let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
+            tracker.set_server_busy(is_busy);
+            (0..deliveries).for_each(|_| tracker.record_delivery());
+            tracker.acknowledge(MessageId(1)..MessageId(2), 10);
+            let counts = AttemptCounts { deliveries: 1, nacks: 1, delay: None };
+            tracker.record_counts(has_failed.then_some((MessageId(2), counts)), 10);
+            assert_eq!(tracker.wake_at(false), Some(expected));
         }
     }
 

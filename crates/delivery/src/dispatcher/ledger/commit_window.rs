@@ -49,6 +49,11 @@ impl CommitWindow {
         self.unconfirmed() >= self.size / 2
     }
 
+    /// Returns whether so few deliveries are unconfirmed that a later commit would not enlarge the window.
+    pub(super) fn is_almost_empty(&self) -> bool {
+        self.unconfirmed() < UNCOMMITTED_DELIVERIES_MIN / (2 * HEADROOM_FACTOR)
+    }
+
     /// Records the success of a commit that started after `delivered` deliveries, and resizes the window.
     pub(super) fn confirm(&mut self, delivered: u64, now_ms: u64) {
         let needed = HEADROOM_FACTOR * self.unconfirmed();

@@ -534,10 +534,11 @@ impl Outstanding {
         }
     }
 
-    /// Returns the next ack deadline or end of a delay.
-    pub(super) fn next_due(&self) -> Option<u64> {
+    /// Returns the next end of a delay, or the next ack deadline plus `grace_ms`.
+    pub(super) fn next_due(&self, grace_ms: u64) -> Option<u64> {
         let delayed = self.delayed.first().filter(|(due_ms, _)| *due_ms != UNTIL_RESUMED);
-        delayed.map(|&(due_ms, _)| due_ms).into_iter().chain(self.delivered.next_due()).min()
+        let overdue = self.delivered.next_due().map(|due_ms| due_ms.saturating_add(grace_ms));
+        delayed.map(|&(due_ms, _)| due_ms).into_iter().chain(overdue).min()
     }
 
     /// Returns the validity of this dispatcher's token for an unacknowledged message.

@@ -99,14 +99,15 @@ impl Redelivery {
         }
     }
 
-    /// Fails the deliveries that are past their ack deadline, and ends the retry delays that are over.
+    /// Fails the deliveries that are `grace_ms` past their ack deadline, and ends the retry delays that are over.
     pub(super) fn expire(
         &mut self,
         outstanding: &mut Outstanding,
         now_ms: u64,
+        grace_ms: u64,
         policy: &Policy,
     ) -> NewCounts {
-        let overdue = outstanding.overdue(now_ms);
+        let overdue = outstanding.overdue(now_ms.saturating_sub(grace_ms));
         let counts = self.fail(outstanding, &overdue, now_ms, policy);
         outstanding.resume_due(now_ms);
         counts

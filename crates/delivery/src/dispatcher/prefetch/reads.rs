@@ -1,7 +1,7 @@
 //! Decides when to read from a store.
 //!
-//! A dispatcher has up to two reads in flight. A long poll prefetches new messages. An immediate read either
-//! fetches an evicted message again, or confirms that there is no new message before a Pop gets an empty
+//! A dispatcher has up to two reads in flight. A long poll waits for new messages. An immediate read prefetches a
+//! backlog, fetches an evicted message again, or confirms that there is no new message before a Pop gets an empty
 //! response.
 //!
 //! The messages that a dispatcher needs can be far apart, for example after a takeover. One read then covers several
@@ -148,8 +148,8 @@ impl ReadScheduler {
         self.has_more
     }
 
-    /// Returns the read to start now, if any.
-    pub(super) fn next_read(&mut self, now_ms: u64, need: ReadNeed) -> Option<StoreRead> {
+    /// Returns the read to start now, if any. `has_backlog` is whether the store is known to have the next new message.
+    pub(super) fn next_read(&mut self, now_ms: u64, need: ReadNeed, has_backlog: bool) -> Option<StoreRead> {
         (self.delayed, self.check_at_ms) = (false, None);
         let (from, limits, wait, is_refetch) = match need {
             ReadNeed::Nothing => return None,
@@ -165,6 +165,10 @@ impl ReadScheduler {
         if is_busy || !self.may_start(now_ms) {
             return None;
         }
+        // A Pop that arrives during a long poll starts a check, which would read the same backlog a second time. If the
+        // store has just returned none of its backlog, immediate reads would repeat without a pause.
+        let was_empty = self.last_empty > 0 && self.last_empty == self.started;
+        let wait = wait && (!has_backlog || was_empty);
         self.started += 1;
         let (messages_max, bytes_max) = limits;
         let request = StoreRead { number: self.started, from, messages_max, bytes_max, wait };
@@ -242,6 +246,18 @@ impl ReadScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn empty_read_of_a_backlog_is_followed_by_a_long_poll() {
+        let mut reads = ReadScheduler::default();
+        for (is_empty, waits) in [(false, false), (true, false), (false, true), (false, false)] {
+            let need = ReadNeed::Prefetch { from: MessageId(1), capacity: (1, 1), check_at_ms: None };
+            let read = reads.next_read(0, need, true).unwrap();
+            assert_eq!(read.wait, waits);
+            reads.succeeded(read.number);
+            reads.prefetched(read.number, is_empty, true);
+        }
+    }
 
     #[test]
     fn close_ranges_are_read_as_one() {

@@ -145,3 +145,17 @@ fn idle_dispatcher_reads_on_demand() {
     harness.last = 2;
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(2, 1)]);
 }
+
+#[test]
+fn pop_does_not_repeat_the_prefetch_of_a_backlog() {
+    let mut harness = Harness::new(1, &[], 0);
+    harness.start_pop(Client::TokensOnly, &[], 1, 1_000);
+    let StoreRead { number, from: first_id, .. } = harness.reads.remove(0);
+    let messages = vec![harness.message(1)];
+    let read = Event::Read { number, first_id, messages, has_more: true, earliest: MessageId(1) };
+    // The harness does not see this prefetch, so it stays in flight.
+    harness.dispatcher.step(harness.now_ms, read, &mut Vec::new());
+    assert_eq!(harness.reads_started(), 2);
+    harness.start_pop(Client::TokensOnly, &[], 1, 0);
+    assert_eq!(harness.reads_started(), 2);
+}

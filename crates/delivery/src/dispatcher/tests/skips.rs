@@ -195,7 +195,9 @@ fn slow_read_holds_back_a_response_only_briefly() {
     let pop = harness.start_pop(named("a"), &[], 9, 1_000);
     let (read, messages) = (harness.reads.remove(0), vec![harness.message(1), harness.message(2)]);
     let (number, first_id, earliest) = (read.number, read.from, MessageId(1));
-    harness.step(Event::Read { number, first_id, messages, has_more: true, earliest });
+    // The harness does not see the next read, so that stays in flight.
+    let read = Event::Read { number, first_id, messages, has_more: true, earliest };
+    harness.dispatcher.step(harness.now_ms, read, &mut harness.effects);
     harness.advance(LINGER_MS - 1);
     assert_eq!(harness.outcome(pop), None);
     harness.advance(1);

@@ -36,6 +36,8 @@ const SMALL_SEGMENTS_MAX: usize = 8;
 const ERASURE_WAIT_DIVISOR: u32 = 2;
 /// All segments can be due at once. The cleaner must then rewrite them within the deadline divided by this number.
 const ERASURE_WORK_DIVISOR: u32 = 3;
+/// During congestion, the cleaner keeps its rate limit divided by this number.
+const CONGESTED_RATE_DIVISOR: u64 = 8;
 
 /// The state on which the decisions are based.
 #[derive(Debug)]
@@ -62,12 +64,23 @@ impl Policy<'_> {
     /// Returns the bytes per second that a rewrite may read and write. It exceeds the limit if erasure requires that.
     pub(super) fn rate(&self) -> u64 {
         let limit = self.options.reclaim_rate_limit.as_u64();
-        if self.due_for_erasure().is_empty() {
-            return limit;
+        if self.due_for_erasure().is_empty() { limit } else { limit.max(self.erasure_rate()) }
+    }
+
+    /// Returns the bytes per second that a rewrite keeps while the node is congested, if [`Self::rate`] allows them.
+    pub(super) fn rate_min(&self) -> u64 {
+        if self.is_nearly_full() {
+            return u64::MAX;
         }
+        // Segments that become due wait for the running rewrite. It thus takes at most a twelfth of the deadline.
+        (self.options.reclaim_rate_limit.as_u64() / CONGESTED_RATE_DIVISOR).max(4 * self.erasure_rate())
+    }
+
+    /// Returns the bytes per second that meet the erasure deadline if all segments are due at once.
+    fn erasure_rate(&self) -> u64 {
         let seconds = (self.options.erasure_deadline / ERASURE_WORK_DIVISOR).as_secs().max(1);
         // Each byte is read and written.
-        limit.max(2 * self.file_bytes() / seconds)
+        2 * self.file_bytes() / seconds
     }
 
     pub(super) fn usage(&self) -> SegmentUsage {
@@ -251,6 +264,21 @@ mod tests {
             now_ms: NOW_MS,
         }
         .victims(is_quiet)
+    }
+
+    #[test]
+    fn congestion_endangers_neither_erasure_nor_a_full_disk() {
+        let (segments, full) = (table([segment(16, 1); 20]), DiskUsage { above_reserve: 0, ..ROOMY });
+        for (disk, seconds, rate_min) in
+            [(ROOMY, 86_400, 4 * MIB), (ROOMY, 30, 256 * MIB), (full, 86_400, u64::MAX)]
+        {
+            let options = &Options { erasure_deadline: Duration::from_secs(seconds), ..Options::default() };
+            let (sweep, disk, now) = (&BTreeSet::new(), Some(disk), Instant::now());
+            assert_eq!(
+                Policy { segments: &segments, sweep, options, disk, now, now_ms: 0 }.rate_min(),
+                rate_min
+            );
+        }
     }
 
     #[test]

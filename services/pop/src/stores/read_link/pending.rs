@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use trunkline_api::{Status, status};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{Budget, Reservation};
@@ -36,6 +38,10 @@ pub(crate) struct ReadParams {
     pub(crate) bytes_max: u64,
     /// Whether this is a long poll, which waits for a first message until the caller cancels it.
     pub(crate) long_poll: bool,
+    /// Whether the read may wait for the next batching tick.
+    pub(crate) may_linger: bool,
+    /// When the caller cancels the read.
+    pub(crate) deadline: Instant,
     pub(crate) traceparent: Option<String>,
 }
 
@@ -60,6 +66,7 @@ struct PendingRead {
     callers: Vec<oneshot::Sender<SharedReadResult>>,
     /// Whether the read has been sent on the current stream.
     sent: bool,
+    added_at: Instant,
     _slot: Reservation,
 }
 
@@ -133,12 +140,14 @@ impl PendingReads {
             return;
         };
         self.last_tag += 1;
-        self.urgent |= !params.long_poll
+        self.urgent |= !(params.long_poll || params.may_linger)
             || self.backlogs.get(&params.topic).is_some_and(|&watermark| params.from <= watermark);
         if params.long_poll {
             self.long_polls.insert(key, self.last_tag);
         }
-        self.reads.insert(self.last_tag, PendingRead { params, callers: vec![caller], sent: false, _slot });
+        let read =
+            PendingRead { params, callers: vec![caller], sent: false, added_at: Instant::now(), _slot };
+        self.reads.insert(self.last_tag, read);
         self.unsent.push(self.last_tag);
     }
 
@@ -151,6 +160,22 @@ impl PendingReads {
         for (tag, read) in abandoned.collect::<Vec<_>>() {
             self.abandoned.extend(read.sent.then_some(tag));
             self.remove_long_poll(tag, &read);
+        }
+    }
+
+    /// Returns when the oldest read that is not a long poll was added.
+    pub(super) fn oldest(&self) -> Option<Instant> {
+        self.reads.values().find(|read| !read.params.long_poll).map(|read| read.added_at)
+    }
+
+    /// Fails and cancels the reads that have been pending for `age`, except long polls.
+    pub(super) fn fail_older_than(&mut self, age: Duration) {
+        let failed = Err(error::PopError::NoReplicaReachable.into());
+        for (tag, read) in
+            self.reads.extract_if(.., |_, read| !read.params.long_poll && read.added_at.elapsed() >= age)
+        {
+            self.abandoned.extend(read.sent.then_some(tag));
+            read.respond(&failed);
         }
     }
 
@@ -246,8 +271,12 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
         max_messages: params.messages_max,
         max_bytes: params.bytes_max,
     };
+    // A read that starts just before its deadline would finish too late. A long poll may get further callers.
+    let timeout = params.deadline.saturating_duration_since(Instant::now()) * 3 / 4;
+    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
     TaggedRead {
         tag,
+        timeout_ms: if params.long_poll { 0 } else { timeout_ms },
         read: Some(read),
         wait: params.long_poll,
         principal_tag: params.principal.map_or(0, u64::from),
@@ -272,6 +301,8 @@ mod tests {
             messages_max: 10,
             bytes_max: 100,
             long_poll,
+            may_linger: false,
+            deadline: Instant::now() + Duration::from_secs(8),
             traceparent: None,
         };
         (QueuedRead { params, caller }, result)
@@ -308,6 +339,18 @@ mod tests {
         pending.add(again);
         assert_eq!(tags(&pending.next_message()), [4], "the previous long poll has completed");
         drop((third, fourth));
+    }
+
+    #[test]
+    fn lingering_read_waits_for_the_tick_and_carries_its_timeout() {
+        let mut pending = PendingReads::default();
+        let ((mut lingering, _first), (long_poll, _second)) = (read(1, false), read(1, true));
+        lingering.params.may_linger = true;
+        pending.add(lingering);
+        pending.add(long_poll);
+        assert_eq!(pending.due(), (true, false));
+        let sent = pending.next_message().reads;
+        assert!((1..=6_000).contains(&sent[0].timeout_ms) && sent[1].timeout_ms == 0, "{sent:?}");
     }
 
     #[test]

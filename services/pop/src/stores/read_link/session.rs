@@ -1,17 +1,19 @@
 //! The task behind a read link. It connects on demand, sends reads, detects an unresponsive store, and
 //! reconnects.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use trunkline_api::Status;
+use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
 use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::NodeId;
-use trunkline_types::limits::HEARTBEAT_INTERVAL;
+use trunkline_types::limits::{HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
 use super::pending::{PendingReads, QueuedRead};
@@ -22,9 +24,27 @@ const RECV_BATCH_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
+/// The last time at which any store sent a message while it had kept a read queued for a heartbeat interval. Clones
+/// share it.
+#[derive(Clone, Default)]
+pub(super) struct Congestion(Arc<Mutex<Option<Instant>>>);
+
+impl Congestion {
+    pub(super) fn is_recent(&self) -> bool {
+        self.0.lock().expect("the lock is not poisoned").is_some_and(|at| at.elapsed() < 2 * SUSPECT_AFTER)
+    }
+
+    fn record(&self, at: Instant) {
+        let mut last = self.0.lock().expect("the lock is not poisoned");
+        *last = (*last).max(Some(at));
+    }
+}
+
 /// The state of the task that reads from one store.
 pub(super) struct ReadSession {
     ctx: NodeContext,
+    peers: PeerSelector,
+    congestion: Congestion,
     node: NodeId,
     peer: Peer,
     queue: mpsc::Receiver<QueuedRead>,
@@ -32,8 +52,22 @@ pub(super) struct ReadSession {
 }
 
 impl ReadSession {
-    pub(super) fn new(ctx: NodeContext, node: NodeId, peer: Peer, queue: mpsc::Receiver<QueuedRead>) -> Self {
-        Self { ctx, node, peer, queue, pending: PendingReads::default() }
+    pub(super) fn new(
+        peers: PeerSelector,
+        congestion: Congestion,
+        node: NodeId,
+        peer: Peer,
+        queue: mpsc::Receiver<QueuedRead>,
+    ) -> Self {
+        Self {
+            ctx: peers.ctx().clone(),
+            peers,
+            congestion,
+            node,
+            peer,
+            queue,
+            pending: PendingReads::default(),
+        }
     }
 
     /// Serves reads until the link is dropped.
@@ -45,12 +79,14 @@ impl ReadSession {
                 self.pending.add(first);
             }
             let ended = self.run_stream(&mut dialer).await;
+            self.peers.record_health(self.node, false);
             let was_stable = dialer.disconnected();
             match ended {
                 Ok(()) => {}
-                // The pending reads are sent again on the next stream.
+                // Long polls and recent reads are sent again on the next stream.
                 Err(error) if was_stable && !matches!(error, StreamError::Unresponsive) => {
                     tracing::debug!(store = %self.node, %error, "read stream ended, reconnecting");
+                    self.pending.fail_older_than(SUSPECT_AFTER);
                 }
                 Err(error) => {
                     tracing::debug!(store = %self.node, %error, "read stream failed, backing off");
@@ -78,7 +114,8 @@ impl ReadSession {
     ) -> Result<(), StreamError> {
         let mut reads = Vec::with_capacity(RECV_BATCH_MAX);
         let (mut must_send, mut send_at, mut last_used) = (false, None::<Instant>, Instant::now());
-        let mut long_polls = FlushSchedule::default();
+        let mut schedule = FlushSchedule::default();
+        let (mut received_at, mut is_disk_stalled) = (Instant::now(), false);
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -94,11 +131,16 @@ impl ReadSession {
                     outbound.send(&self.pending.next_message()).await?;
                     must_send = false;
                     if send_at.take().is_some() {
-                        long_polls.record_flush(Instant::now());
+                        schedule.record_flush(Instant::now());
                     }
                 }
                 now = heartbeat.tick() => {
                     self.pending.remove_cancelled();
+                    if is_disk_stalled {
+                        self.pending.fail_older_than(SUSPECT_AFTER);
+                    } else if self.pending.oldest().is_some_and(|at| at + HEARTBEAT_INTERVAL <= received_at) {
+                        self.congestion.record(received_at);
+                    }
                     if !self.pending.is_empty() {
                         last_used = now;
                     } else if now.saturating_duration_since(last_used) >= IDLE_MAX {
@@ -107,7 +149,10 @@ impl ReadSession {
                     must_send = true;
                 }
                 response = inbound.next() => {
-                    for result in response?.results {
+                    let response = response?;
+                    (received_at, is_disk_stalled) = (Instant::now(), response.disk_stalled);
+                    self.peers.record_health(self.node, !is_disk_stalled);
+                    for result in response.results {
                         self.pending.complete(result);
                     }
                 }
@@ -120,7 +165,7 @@ impl ReadSession {
                 Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}
             }
             let (now, (due, urgent)) = (Instant::now(), self.pending.due());
-            let flush_at = || long_polls.flush_at(&self.ctx.batching, now);
+            let flush_at = || schedule.flush_at(&self.ctx.batching, now);
             must_send = must_send || urgent || (due && *send_at.get_or_insert_with(flush_at) <= now);
         }
     }

@@ -144,7 +144,7 @@ async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(
     }
     submission.bytes = checked.encoded_bytes();
     submission.parts[0].batches.push(Encoder::new(&topic, now, &mut reader.producers).wrap(checked));
-    reader.submitter.send_small(submission).await
+    reader.send_small(submission).await
 }
 
 /// Uploads the payload of `message`, and appends its record.

@@ -1,0 +1,365 @@
+//! Limits the rate of pushes to a store while it, or this server, is overloaded.
+//!
+//! The limit is the recently admitted rate, scaled by the [`Pressure`]: twice that rate without pressure, the same at
+//! 100%, and nothing at 200%. It therefore settles at the rate that the bottleneck can carry, whichever that is. Each
+//! *tenant* is guaranteed an equal share of the limit, and any tenant may use what the others leave.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_ports::{NodeContext, Pressure, Resource};
+use trunkline_rpc::Backoff;
+
+/// The time constant of the admitted rate, in seconds.
+const RATE_SECONDS: f64 = 2.0;
+/// The lowest limit, in cost per second: about ten messages of 5 kB.
+const LIMIT_MIN: f64 = 131_072.0;
+/// The same while the WAN or ordering is the bottleneck. A route that has just become slower causes that pressure for a few
+/// seconds at any load, and must not get a light load rejected (I7).
+const REMOTE_LIMIT_MIN: f64 = 4.0 * LIMIT_MIN;
+/// The part of the admitted rate that is divided into guaranteed shares, however low the limit is.
+const SHARES_MIN: f64 = 0.2;
+/// The cost of a request and of each of its messages, as the number of bytes that need the same CPU time.
+const REQUEST_COST: usize = 8 << 10;
+const MESSAGE_COST: usize = 64;
+/// A push that would have to wait longer for its turn is not admitted.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+/// The limit ends when no resource has been congested for this long. A tenant that pushes nothing for this long no
+/// longer has a share.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// The pause of a stream between attempts. It grows so that many waiting streams cost little.
+const STREAM_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(500));
+
+/// The part of a push that goes to one store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    /// See [`Owner::id`](crate::admission::Owner::id).
+    tenant: u64,
+    cost: f64,
+}
+
+impl Demand {
+    /// Returns the demand on each of the `stores` over which a request spreads its messages and bytes.
+    pub(crate) fn new(tenant: u64, messages: usize, bytes: usize, stores: usize) -> Self {
+        Self { tenant, cost: ((REQUEST_COST + messages * MESSAGE_COST + bytes) / stores.max(1)) as f64 }
+    }
+}
+
+/// The reason why a push is not admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Throttled {
+    pub(crate) bottleneck: Resource,
+    pub(crate) retry_after: Duration,
+}
+
+/// The rate limit of one store. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Throttle {
+    ctx: NodeContext,
+    state: Arc<Mutex<State>>,
+}
+
+/// The permission for a unary push, which holds it until it has its result.
+#[derive(Debug)]
+pub(crate) struct Turn {
+    wait: Duration,
+    _calls: Vec<Arc<()>>,
+}
+
+impl Turn {
+    /// Waits until the push may be sent, which takes at most [`WAIT_MAX`].
+    pub(crate) async fn wait(&self) {
+        if !self.wait.is_zero() {
+            sleep(self.wait).await;
+        }
+    }
+}
+
+impl Throttle {
+    pub(crate) fn new(ctx: &NodeContext) -> Self {
+        Self { ctx: ctx.clone(), state: Arc::new(Mutex::new(State::new(Instant::now()))) }
+    }
+
+    /// Sets the pressure that the store has reported.
+    pub(crate) fn set_store_pressure(&self, pressure: Pressure) {
+        self.state().store = pressure;
+    }
+
+    /// Admits a unary push at all of its `stores`, or at none.
+    ///
+    /// While the CPU or the disk is the bottleneck, a store admits one push at a time regardless of the limit. That
+    /// push slows down with the bottleneck, so it cannot build a queue.
+    pub(crate) fn admit(stores: &[Self], demand: Demand) -> Result<Turn, Throttled> {
+        let mut wait = Duration::ZERO;
+        for store in stores {
+            let state = store.updated();
+            wait = wait.max(match state.check(demand) {
+                Err(Throttled { bottleneck: Resource::Cpu | Resource::Disk, .. })
+                    if Arc::strong_count(&state.calls) == 1 =>
+                {
+                    Duration::ZERO
+                }
+                checked => checked?,
+            });
+        }
+        stores.iter().for_each(|store| store.state().charge(demand));
+        Ok(Turn { wait, _calls: stores.iter().map(|store| store.state().calls.clone()).collect() })
+    }
+
+    /// Waits until a stream may send `demand`. Calls `on_pause` each time that the limit has no room for it.
+    pub(crate) async fn pace(&self, demand: Demand, mut on_pause: impl FnMut(Resource)) {
+        let mut backoff = STREAM_BACKOFF;
+        loop {
+            let checked = self.updated().check(demand);
+            match checked {
+                Ok(wait) => {
+                    self.state().charge(demand);
+                    return Turn { wait, _calls: Vec::new() }.wait().await;
+                }
+                Err(Throttled { bottleneck, retry_after }) => {
+                    on_pause(bottleneck);
+                    // The limit changes, so a long estimate is soon out of date.
+                    sleep(retry_after.min(WAIT_MAX).max(backoff.next(&self.ctx.process))).await;
+                }
+            }
+        }
+    }
+
+    fn updated(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state();
+        state.advance(Instant::now(), self.ctx.load.pressure_on(Resource::Cpu));
+        state
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The decisions of a [`Throttle`]. Rates are in cost per second.
+#[derive(Debug)]
+struct State {
+    now: Instant,
+    store: Pressure,
+    admitted: Rate,
+    tenants: BTreeMap<u64, Rate>,
+    pruned_at: Instant,
+    limit: Option<Limit>,
+    /// Each unary push in flight holds a clone.
+    calls: Arc<()>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    rate: f64,
+    /// The admitted cost that `rate` has not yet paid for.
+    debt: f64,
+    bottleneck: Resource,
+    congested_at: Instant,
+}
+
+impl State {
+    fn new(now: Instant) -> Self {
+        let (store, tenants) = (Pressure::default(), BTreeMap::new());
+        Self {
+            now,
+            store,
+            admitted: Rate::new(now),
+            tenants,
+            pruned_at: now,
+            limit: None,
+            calls: Arc::default(),
+        }
+    }
+
+    /// Updates the limit. `server` is the pressure on this server.
+    fn advance(&mut self, now: Instant, server: Pressure) {
+        let (pressure, elapsed) = (server.then(self.store), now - self.now);
+        self.now = now;
+        if now >= self.pruned_at + IDLE_AFTER / 2 {
+            self.tenants.retain(|_, rate| now < rate.at + IDLE_AFTER);
+            self.pruned_at = now;
+        }
+        self.limit.take_if(|limit| now >= limit.congested_at + IDLE_AFTER);
+        if pressure.is_overloaded() && self.limit.is_none() {
+            self.limit =
+                Some(Limit { rate: 0.0, debt: 0.0, bottleneck: pressure.resource, congested_at: now });
+        }
+        let Some(limit) = &mut self.limit else { return };
+        if pressure.is_congested() {
+            (limit.bottleneck, limit.congested_at) = (pressure.resource, now);
+        }
+        let rate_min = match limit.bottleneck {
+            Resource::Cpu | Resource::Disk => LIMIT_MIN,
+            Resource::Wan | Resource::Ordering => REMOTE_LIMIT_MIN,
+        };
+        limit.rate = rate_min.max(self.admitted.at(now) * (2.0 - f64::from(pressure.percent) / 100.0));
+        // An unused limit allows a burst, but only a short one.
+        limit.debt =
+            (limit.debt - limit.rate * elapsed.as_secs_f64()).max(-limit.rate * WAIT_MAX.as_secs_f64());
+        if !pressure.is_overloaded() {
+            // The queue is short again. A larger debt would block pushes for as long as other work keeps it congested.
+            limit.debt = limit.debt.min(limit.rate * RETRY_AFTER_MAX.as_secs_f64());
+        }
+    }
+
+    /// Returns how long `demand` must wait for its turn.
+    fn check(&self, demand: Demand) -> Result<Duration, Throttled> {
+        let Some(limit) = self.limit else { return Ok(Duration::ZERO) };
+        let used = self.tenants.get(&demand.tenant).map(|rate| rate.at(self.now));
+        let tenants = self.tenants.len() + usize::from(used.is_none());
+        let share = limit.rate.max(self.admitted.at(self.now) * SHARES_MIN) / tenants as f64;
+        // Half of a share, so that a tenant that has had the whole limit to itself cannot exceed it in a burst.
+        if used.unwrap_or(0.0) + demand.cost / RATE_SECONDS <= share / 2.0 {
+            return Ok(Duration::ZERO);
+        }
+        let wait = Duration::from_secs_f64(limit.debt.max(0.0) / limit.rate);
+        if wait <= WAIT_MAX {
+            return Ok(wait);
+        }
+        Err(Throttled { bottleneck: limit.bottleneck, retry_after: wait.min(RETRY_AFTER_MAX) })
+    }
+
+    fn charge(&mut self, demand: Demand) {
+        let now = self.now;
+        self.admitted.add(now, demand.cost);
+        self.tenants.entry(demand.tenant).or_insert_with(|| Rate::new(now)).add(now, demand.cost);
+        if let Some(limit) = &mut self.limit {
+            limit.debt += demand.cost;
+        }
+    }
+}
+
+/// An exponentially weighted moving average of a rate.
+#[derive(Clone, Copy, Debug)]
+struct Rate {
+    per_second: f64,
+    at: Instant,
+}
+
+impl Rate {
+    fn new(now: Instant) -> Self {
+        Self { per_second: 0.0, at: now }
+    }
+
+    fn at(self, now: Instant) -> f64 {
+        self.per_second * (-(now - self.at).as_secs_f64() / RATE_SECONDS).exp()
+    }
+
+    fn add(&mut self, now: Instant, cost: f64) {
+        *self = Self { per_second: self.at(now) + cost / RATE_SECONDS, at: now };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    /// The pushes per second that the bottleneck carries.
+    const CAPACITY: u32 = 500;
+
+    /// A throttle in front of a queue, in steps of 1 ms.
+    struct Model {
+        state: State,
+        /// The time that the queued pushes need, in milliseconds.
+        queue_ms: u32,
+        /// The pressure of each step, until the throttle learns of it.
+        reports: VecDeque<u32>,
+    }
+
+    impl Model {
+        fn new(lag_ms: usize) -> Self {
+            Self { state: State::new(Instant::now()), queue_ms: 0, reports: vec![0; lag_ms].into() }
+        }
+
+        /// Offers each tenant's rate for `seconds`. Returns each one's admitted rate, and the longest queue.
+        fn run<const N: usize>(&mut self, seconds: u32, offered: [u32; N]) -> ([u32; N], u32) {
+            let (mut admitted, mut longest_ms) = ([0; N], 0);
+            for ms in 0..seconds * 1_000 {
+                self.reports.push_back((self.queue_ms / 2).min(200));
+                self.state.store =
+                    Pressure { resource: Resource::Wan, percent: self.reports.pop_front().unwrap() };
+                self.state.advance(self.state.now + Duration::from_millis(1), Pressure::default());
+                for (tenant, rate) in offered.into_iter().enumerate() {
+                    let demand = Demand::new(tenant as u64, 1, 5_000, 1);
+                    for _ in ms * rate / 1_000..(ms + 1) * rate / 1_000 {
+                        if self.state.check(demand).is_ok() {
+                            self.state.charge(demand);
+                            admitted[tenant] += 1;
+                            self.queue_ms += 1_000 / CAPACITY;
+                        }
+                    }
+                }
+                self.queue_ms = self.queue_ms.saturating_sub(1);
+                longest_ms = longest_ms.max(self.queue_ms);
+            }
+            (admitted.map(|count| count / seconds), longest_ms)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_settles_at_the_capacity_and_ends_with_the_overload() {
+        for (factor, lag_ms) in [(3, 50), (10, 50), (3, 200), (10, 200)] {
+            let mut model = Model::new(lag_ms);
+            assert_eq!(model.run(10, [CAPACITY * 9 / 10]).0, [CAPACITY * 9 / 10]);
+            model.run(15, [CAPACITY * factor]);
+            let ([admitted], longest_ms) = model.run(45, [CAPACITY * factor]);
+            let case = format!("{factor} times, {lag_ms} ms: {admitted}/s, {longest_ms} ms");
+            assert!(admitted >= CAPACITY * 9 / 10 && longest_ms <= 500, "{case}");
+            model.run(4, [CAPACITY / 2]);
+            assert!(model.state.limit.is_none(), "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_route_rejects_no_light_load() {
+        let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 100, 1));
+        state.store = Pressure { resource: Resource::Ordering, percent: 200 };
+        for _ in 0..250 {
+            state.advance(state.now + Duration::from_millis(20), Pressure::default());
+            assert!(state.check(demand).is_ok());
+            state.charge(demand);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_tenant_keeps_its_load() {
+        let ([large, _, small], _) = Model::new(50).run(60, [CAPACITY * 10, CAPACITY * 2, CAPACITY / 100]);
+        assert_eq!(small, CAPACITY / 100);
+        assert!(large < CAPACITY);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn debt_does_not_outlast_the_overload() {
+        let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 1 << 20, 1));
+        for (percent, steps) in [(200, 300), (60, 17)] {
+            state.store = Pressure { resource: Resource::Cpu, percent };
+            for _ in 0..steps {
+                state.advance(state.now + Duration::from_millis(100), Pressure::default());
+                if state.store.is_overloaded() {
+                    // One push at a time is admitted regardless of the limit.
+                    state.charge(demand);
+                }
+            }
+        }
+        assert_eq!((state.limit.is_some(), state.check(demand)), (true, Ok(Duration::ZERO)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rejection_names_the_bottleneck() {
+        let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 1 << 20, 1));
+        state.store = Pressure { resource: Resource::Disk, percent: 200 };
+        state.advance(state.now, Pressure::default());
+        assert_eq!(state.check(demand), Ok(Duration::ZERO));
+        state.charge(demand);
+        assert_eq!(
+            state.check(demand),
+            Err(Throttled { bottleneck: Resource::Disk, retry_after: RETRY_AFTER_MAX })
+        );
+    }
+}

@@ -1,0 +1,53 @@
+//! Runs the scenario for G25, overload.
+
+use std::sync::Arc;
+
+use trunkline_simulation::Simulation;
+use trunkline_simulation::overload::Bottleneck::{Cpu, Disk, Wan};
+use trunkline_simulation::overload::{self, Script};
+use trunkline_simulation::services::NoHooks;
+
+fn check(script: Script) {
+    Simulation::check(2, |world| async move {
+        let findings = overload::explore_with(world, script, Arc::new(NoHooks)).await;
+        assert_eq!(findings, Vec::<String>::new(), "{script:?}");
+    });
+}
+
+#[test]
+fn excess_is_shed_if_the_cpu_is_short() {
+    check(Script::Excess(Cpu, 10));
+}
+
+#[test]
+fn backlog_of_a_cut_rejects_no_push() {
+    check(Script::Cut);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn excess_is_shed_at_any_bottleneck() {
+        for (bottleneck, factor) in [(Cpu, 3), (Disk, 3), (Disk, 10), (Wan, 3), (Wan, 10)] {
+            check(Script::Excess(bottleneck, factor));
+        }
+    }
+
+    #[test]
+    fn excess_is_shed_at_150_ms() {
+        for (bottleneck, factor) in [(Cpu, 10), (Wan, 3)] {
+            check(Script::DistantExcess(bottleneck, factor));
+        }
+    }
+
+    #[test]
+    fn returning_datacenter_rejects_no_push() {
+        check(Script::Outage);
+    }
+
+    #[test]
+    fn backlog_is_read_from_the_local_stores() {
+        check(Script::Backlog);
+    }
+}
