@@ -14,8 +14,8 @@ use trunkline_types::{Partition, PartitionCount, Partitioner, ProducerId, hash64
 
 /// The number of topics beyond which a new producer ID is generated, and the numbers of partitions are forgotten.
 const TOPICS_MAX: usize = 1 << 16;
-/// The number of failures after which a new producer ID is generated. Failed messages leave gaps in the
-/// sequence numbers, and the cluster must remember each gap.
+/// The number of failures in one topic after which a new producer ID is generated. Failed messages leave gaps in the
+/// sequence numbers, and the cluster must remember each gap. A new ID costs more, in every topic.
 const FAILURES_MAX: u32 = 256;
 
 /// A message that is being pushed, and the fields of it that the client has set.
@@ -93,7 +93,8 @@ pub(crate) struct Producer {
     id: Bytes,
     /// For each topic, the last sequence number by partition, or `None` if the topic has reached its producer limit.
     topics: BTreeMap<String, Option<BTreeMap<u32, u64>>>,
-    failures: u32,
+    /// The number of failures, by topic.
+    failures: BTreeMap<String, u32>,
 }
 
 impl Producer {
@@ -110,7 +111,10 @@ impl Producer {
         if !rules.numbers && !rules.compresses {
             return;
         }
-        if self.id.is_empty() || self.failures >= FAILURES_MAX || self.topics.len() > TOPICS_MAX {
+        if self.id.is_empty()
+            || self.failures.get(topic) >= Some(&FAILURES_MAX)
+            || self.topics.len() > TOPICS_MAX
+        {
             *self = Self { id: generate_id(process), ..Self::default() };
         }
         if !self.topics.contains_key(topic) {
@@ -140,8 +144,10 @@ impl Producer {
     }
 
     /// Records that a message of this producer was not acknowledged.
-    pub(crate) fn record_failure(&mut self) {
-        self.failures += 1;
+    pub(crate) fn record_failure(&mut self, topic: &str) {
+        if self.topics.contains_key(topic) {
+            *self.failures.entry(topic.to_owned()).or_default() += 1;
+        }
     }
 
     /// Stops assigning keys for `topic`, because it has reached its producer limit.
@@ -247,11 +253,13 @@ mod tests {
     }
 
     #[test]
-    fn id_changes_after_many_failures() {
+    fn id_changes_after_many_failures_in_the_same_topic() {
         let process = SimulatedProcess::standalone(1).process();
         let (mut producer, mut messages) = (Producer::default(), plain::<2>());
         producer.assign(&process, "a", RULES, &mut messages[..1]);
-        (0..FAILURES_MAX).for_each(|_| producer.record_failure());
+        (0..FAILURES_MAX).for_each(|_| producer.record_failure("a"));
+        producer.assign(&process, "b", RULES, []);
+        assert!(producer.is_own(&messages[0].message.producer_id));
         producer.assign(&process, "a", RULES, &mut messages[1..]);
         assert_eq!(sequences(&messages), [1, 1]);
         assert_ne!(messages[0].message.producer_id, messages[1].message.producer_id);

@@ -156,7 +156,7 @@ impl Client {
         for _ in 0..ROUNDS_MAX {
             let sent = self.assign_and_send(&header, pending).await;
             if sent.iter().any(|push| push.error().is_some()) {
-                self.producer().record_failure();
+                self.producer().record_failure(&header.topic);
             }
             let (misassigned, others): (Vec<_>, Vec<_>) = sent.into_iter().partition(Push::is_misassigned);
             done.extend(others);

@@ -35,7 +35,7 @@ BATCH_MESSAGES_MAX = 1_000
 # Below the server's 4 MiB, to leave room for the encoding and the producer IDs.
 BATCH_BYTES_MAX = 3 << 20
 PRODUCER_ID_BYTES = 16
-# The producer ID is replaced after this many failed pushes, because each leaves a gap and the server allows 1,023.
+# The producer ID is replaced after this many failed pushes to one topic, because each leaves a gap and the server allows 1,023.
 FAILURES_MAX = 256
 # The producer ID is also replaced after this many partitions of all topics, which bounds the memory.
 SEQUENCES_MAX = 1 << 16
@@ -219,7 +219,8 @@ class Producer:
 
     def _replace_id(self) -> None:
         # The prefix marks the ID as generated, so the server can forget it after a day.
-        self._id, self._failures = b"\xff" * 4 + os.urandom(12), 0
+        self._id = b"\xff" * 4 + os.urandom(12)
+        self._failures: dict[str, int] = {}
         # The last sequence number, by topic and partition.
         self._sequences: dict[tuple[str, int], int] = {}
         # The numbers of partitions that servers have reported, by topic. The default is 1.
@@ -270,12 +271,13 @@ class Producer:
                     numbers &= error.reason != "PRODUCER_LIMIT"
         finally:
             with self._lock:
-                self._failures += sum(push.is_numbered and not push.result for push in pushes)
+                if failed := sum(push.is_numbered and not push.result for push in pushes):
+                    self._failures[header.topic] = self._failures.get(header.topic, 0) + failed
 
     def _assign(self, topic: str, pushes: list[_Push], numbers: bool, compresses: bool) -> None:
         """Gives the messages without a producer ID a partition if they need one, and a sequence number."""
         with self._lock:
-            if self._failures >= FAILURES_MAX or max(len(self._sequences), len(self._partitions)) >= SEQUENCES_MAX:
+            if self._failures.get(topic, 0) >= FAILURES_MAX or max(len(self._sequences), len(self._partitions)) >= SEQUENCES_MAX:
                 self._replace_id()
             count = self._partitions.get(topic, 1)
             keyless = hash((self._id, time.monotonic_ns() // KEYLESS_PERIOD_NS)) % count

@@ -263,7 +263,7 @@ impl Worker {
 
     fn fail(&mut self, pending: PendingMessage, failure: PushError) {
         if self.producer.is_own(&pending.outgoing.message.producer_id) {
-            self.producer.record_failure();
+            self.producer.record_failure(&self.topic);
         }
         pending.complete(Err(failure));
     }
