@@ -3,6 +3,7 @@
 //! A node's Prometheus registry is the only source of its metrics. `/metrics` encodes it, and `trunkline
 //! status --json` shows its [`values`].
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -15,6 +16,11 @@ use prometheus_client::registry::{Metric, Registry};
 
 /// The labels that a node adds to all of its metrics: its name, its role and its datacenter.
 pub const NODE_LABELS: [&str; 3] = ["node", "role", "datacenter"];
+
+thread_local! {
+    /// False during [`values`]. A registry has no way to pass an argument to its collectors.
+    static WANTS_LABELED: Cell<bool> = const { Cell::new(true) };
+}
 
 /// Returns a gauge that calls `read` whenever the registry is encoded.
 pub fn computed_gauge(read: impl Fn() -> u64 + Send + Sync + 'static) -> impl Metric {
@@ -80,6 +86,11 @@ impl<F> fmt::Debug for FnCollector<F> {
 pub struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
 impl MetricWriter<'_> {
+    /// Returns whether series with labels are written. If not, a collector need not compute them.
+    pub fn wants_labeled(&self) -> bool {
+        WANTS_LABELED.get()
+    }
+
     /// Writes a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) -> fmt::Result {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
@@ -92,10 +103,9 @@ impl MetricWriter<'_> {
         help: &str,
         series: impl IntoIterator<Item = (impl EncodeLabelSet, impl EncodeGaugeValue)>,
     ) -> fmt::Result {
+        let mut series = series.into_iter().take(if self.wants_labeled() { usize::MAX } else { 0 });
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        series
-            .into_iter()
-            .try_for_each(|(labels, value)| encoder.encode_family(&labels)?.encode_gauge(&value))
+        series.try_for_each(|(labels, value)| encoder.encode_family(&labels)?.encode_gauge(&value))
     }
 
     /// Like [`Self::gauges`], for a counter. The encoder appends `_total` to `name`.
@@ -105,8 +115,9 @@ impl MetricWriter<'_> {
         help: &str,
         series: impl IntoIterator<Item = (impl EncodeLabelSet, u64)>,
     ) -> fmt::Result {
+        let mut series = series.into_iter().take(if self.wants_labeled() { usize::MAX } else { 0 });
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
-        series.into_iter().try_for_each(|(labels, value)| {
+        series.try_for_each(|(labels, value)| {
             encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
         })
     }
@@ -117,7 +128,9 @@ impl MetricWriter<'_> {
 pub fn values(registry: &Registry) -> BTreeMap<String, f64> {
     // The text format is the only way to enumerate a registry.
     let mut encoded = String::new();
+    WANTS_LABELED.set(false);
     text::encode_registry(&mut encoded, registry).expect("writing to a string cannot fail");
+    WANTS_LABELED.set(true);
     encoded.lines().filter(|line| !line.starts_with('#')).filter_map(parse_sample).collect()
 }
 
@@ -149,6 +162,10 @@ mod tests {
         let by_outcome = Family::<[(&str, &str); 1], Counter>::default();
         by_outcome.get_or_create(&[("outcome", "ok")]).inc();
         registry.register("commits", "Commits", by_outcome);
+        registry.register_collector(collector(|out| {
+            let series = std::iter::from_fn(|| -> Option<([(&str, &str); 1], u64)> { panic!("not needed") });
+            out.counters("bytes", "Bytes", series)
+        }));
         registry.register("days_left", "Days", ConstGauge::new(2.5));
         registry.register("growth", "Unknown", ConstGauge::new(f64::NAN));
         registry.register("forecast", "Never", ConstGauge::new(f64::INFINITY));

@@ -163,8 +163,8 @@ impl TopicUsage {
 
     /// Writes the metrics of at most `topics_max` topics: half of them are the busiest, and the rest the largest.
     fn write_metrics(&self, out: &mut MetricWriter<'_>, topics_max: usize) -> fmt::Result {
-        let mut rows = self.rows();
-        let (count, retained_bytes) = (rows.len(), rows.iter().map(|row| row.retained.bytes).sum::<u64>());
+        let mut rows = if out.wants_labeled() { self.rows() } else { Vec::new() };
+        let count = rows.len();
         rows.sort_by_key(|row| Reverse((row.recent_bytes, row.retained.bytes)));
         rows[topics_max.div_ceil(2).min(count)..].sort_by_key(|row| Reverse(row.retained.bytes));
         rows.truncate(topics_max);
@@ -184,9 +184,12 @@ impl TopicUsage {
             "1 if this store has the topic's partition 0, and otherwise 0. The sum is the number of copies";
         out.gauges("topic_copies", help, series(|row| u64::from(row.has_first_partition)))?;
         let help = "Size of the unexpired messages of all topics on this store, including omitted topics";
-        out.gauge("topics_retained_bytes", help, retained_bytes)?;
+        let table = self.lock();
+        let named = table.by_id.values().filter(|usage| !usage.name.is_empty());
+        out.gauge("topics_retained_bytes", help, named.map(|usage| usage.retained.bytes).sum::<u64>())?;
         let help = "Topics on this store that have no series because of `message-store.metrics-topics-max`";
-        out.gauge("topics_omitted", help, count - rows.len())
+        let topics = table.totals.len() - usize::from(table.totals.contains_key(""));
+        out.gauge("topics_omitted", help, topics.saturating_sub(topics_max))
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {

@@ -82,6 +82,9 @@ impl SubscriptionMetrics {
 
     /// Writes the counters of the subscriptions with the highest counts, compared in the order of [`SERIES`].
     fn write_metrics(&self, out: &mut MetricWriter<'_>, subscriptions_max: usize) -> fmt::Result {
+        if !out.wants_labeled() {
+            return Ok(());
+        }
         let entries = self.lock();
         let counts = entries
             .by_key
