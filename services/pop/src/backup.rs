@@ -68,7 +68,7 @@ impl BackupServer {
                 stores,
                 dispatch: dispatch.clone(),
             },
-            restorer: Restorer { peers: peers.clone(), topics, positions, compressing: Default::default() },
+            restorer: Restorer::new(peers.clone(), topics, positions),
         }
     }
 }

@@ -106,6 +106,8 @@ pub(crate) enum ReadError {
     Unreachable(#[source] Option<Status>),
 }
 
+const READS_QUEUED: PopError = PopError::Overloaded("the stores have too many reads queued; retry later");
+
 /// The outcome of a read from one store.
 enum ReadOutcome {
     Batch(ReadBatch),
@@ -139,11 +141,7 @@ impl StoreClient {
     /// Returns the error for a call that has waited for a read until its deadline. If the stores are only slow, it makes the
     /// client retry here, because its calls to another datacenter would be forwarded over the WAN.
     pub(crate) fn timeout_error(&self) -> PopError {
-        if self.links.is_congested() {
-            PopError::Overloaded("the stores have too many reads queued; retry later")
-        } else {
-            PopError::StoresUnreadable
-        }
+        if self.links.is_congested() { READS_QUEUED } else { PopError::StoresUnreadable }
     }
 
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
@@ -173,9 +171,15 @@ impl StoreClient {
             // Only the nearest responding store is long-polled. The others are only checked for messages that
             // it lacks.
             let long_poll = empty_batch.is_none() && corrupt_count == 0;
+            let sent_at = Instant::now();
             let outcome =
-                self.read_from(candidate, range, form, if long_poll { until } else { Instant::now() }).await;
+                self.read_from(candidate, range, form, if long_poll { until } else { sent_at }).await;
             self.count_read(candidate, reserved, &outcome);
+            if reserved > 0 && matches!(outcome, Ok(ReadOutcome::Batch(_))) {
+                // The first read also opens a connection and a stream.
+                let normal = self.peers.ctx().map().round_trip_worst() * 3;
+                self.remote_budget.record_delay(sent_at.elapsed().saturating_sub(normal));
+            }
             match outcome {
                 Ok(ReadOutcome::Batch(batch)) => return Ok(batch),
                 Ok(ReadOutcome::Empty(batch)) => {
@@ -199,8 +203,13 @@ impl StoreClient {
                 }
                 Ok(ReadOutcome::Deleted) => return Err(ReadError::Deleted),
                 Err(error) if error.code() == Code::DeadlineExceeded => {
-                    let error = ReadError::Unreachable(Some(self.timeout_error().into()));
-                    return empty_batch.filter(|_| corrupt_count == 0).ok_or(error);
+                    // Before the deadline, the error comes from a store that has dropped the read from its queue.
+                    let error =
+                        if Instant::now() < range.deadline { READS_QUEUED } else { self.timeout_error() };
+                    let deferred = empty_batch.map(|batch| ReadBatch { is_deferred: true, ..batch });
+                    return deferred
+                        .filter(|_| corrupt_count == 0)
+                        .ok_or(ReadError::Unreachable(Some(error.into())));
                 }
                 Ok(ReadOutcome::Corrupt) | Err(_) if candidate.is_fallback => {}
                 Ok(ReadOutcome::Corrupt) => corrupt_count += 1,

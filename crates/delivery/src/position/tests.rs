@@ -320,6 +320,7 @@ fn encoding_is_stable_and_versioned() {
             create("c", At::MessageId(5), 5),
             "0b0085801c066f72646572730163040a02180500000105000000000000000000000708",
         ),
+        (Entry::Commits(vec![delayed.clone()]), "0b0b0185801c01630900010100010506010602010103020000000000"),
         (Entry::Commit(delayed), "0b0285801c01630900010100010506010602010103020000000000"),
         (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "0b0785801c01630903"),
         (

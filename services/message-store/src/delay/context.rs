@@ -41,6 +41,9 @@ pub(super) struct DelayContext {
 
 impl DelayContext {
     pub(super) fn new(rpc: RpcContext, registry: &mut Registry) -> Self {
+        let copy_rate = Pacer::new(RELEASE_BYTES_PER_SECOND_MAX);
+        copy_rate.set_rate_min(RELEASE_BYTES_PER_SECOND_MAX / 8);
+        copy_rate.yield_to(&rpc.ctx.load);
         Self {
             voters: Voters::new(rpc.ctx.clone()),
             rpc,
@@ -48,7 +51,7 @@ impl DelayContext {
             index_turns: Semaphore::new(READERS_MAX),
             copy_turns: Semaphore::new(READERS_MAX),
             large_turns: Semaphore::new(LARGE_COPIES_MAX),
-            copy_rate: Pacer::new(RELEASE_BYTES_PER_SECOND_MAX),
+            copy_rate,
         }
     }
 }

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
@@ -21,6 +22,7 @@ use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::History;
+use trunkline_ports::Pacer;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{CallContext, Caller, Receiver};
 use trunkline_types::access::PrincipalName;
@@ -46,14 +48,17 @@ use crate::stores::sizes::content_bytes;
 
 /// The size of a request's messages from which it waits for its turn to compress them.
 const LARGE_REQUEST_BYTES: u64 = 256 << 10;
+/// The bytes per second that restores keep while this server or a store is congested.
+const CONGESTED_RATE: u64 = 4 << 20;
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
-    pub(super) peers: PeerSelector,
-    pub(super) topics: Arc<TopicResolver>,
-    pub(super) positions: Arc<PositionClient>,
+    peers: PeerSelector,
+    topics: Arc<TopicResolver>,
+    positions: Arc<PositionClient>,
     /// Held while a large request is compressed.
-    pub(super) compressing: Mutex<()>,
+    compressing: Mutex<()>,
+    pacer: Pacer,
 }
 
 /// The result of appending restored records at one store.
@@ -78,6 +83,15 @@ struct Destination {
 }
 
 impl Restorer {
+    pub(super) fn new(
+        peers: PeerSelector,
+        topics: Arc<TopicResolver>,
+        positions: Arc<PositionClient>,
+    ) -> Self {
+        let pacer = Pacer::bulk(&peers.ctx().load, CONGESTED_RATE, Duration::from_secs(1));
+        Self { peers, topics, positions, compressing: Mutex::default(), pacer }
+    }
+
     pub(super) async fn begin(
         &self,
         request: v1::BeginRestoreRequest,
@@ -207,7 +221,8 @@ impl Restorer {
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
         for store in self.peers.stores(to.topic.bucket()).iter() {
             appended = self.append(store, &found, to, &records, None, deadline).await;
-            if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
+            let has_failed = matches!(&appended, Appended::Failed(error) if !error.is_rpc_with(status::reason::OVERLOADED));
+            if !has_failed || Instant::now() >= deadline {
                 break;
             }
         }
@@ -351,8 +366,12 @@ impl Restorer {
                 None => push.encode(&ids, BATCH_MESSAGES_MAX, uploaded),
             };
             let bytes = records.values().map(|stored| content_bytes(&stored.content)).sum();
+            // A request that times out would be sent again.
+            let _ = timeout((deadline - Instant::now()) / 2, self.pacer.admit(bytes)).await;
             let (batches, tags) = self.compress_in_turn(bytes, encode).await;
-            push.append_encoded(store, batches, tags, on_result).await
+            let pressure = push.append_encoded(store, batches, tags, on_result).await?;
+            self.pacer.set_peer_congested(pressure.is_congested());
+            Ok(())
         };
         let result = timeout_at(deadline, append).await;
         match rejection.or(result.unwrap_or(Err(PopError::StoresUnreachable)).err()) {

@@ -13,6 +13,7 @@ use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::PrincipalTag;
+use trunkline_ports::Pressure;
 use trunkline_rpc::{CallOptions, Caller, Receiver, Sender};
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_types::{MessageId, TopicId, TopicName};
@@ -120,6 +121,9 @@ impl Push<'_> {
             if messages_max > 1 && !at_producer_limit.is_empty() {
                 at_producer_limit.clear();
                 messages_max = 1;
+            } else if outcome.error.is_rpc_with(reason::OVERLOADED) {
+                // The store would have to replicate the messages from any other one.
+                break;
             } else {
                 index += 1;
             }
@@ -141,11 +145,11 @@ impl Push<'_> {
         }
         let uploaded = upload.as_ref().map(|(upload, payload)| (upload.id(), payload.clone()));
         let (batches, tags) = self.encode(ids, messages_max, uploaded);
-        self.append_encoded(to, batches, tags, on_result).await
+        self.append_encoded(to, batches, tags, on_result).await.map(drop)
     }
 
     /// Appends `batches` to store `to`, and returns when each record has a result. `tags` has the ID to report for the tag
-    /// of each record.
+    /// of each record. The result is the pressure that the store has last reported.
     ///
     /// Calls `on_result` with the ID of a message's copy, `None` for a duplicate, or the reason that it got no ID. That
     /// reason is [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
@@ -155,7 +159,7 @@ impl Push<'_> {
         batches: Vec<TaggedBatch>,
         tags: BTreeMap<u64, MessageId>,
         on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
-    ) -> Result<(), PopError> {
+    ) -> Result<Pressure, PopError> {
         let ctx = self.peers.ctx();
         let opening = ctx.network.open(&to.peer, APPEND, CallOptions::default());
         let reached = timeout_at(Instant::now() + ctx.process.failure_timeout(), opening).await;
@@ -237,11 +241,12 @@ async fn receive_results(
     responses: Receiver<AppendResponse>,
     mut waiting: BTreeMap<u64, MessageId>,
     mut on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
-) -> Result<(), PopError> {
-    let mut responses = Inbound::new(responses);
+) -> Result<Pressure, PopError> {
+    let (mut responses, mut pressure) = (Inbound::new(responses), Pressure::default());
     while !waiting.is_empty() {
-        for AppendResult { tag: first, count, kind } in responses.next().await.map_err(Status::from)?.results
-        {
+        let response = responses.next().await.map_err(Status::from)?;
+        pressure.percent = response.pressure_percent;
+        for AppendResult { tag: first, count, kind } in response.results {
             let Some(outcome) = AppendOutcome::decode(kind, |rejection| rejection) else { continue };
             let tags =
                 Vec::from_iter(waiting.range(first..first.saturating_add(count.into())).map(|(&tag, _)| tag));
@@ -259,5 +264,5 @@ async fn receive_results(
             }
         }
     }
-    Ok(())
+    Ok(pressure)
 }

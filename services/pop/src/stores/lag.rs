@@ -26,6 +26,10 @@ const REMOTE_BURST: Duration = Duration::from_secs(4);
 const LOCAL_BYTES_PER_REMOTE_BYTE: u64 = 10;
 /// The assumed size of a message until its read has finished.
 const MESSAGE_BYTES_ASSUMED: u64 = 32 << 10;
+/// A remote read has queued if it takes this much longer than normal.
+const QUEUED_FROM: Duration = Duration::from_millis(200);
+/// The pause of remote reads after one has queued, in seconds.
+const QUEUED_PAUSE_SECONDS: u64 = 3;
 
 /// Limits the bytes that a server reads from other datacenters because its local stores are lagging.
 pub(super) struct RemoteBudget(Mutex<RateLimiter<Instant>>);
@@ -52,6 +56,15 @@ impl RemoteBudget {
         limiter.refund(reserved, now);
     }
 
+    /// Notes that a remote read took `delay` longer than normal. If the link is full, replication needs it more.
+    pub(super) fn record_delay(&self, delay: Duration) {
+        let (mut limiter, now) = (self.lock(), Instant::now());
+        if delay >= QUEUED_FROM && limiter.wait(now).as_secs() < QUEUED_PAUSE_SECONDS {
+            *limiter = RateLimiter::new(REMOTE_BYTES_PER_SECOND, REMOTE_BURST, now);
+            limiter.charge(REMOTE_BYTES_PER_SECOND * QUEUED_PAUSE_SECONDS, now);
+        }
+    }
+
     pub(super) fn record_local_read(&self, bytes: u64) {
         self.lock().refund(bytes / LOCAL_BYTES_PER_REMOTE_BYTE, Instant::now());
     }
@@ -73,6 +86,7 @@ struct MissingMessage {
     id: MessageId,
     /// The time from which the store counts as lagging.
     lagging_from: Instant,
+    missing_since: Instant,
 }
 
 impl MissingMessage {
@@ -96,18 +110,20 @@ impl LagTracker {
         missing.get(&(store, topic)).is_some_and(|missing| missing.is_lagging() && !missing.is_expired())
     }
 
-    /// Returns for how long `store` has been lagging on one message of `topic`.
+    /// Returns for how long `store` has lacked one message of `topic`.
     pub(super) fn lagging_for(&self, store: NodeId, topic: TopicId) -> Duration {
-        self.lock().get(&(store, topic)).map_or(Duration::ZERO, |missing| missing.lagging_from.elapsed())
+        self.lock().get(&(store, topic)).map_or(Duration::ZERO, |missing| missing.missing_since.elapsed())
     }
 
-    /// Records a store's watermark. Clears its entry if the missing message has arrived or the entry has
-    /// expired.
+    /// Records a store's watermark. Clears its entry if the missing message has arrived, and starts another grace
+    /// period if the entry has expired.
     pub(super) fn record_watermark(&self, store: NodeId, topic: TopicId, watermark: MessageId) {
         let mut missing = self.lock();
-        if missing.get(&(store, topic)).is_some_and(|missing| missing.id <= watermark || missing.is_expired())
-        {
+        let Some(entry) = missing.get_mut(&(store, topic)) else { return };
+        if entry.id <= watermark {
             missing.remove(&(store, topic));
+        } else if entry.is_expired() {
+            entry.lagging_from = Instant::now() + READ_THROUGH_AFTER;
         }
     }
 
@@ -119,7 +135,7 @@ impl LagTracker {
         if missing.len() >= TRACKED_MAX && !missing.contains_key(&(store, topic)) {
             missing.clear();
         }
-        let first = MissingMessage { id, lagging_from: now + READ_THROUGH_AFTER };
+        let first = MissingMessage { id, lagging_from: now + READ_THROUGH_AFTER, missing_since: now };
         let entry = missing.entry((store, topic)).or_insert(first);
         if waited {
             entry.lagging_from = entry.lagging_from.min(now);

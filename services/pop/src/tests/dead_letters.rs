@@ -234,6 +234,16 @@ async fn dead_letters_bypass_hung_store() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_letters_wait_for_overloaded_store() {
+    let cluster = with_exhausted_batch().await;
+    let store = cluster.store(&cluster.stores("nyc", "dead")[0]);
+    store.set_behavior(AppendBehavior::Reject(status::overloaded("full", Duration::ZERO)));
+    assert_eq!(move_dead_letters(&cluster).await, (Vec::new(), 0));
+    store.set_behavior(AppendBehavior::Normal);
+    assert_eq!(move_dead_letters(&cluster).await, (b"123".to_vec(), 3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn dead_letters_bypass_producer_limit_while_datacenter_is_down() {
     let cluster = with_exhausted_batch().await;
     cluster.set_append_behavior(&AppendBehavior::RejectProducers);

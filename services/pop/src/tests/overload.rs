@@ -86,6 +86,15 @@ async fn congested_server_waits_longer_for_lagging_stores() {
     let began = Instant::now();
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 9_000).await.unwrap()), [1]);
     assert!((2 * SECOND..4 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+    sleep(6 * SECOND).await;
+    let read = v1::ReadRequest {
+        topic: "t".to_owned(),
+        from: 1,
+        wait: SECOND.try_into().ok(),
+        ..Default::default()
+    };
+    let response = cluster.call("nyc", pop_service::READ, &read, 2 * SECOND).await.unwrap();
+    assert_eq!(response.messages.len(), 1, "it waits only once");
 }
 
 #[tokio::test(start_paused = true)]
