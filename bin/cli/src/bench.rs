@@ -133,6 +133,8 @@ impl Args {
             admin: self.admin.addresses_for(&self.connection),
             connection: self.connection,
             failover: self.failover,
+            retries_pushes: true,
+            excluded: Duration::ZERO..Duration::ZERO,
             acked_max: None,
             keep_topics: false,
         }

@@ -44,6 +44,8 @@ pub struct Client {
     is_sticky: bool,
     /// See [`Client::without_retry_budget`].
     has_retry_budget: bool,
+    /// See [`Client::without_retries`].
+    retries: bool,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
     /// The trace context of calls and pushed messages. See [`Client::traced_by`].
@@ -88,6 +90,7 @@ impl Client {
             pinned_endpoint: None,
             is_sticky: false,
             has_retry_budget: true,
+            retries: true,
             producer: Arc::default(),
             trace: ContextSource::default(),
             assigns_producer_ids: options.producers,
@@ -123,6 +126,13 @@ impl Client {
     #[must_use]
     pub fn without_retry_budget(&self) -> Self {
         Self { has_retry_budget: false, ..self.clone() }
+    }
+
+    /// Returns a client whose calls return their first error, such as `OVERLOADED`, instead of retrying or failing
+    /// over. [`Options::wait_for_quota`] still applies.
+    #[must_use]
+    pub fn without_retries(&self) -> Self {
+        Self { retries: false, ..self.clone() }
     }
 
     /// Returns a client whose calls and pushed messages belong to the span that `current` returns at that time.
@@ -399,7 +409,7 @@ impl Client {
                 && attempts[endpoint] == 1;
         let is_free = is_first_failover || !self.has_retry_budget;
         // Do not retry if the server would not have enough time to respond.
-        if now + pause + DEADLINE_MARGIN >= deadline || !(is_free || self.inner.withdraw()) {
+        if !self.retries || now + pause + DEADLINE_MARGIN >= deadline || !(is_free || self.inner.withdraw()) {
             return false;
         }
         if !pause.is_zero() {

@@ -30,6 +30,10 @@ pub(crate) enum Scenario {
     Load(Workload),
     /// Stops all nodes of one datacenter for the second half of the load.
     Outage(Workload),
+    /// Offers [`OVERLOAD`] at each of these pushes per second, each time to a new cluster on one core.
+    Overload {
+        rates: &'static [u64],
+    },
     /// Applies the load from all datacenters and from each one alone, and measures the latency in each.
     Ordered(Workload),
     /// Measures Kafka's client on Trunkline and on one broker per datacenter. It uses only the WAN of the workload.
@@ -164,6 +168,12 @@ pub(crate) const SCALED: Workload = Workload {
     rate: Some(100),
     topics: 690,
     subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
+    ..FULL
+};
+/// The full load with fewer topics and more frequent pops. At 600 pushes per second, a pop returns 8.7 messages.
+pub(crate) const OVERLOAD: Workload = Workload {
+    topics: 345,
+    subscribers: Subscribers::Polling { count: 690, topics_each: 5, every: seconds(5) },
     ..FULL
 };
 
@@ -318,6 +328,13 @@ static CASES: &[Case] = &[
         180,
     )
     .showing(&[PUSH_P99, POP_P99, VISIBLE_REMAINING_P99, POPPED_RATE, FAILED, REDELIVERED]),
+    Case::new(
+        "overload",
+        "pushes of 5 kB, 345 topics, 3,450 polling subscriptions, the cluster on one core, real WAN",
+        Scenario::Overload { rates: &[200, 400, 600, 900, 1_300, 2_000, 3_000] },
+        20,
+    )
+    .showing(&[DELIVERED_RATE, PUSH_P99, POP_P99, VISIBLE_P99, FAILED, CPU_PER_MESSAGE]),
     Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, real WAN", PEAK, 60),
     Case::load(
         "ordered-150ms",

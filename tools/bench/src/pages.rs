@@ -7,12 +7,16 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use plotters::prelude::{
+    BLUE, ChartBuilder, Color as _, IntoDrawingArea as _, LineSeries, SVGBackend, WHITE,
+};
 
-use crate::metric::{POP_P99, PUSH_P99, STORED_RATE, VISIBLE_P99, VISIBLE_REMAINING_P99};
-use crate::results::Results;
+use crate::metric::*;
+use crate::results::{CaseResult, Column, Results};
 use crate::{cases, constants, table};
 
 const PAGES: [&str; 2] = ["README.md", "docs/benchmarks/README.md"];
+const OVERLOAD_CHART: &str = "docs/benchmarks/overload.svg";
 const BEGIN: &str = "<!-- begin: make bench";
 const END: &str = "<!-- end -->";
 
@@ -31,7 +35,7 @@ const SUMMARY: [(&str, &str, &str, &str); 6] = [
     ("peak throughput, in a separate run without subscribers", "unthrottled", STORED_RATE, "messages/s"),
 ];
 
-/// Updates the pages and the capacity plan's constants.
+/// Updates the pages, the chart and the capacity plan's constants.
 pub(crate) fn write(results: &Results) -> Result<()> {
     for (file, text) in generate(Path::new("."), results) {
         fs::write(file, text.with_context(|| format!("cannot generate {file}"))?)?;
@@ -43,7 +47,37 @@ pub(crate) fn write(results: &Results) -> Result<()> {
 fn generate(root: &Path, results: &Results) -> Vec<(&'static str, Result<String>)> {
     let page = |file| replace_sections(&fs::read_to_string(root.join(file))?, results);
     let pages = PAGES.into_iter().map(|file| (file, page(file)));
-    pages.chain([(constants::FILE, constants::render(results))]).collect()
+    let chart = results.get("overload").map(|result| (OVERLOAD_CHART, overload_chart(result)));
+    pages.chain(chart).chain([(constants::FILE, constants::render(results))]).collect()
+}
+
+/// Draws the delivered against the offered load, as SVG.
+fn overload_chart(result: &CaseResult) -> Result<String> {
+    let point = |column: &Column| column.median(OFFERED_RATE).zip(column.median(DELIVERED_RATE));
+    let points: Vec<_> = result.columns.iter().filter_map(point).collect();
+    let (x_max, y_max) = points.iter().fold((1.0_f64, 1.0_f64), |(x, y), at| (x.max(at.0), y.max(at.1)));
+    let (mut svg, label) = (String::new(), |value: &f64| table::number(*value));
+    {
+        let area = SVGBackend::with_string(&mut svg, (720, 360)).into_drawing_area();
+        area.fill(&WHITE)?;
+        let mut chart = ChartBuilder::on(&area)
+            .margin(16)
+            .x_label_area_size(48)
+            .y_label_area_size(72)
+            .build_cartesian_2d(0.0..x_max * 1.05, 0.0..y_max * 1.2)?;
+        chart
+            .configure_mesh()
+            .x_desc(OFFERED_RATE)
+            .y_desc(DELIVERED_RATE)
+            .x_label_formatter(&label)
+            .y_label_formatter(&label)
+            .label_style(("sans-serif", 16))
+            .light_line_style(WHITE)
+            .draw()?;
+        chart.draw_series(LineSeries::new(points, BLUE.filled().stroke_width(2)).point_size(3))?;
+        area.present()?;
+    }
+    Ok(svg)
 }
 
 fn replace_sections(page: &str, results: &Results) -> Result<String> {

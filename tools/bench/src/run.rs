@@ -91,6 +91,8 @@ impl Run<'_> {
                 credentials: CredentialArgs { ca, token, ..CredentialArgs::default() },
             },
             failover: false,
+            retries_pushes: true,
+            excluded: Duration::ZERO..Duration::ZERO,
             admin: cluster.addresses("message-id", "admin"),
             acked_max: None,
             keep_topics: false,

@@ -10,6 +10,7 @@ mod kafka;
 mod load;
 mod nats;
 mod ordered;
+mod overload;
 mod plan;
 mod restart;
 mod stretched;
@@ -109,6 +110,7 @@ pub(crate) async fn measure(
         Scenario::Stretched(workload) => stretched::trunkline(run, generator, workload).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
+        Scenario::Overload { rates } => return overload::measure(run, rates).await,
         Scenario::Plan => return plan::measure(run).await,
         Scenario::Script(name) => return script(run, name),
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::cases::Case;
+use crate::cases::{Case, Scenario};
 use crate::results::{BASELINE, CaseResult, Column};
 use crate::targets::{self, Limit, Target};
 
@@ -11,7 +11,8 @@ const MISSING: &str = "–";
 /// Returns one table of all `cases`, followed by their loads and conditions.
 ///
 /// The columns of a single case are compared: the table has the ratio of the first one to each other one. If the
-/// case has targets, it has only the ratios to a baseline, and a table of the targets follows.
+/// case has targets, it has only the ratios to a baseline, and a table of the targets follows. The rates of an overload
+/// are not compared with each other either.
 pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)]) -> String {
     let columns: Vec<(&Case, &Column)> = cases
         .iter()
@@ -19,9 +20,11 @@ pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)]) -> String {
         .collect();
     let others = if cases.len() == 1 { columns.get(1..).unwrap_or_default() } else { &[] };
     let target_table = if let [(case, result)] = cases { of_targets(case, result) } else { String::new() };
+    let compares_all =
+        |case: &Case| target_table.is_empty() && !matches!(case.scenario, Scenario::Overload { .. });
     let compared: Vec<_> = others
         .iter()
-        .filter(|(_, other)| target_table.is_empty() || other.name.starts_with(BASELINE))
+        .filter(|(case, other)| compares_all(case) || other.name.starts_with(BASELINE))
         .collect();
     let mut header = vec![String::new()];
     for (case, column) in &columns {

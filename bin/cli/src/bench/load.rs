@@ -1,6 +1,7 @@
 //! One benchmark run, from creating its topics to building its report.
 
 use std::future::ready;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +63,11 @@ pub struct LoadSpec {
     pub connection: Connection,
     /// Whether clients fail over when their datacenter is unreachable. Otherwise such calls count as failed.
     pub failover: bool,
+    /// Whether the client retries unary pushes, which a run with more than 64 topics uses.
+    pub retries_pushes: bool,
+    /// A period, measured from the first push. The calls and messages that are scheduled in it are left out of the
+    /// latencies and the failure ratio, but not out of the check for lost messages.
+    pub excluded: Range<Duration>,
     /// The admin addresses. Empty if they are unknown.
     pub admin: Vec<String>,
     /// Ends the push phase early once this many messages are acknowledged.
@@ -129,6 +135,7 @@ pub async fn run_load_with(
             datacenters.len(),
             topics.len(),
             load.subscribers.slots(datacenters.len(), topics.len()),
+            load.excluded.clone(),
         ),
         datacenters: Arc::new(datacenters),
         topics: Arc::new(topics),
@@ -136,6 +143,7 @@ pub async fn run_load_with(
         pool: Arc::new(PayloadGenerator::new(&context.process, run, load.sizes)),
         started: Instant::now(),
         level: load.level,
+        retries_pushes: load.retries_pushes,
     };
     let outcome = measure(load, bench.clone(), &network, context, interrupted, meanwhile).await;
     let deleted = if load.keep_topics { Ok(()) } else { delete(&bench).await };

@@ -71,16 +71,17 @@ async fn pop_when_notified(bench: RunState, subscription: Subscription) {
     loop {
         let was_notified = timeout(IDLE_POP_INTERVAL, readable.wait_for(|&read| read > popped)).await.is_ok();
         let started = Instant::now();
+        let at = started - bench.started;
         let response = match subscriber.pop(POP_BATCH_MAX, Duration::ZERO).await {
             Ok(response) => response,
             Err(why) => {
-                bench.recorder.pop_failed(why.message());
+                bench.recorder.pop_failed(why.message(), at);
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
         // Time only pops that a notification triggered, because the others may have waited for a message.
-        let took = was_notified.then(|| started.elapsed());
+        let took = (was_notified && bench.recorder.is_measured(at)).then(|| started.elapsed());
         popped += response.deliveries.iter().filter(|entry| entry.attempt <= 1).count() as u64;
         if !response.deliveries.is_empty() {
             bench.recorder.popped(datacenter, slot, &headers(&bench, &response), took);
@@ -102,11 +103,12 @@ impl PolledSubscription {
         let response = loop {
             match subscriber.pop(POP_BATCH_MAX, Duration::ZERO).await {
                 Ok(response) => break response,
-                Err(why) => bench.recorder.pop_failed(why.message()),
+                Err(why) => bench.recorder.pop_failed(why.message(), at),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         };
         if !response.deliveries.is_empty() {
+            let is_timed = is_timed && bench.recorder.is_measured(at);
             let took = is_timed.then(|| bench.started.elapsed().saturating_sub(at));
             bench.recorder.popped(
                 self.subscription.datacenter,

@@ -1,6 +1,7 @@
 //! Records the counters and latencies of a benchmark run, and which messages each reader and subscriber
 //! received.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -79,6 +80,8 @@ struct Counters {
     sent: u64,
     failed: u64,
     pops_failed: u64,
+    /// Number of pushes and failed pops that were scheduled outside the excluded period.
+    pushes_and_failed_pops: u64,
     acked: MessageSet,
     /// Push latencies, indexed by datacenter.
     push: Vec<Histogram<u64>>,
@@ -102,10 +105,11 @@ pub(super) struct Recorder {
     /// Number of messages read so far, indexed by datacenter and then by topic.
     readable: Arc<Vec<watch::Sender<u64>>>,
     topics: usize,
+    excluded: Range<Duration>,
 }
 
 impl Recorder {
-    pub(super) fn new(datacenters: usize, topics: usize, slots: usize) -> Self {
+    pub(super) fn new(datacenters: usize, topics: usize, slots: usize, excluded: Range<Duration>) -> Self {
         let histograms = |count| vec![histogram(); count];
         let marks = |count| vec![MessageSet::new(datacenters, topics); count];
         let counters = Counters {
@@ -113,6 +117,7 @@ impl Recorder {
             sent: 0,
             failed: 0,
             pops_failed: 0,
+            pushes_and_failed_pops: 0,
             acked: MessageSet::new(datacenters, topics),
             push: histograms(datacenters),
             pop: histograms(datacenters),
@@ -124,21 +129,30 @@ impl Recorder {
             first_pop_failure: None,
         };
         let notifiers = (0..datacenters * topics).map(|_| watch::channel(0).0).collect();
-        Self { counters: Arc::new(Mutex::new(counters)), readable: Arc::new(notifiers), topics }
+        Self { counters: Arc::new(Mutex::new(counters)), readable: Arc::new(notifiers), topics, excluded }
     }
 
     fn counters(&self) -> MutexGuard<'_, Counters> {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn sent(&self) {
-        self.counters().sent += 1;
+    /// Returns whether a call or message that is scheduled `at` counts toward the latencies and the failure ratio.
+    pub(super) fn is_measured(&self, at: Duration) -> bool {
+        !self.excluded.contains(&at)
+    }
+
+    pub(super) fn sent(&self, at: Duration) {
+        let mut counters = self.counters();
+        counters.sent += 1;
+        counters.pushes_and_failed_pops += u64::from(self.is_measured(at));
     }
 
     pub(super) fn acked(&self, mark: &PayloadHeader, took: Duration) {
         let mut counters = self.counters();
         counters.acked.insert(mark);
-        record(&mut counters.push[mark.origin], took);
+        if self.is_measured(mark.at) {
+            record(&mut counters.push[mark.origin], took);
+        }
     }
 
     pub(super) fn acked_count(&self) -> u64 {
@@ -162,7 +176,7 @@ impl Recorder {
         for (mark, age) in messages {
             counters.read[datacenter].insert(mark);
             let pair = mark.origin * counters.datacenters + datacenter;
-            if let Some(visible) = counters.visible.get_mut(pair) {
+            if let Some(visible) = counters.visible.get_mut(pair).filter(|_| self.is_measured(mark.at)) {
                 record(visible, *age);
             }
         }
@@ -185,9 +199,10 @@ impl Recorder {
         &self.readable[datacenter * self.topics + topic]
     }
 
-    pub(super) fn pop_failed(&self, why: &str) {
+    pub(super) fn pop_failed(&self, why: &str, at: Duration) {
         let mut counters = self.counters();
         counters.pops_failed += 1;
+        counters.pushes_and_failed_pops += u64::from(self.is_measured(at));
         counters.first_pop_failure.get_or_insert_with(|| why.to_owned());
     }
 
@@ -258,10 +273,10 @@ impl Recorder {
         // local, so take the sum.
         let duplicated = counters.read.iter().map(|seen| seen.repeats).max().unwrap_or(0);
         let redelivered: u64 = counters.popped.iter().map(|seen| seen.repeats).sum();
-        let pop = sum(&counters.pop);
-        let failed = counters.sent.saturating_sub(acked) + counters.pops_failed;
+        let (push, pop) = (sum(&counters.push), sum(&counters.pop));
+        let failed = counters.pushes_and_failed_pops.saturating_sub(push.len());
         Report {
-            push: latency(&sum(&counters.push), pushed_for),
+            push: latency(&push, pushed_for),
             pop: latency(&pop, pushed_for),
             visible: latency(&sum(&counters.visible), pushed_for),
             push_by_datacenter: named(&counters.push),
@@ -276,7 +291,7 @@ impl Recorder {
             first_pop_failure: counters.first_pop_failure.clone(),
             popped: counters.deliveries,
             popped_rate: per_second(popped, popped_for),
-            failure_ratio: ratio(failed, counters.sent + pop.len() + counters.pops_failed),
+            failure_ratio: ratio(failed, counters.pushes_and_failed_pops + pop.len()),
             lost: lost.len(),
             duplicated,
             redelivered,
@@ -357,7 +372,7 @@ mod tests {
     }
 
     fn new_recorder() -> Recorder {
-        Recorder::new(2, 1, 2)
+        Recorder::new(2, 1, 2, Duration::from_secs(1)..Duration::from_secs(2))
     }
 
     fn report(recorder: &Recorder) -> Report {
@@ -416,7 +431,7 @@ mod tests {
     #[test]
     fn send_outcomes_add_up() {
         let recorder = new_recorder();
-        (0..6).for_each(|_| recorder.sent());
+        (0..6).for_each(|_| recorder.sent(Duration::ZERO));
         (0..4).for_each(|sequence| recorder.acked(&mark(0, sequence), Duration::from_millis(3)));
         recorder.failed("no");
         recorder.swept(0, &[mark(0, 0), mark(0, 1)]);
@@ -431,6 +446,18 @@ mod tests {
         assert_eq!(last.inconsistencies, Vec::<String>::new());
         recorder.acked(&mark(0, 0), Duration::from_millis(3));
         assert_eq!(report(&recorder).inconsistencies.len(), 1);
+    }
+
+    #[test]
+    fn excluded_period_is_checked_only_for_lost_messages() {
+        let (recorder, at) = (new_recorder(), Duration::from_secs(1));
+        let header = PayloadHeader { at, ..mark(0, 0) };
+        (0..2).for_each(|_| recorder.sent(at));
+        recorder.acked(&header, at);
+        recorder.read(0, 0, &[(header, at)]);
+        recorder.pop_failed("no", at);
+        let Report { push, visible, failure_ratio, lost, .. } = report(&recorder);
+        assert_eq!((push.rate, visible.rate, failure_ratio, lost), (0.0, 0.0, 0.0, 1));
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub struct Report {
     pub popped: u64,
     /// Messages popped per second during the push phase, after the warm-up.
     pub popped_rate: f64,
-    /// The fraction of failures among all pushes and all timed or failed pops.
+    /// The fraction of failures among all pushes and all timed or failed pops, outside the excluded period.
     pub failure_ratio: f64,
     /// Acknowledged messages that a reader or subscriber never received.
     pub lost: u64,

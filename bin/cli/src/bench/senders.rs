@@ -103,7 +103,7 @@ impl TopicSender {
         };
         let client = &bench.clients[origin];
         let method = if bench.topics.len() > STREAMED_TOPICS_MAX {
-            PushMethod::Calls(client.clone())
+            PushMethod::Calls(if bench.retries_pushes { client.clone() } else { client.without_retries() })
         } else {
             PushMethod::Stream(client.push_stream(&bench.topics[topic], options))
         };
@@ -126,7 +126,7 @@ impl TopicSender {
         }
         let header = PayloadHeader { origin: self.origin, topic: self.topic, sequence: self.next, at };
         self.next += 1;
-        self.bench.recorder.sent();
+        self.bench.recorder.sent(at);
         let message = Message { payload: self.bench.pool.payload(header), ..Message::default() };
         let permit = self.in_flight.clone().acquire_owned().await.expect("never closed");
         let outcome: BoxFuture<'static, PushOutcome> = match &self.method {

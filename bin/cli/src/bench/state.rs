@@ -31,6 +31,7 @@ pub(super) struct RunState {
     pub(super) recorder: Recorder,
     pub(super) started: Instant,
     pub(super) level: AckLevel,
+    pub(super) retries_pushes: bool,
 }
 
 /// The phase of a run, which its tasks watch.

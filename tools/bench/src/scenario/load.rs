@@ -1,5 +1,7 @@
 //! Applies one load to `trunkline dev`: as it is, during an outage, or with and without security.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use tokio::time::sleep;
 use trunkline_cli::bench::{LoadSpec, Report, Subscribers, ms};
@@ -12,6 +14,8 @@ use crate::metric::*;
 use crate::run::Run;
 
 const LOST_DATACENTER: &str = "sea";
+/// The time after the loss of a datacenter in which the SLOs do not apply.
+const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn steady(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
     with_flags(run, workload, &[]).await
@@ -38,14 +42,15 @@ async fn with_flags(run: &mut Run<'_>, workload: Workload, flags: &[&str]) -> Re
 
 pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
     let mut cluster = start(run, workload, &[]).await?;
-    let (spec, network) =
-        (LoadSpec { failover: true, ..run.spec(&cluster, workload)? }, run.context.network.clone());
+    let (lost_at, network) = (run.duration / 2, run.context.network.clone());
+    let excluded = lost_at..lost_at + FAILOVER_TIME;
+    let spec = LoadSpec { failover: true, excluded, ..run.spec(&cluster, workload)? };
     let status = call_admin(&network, &spec.admin, admin_service::STATUS, &StatusRequest {}).await?;
     let is_lost =
         |node: &NodeStatus| node.status.as_ref().is_some_and(|status| status.datacenter == LOST_DATACENTER);
     let nodes: Vec<String> = status.nodes.into_iter().filter(is_lost).map(|node| node.name).collect();
     let outage = async {
-        sleep(spec.duration / 2).await;
+        sleep(lost_at).await;
         for node in nodes.iter().cloned() {
             call_admin(&network, &spec.admin, admin_service::STOP_NODE, &StopNodeRequest { node }).await?;
         }
@@ -65,7 +70,7 @@ pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Valu
 }
 
 /// Starts a cluster. With polling subscribers, its caches are sized for the load, as those of a deployment would be.
-async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Cluster> {
+pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Cluster> {
     let mut cluster = run.dev(workload, flags)?;
     if let (Subscribers::Polling { every, .. }, Some(rate)) = (workload.subscribers, workload.rate) {
         let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
