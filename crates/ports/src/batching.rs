@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_types::limits::BACKGROUND_LINGER;
 
 /// The machine's load up to which a node does not wait for ticks, in percent.
 const LOAD_IDLE: u32 = 25;
@@ -31,6 +32,7 @@ const LOADS_SATURATED: [u32; 4] = [65, 85, 90, 95];
 pub struct Batching {
     origin: Instant,
     interval_max: Duration,
+    factor: u32,
     measured: Arc<Measurements>,
 }
 
@@ -49,7 +51,14 @@ impl Batching {
     pub fn new(interval_max: Duration) -> Self {
         let measured =
             Measurements { load_percent: AtomicU32::new(0), round_trip_micros: AtomicU64::new(u64::MAX) };
-        Self { origin: Instant::now(), interval_max, measured: Arc::new(measured) }
+        Self { origin: Instant::now(), interval_max, factor: 1, measured: Arc::new(measured) }
+    }
+
+    /// Returns a policy for work that can wait longer. Its interval is `factor` times as long, but at most
+    /// [`BACKGROUND_LINGER`]. `factor` must be a power of two.
+    #[must_use]
+    pub fn slower(&self, factor: u32) -> Self {
+        Self { factor, ..self.clone() }
     }
 
     /// Sets the share of the machine's CPU time that all processes have recently used, from 0 to 100.
@@ -78,7 +87,8 @@ impl Batching {
         let saturated_ms =
             LOADS_SATURATED.iter().rposition(|&from| load >= from).map_or(0, |step| 1_u64 << step);
         let ms = wan_ms.max(saturated_ms).min(max_ms);
-        Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent))
+        let interval = Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent));
+        BACKGROUND_LINGER.min(interval * self.factor)
     }
 
     /// Returns whether the node is batching.

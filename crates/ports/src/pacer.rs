@@ -75,6 +75,13 @@ impl Pacer {
         self.state().load = Some(load.clone());
     }
 
+    /// Lowers the rate to the minimum, from which it grows as it does after congestion. Work that starts at full speed
+    /// can fill the queues before any measurement shows that.
+    pub fn start_slowly(&self) {
+        let mut state = self.state();
+        state.halved = Some((Instant::now(), state.per_second_min));
+    }
+
     /// Changes the highest rate.
     pub fn set_rate(&self, per_second: u64) {
         self.state().per_second_max = per_second;

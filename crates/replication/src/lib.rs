@@ -33,6 +33,7 @@ mod announcements;
 mod follower;
 mod incarnations;
 mod message;
+mod queue_delay;
 mod selector;
 mod source;
 mod topology;

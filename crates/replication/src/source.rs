@@ -17,6 +17,7 @@ use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequ
 
 use crate::announcements::Announcements;
 use crate::message::{FollowerStatus, LogRequest, STUCK_AFTER, SourceOutput, is_linger_over};
+use crate::queue_delay::QueueDelay;
 use crate::topology::{PeerStore, Topology};
 use crate::view::{BatchCache, LogInfo, StoreView};
 use crate::window::Window;
@@ -66,6 +67,8 @@ pub struct Source<L, B> {
     old_bytes_budget: usize,
     /// See [`Self::take_old_bytes_sent`].
     old_bytes_sent: usize,
+    /// See [`Self::set_wan_lingering`].
+    is_wan_lingering: bool,
 }
 
 /// Connections.
@@ -83,6 +86,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
             catch_up_bytes_max,
             old_bytes_budget: 0,
             old_bytes_sent: 0,
+            is_wan_lingering: false,
         }
     }
 
@@ -181,9 +185,23 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// Handles a follower's acknowledgement of the records below `end`. They no longer count against the limit on
     /// unacknowledged bytes.
     pub fn on_ack(&mut self, node: NodeId, log: L, end: Sequence, now: Duration) {
-        if let Some(follower) = self.followers.get_mut(&node) {
-            follower.window.release(log, end, now);
+        let Some(FollowerLink { window, queue_delay, .. }) = self.followers.get_mut(&node) else { return };
+        let before = window.bytes();
+        if let Some(sent_at) = window.release(log, end, now) {
+            queue_delay.on_ack(before - window.bytes(), now.saturating_sub(sent_at), window.bytes(), now);
         }
+    }
+
+    /// Returns whether records queue on their way to the disk of the follower `node`, so that its bulk must yield.
+    pub fn is_congested(&self, node: NodeId, now: Duration) -> bool {
+        self.followers.get(&node).is_some_and(|follower| follower.queue_delay.is_congested(now))
+    }
+
+    /// Returns how long new pushes make records queue for the slowest follower in another datacenter. A follower does
+    /// not count if it has a backlog, or has become slower than it was.
+    pub fn wan_delay(&self, now: Duration) -> Duration {
+        let remote = self.followers.values().filter(|follower| !follower.peer.is_local);
+        remote.map(|follower| follower.queue_delay.caused_by_pushes(now)).max().unwrap_or_default()
     }
 
     /// Stops sending the records of `log` before sequence `end` to the follower `node`, because the follower has
@@ -216,6 +234,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         let cursor = follower.cursors.entry(log).or_default();
         cursor.is_requested = !request.stop;
         if !request.stop {
+            follower.queue_delay.on_backlog_sent(now);
             let LogInfo { id, durable_end, .. } = store.log(log);
             if store.topology().is_learner(node, id.bucket) {
                 cursor.old_end.get_or_insert(durable_end);
@@ -415,6 +434,17 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         self.old_bytes_budget = bytes;
     }
 
+    /// Sets whether new records for other datacenters wait for more. They never do while a sibling is silent or has
+    /// paused a bucket, or if there is none, because `LOCAL` pushes then need another datacenter.
+    pub fn set_wan_lingering(&mut self, store: &impl StoreView<L>, is_lingering: bool) {
+        let mut siblings = store.topology().peers().iter().filter(|peer| peer.is_local).peekable();
+        let is_receiving = |peer: &PeerStore| {
+            self.followers.get(&peer.node).is_some_and(|sibling| sibling.status.paused.is_empty())
+                && !store.is_silent(peer.node)
+        };
+        self.is_wan_lingering = is_lingering && siblings.peek().is_some() && siblings.all(is_receiving);
+    }
+
     /// Returns the bytes of old records that [`Self::poll`] has sent to learners since the previous call.
     pub fn take_old_bytes_sent(&mut self) -> usize {
         std::mem::take(&mut self.old_bytes_sent)
@@ -463,7 +493,8 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         let Some(follower) = self.followers.get(&node).filter(|follower| follower.is_ready) else {
             return false;
         };
-        let may_send = follower.is_urgent || (is_tick && is_linger_over(now, follower.sent_at));
+        let may_send = (follower.peer.is_local || !self.is_wan_lingering)
+            && (follower.is_urgent || (is_tick && is_linger_over(now, follower.sent_at)));
         follower.announcements.is_due()
             || (may_send && !follower.fresh.is_empty())
             || !follower.catch_up.is_empty()
@@ -489,9 +520,10 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         let (logs, is_done) = follower.announcements.take(ANNOUNCEMENTS_MAX);
         out.extend(logs.into_iter().map(SourceOutput::Announce));
         out.extend(is_done.then_some(SourceOutput::AnnouncementsDone));
-        let mut message_bytes = 0;
+        let (mut message_bytes, target) = (0, MESSAGE_BYTES.min(follower.queue_delay.message_bytes_max(now)));
+        follower.turn_bytes = TURN_BYTES.min(target);
         for is_catch_up in [false, true] {
-            while message_bytes < MESSAGE_BYTES {
+            while message_bytes < target {
                 let turn = if is_catch_up {
                     let (bytes_max, budget) = (self.catch_up_bytes_max, self.old_bytes_budget);
                     follower.next_catch_up(store, cache, &self.current_logs, bytes_max, budget, out)
@@ -502,7 +534,11 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
                 let bytes: usize = batches.iter().map(|batch| C::bytes(batch) + BATCH_OVERHEAD_BYTES).sum();
                 let (from, end) =
                     (C::sequences(&batches[0]).start, C::sequences(&batches[batches.len() - 1]).end);
-                if follower.cursors.get(&log).is_some_and(Cursor::is_at_old_record) {
+                let cursor = follower.cursors.get(&log).copied().unwrap_or_default();
+                if cursor.is_at_old_record() || cursor.next < cursor.backlog_end {
+                    follower.queue_delay.on_backlog_sent(now);
+                }
+                if cursor.is_at_old_record() {
                     self.old_bytes_sent += bytes;
                     self.old_bytes_budget = self.old_bytes_budget.saturating_sub(bytes);
                 }
@@ -606,11 +642,15 @@ struct FollowerLink<L, B> {
     loaded: Option<(L, Sequence, Vec<B>)>,
     announcements: Announcements<L>,
     window: Window<L>,
+    queue_delay: QueueDelay,
+    /// [`TURN_BYTES`], or less on a slow link.
+    turn_bytes: usize,
 }
 
 impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
     fn new(peer: PeerStore, incarnation: Incarnation) -> Self {
         Self {
+            queue_delay: QueueDelay::new(peer.round_trip),
             peer,
             incarnation,
             status: FollowerStatus::default(),
@@ -628,6 +668,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
             loaded: None,
             announcements: Announcements::new(),
             window: Window::new(),
+            turn_bytes: TURN_BYTES,
         }
     }
 
@@ -720,7 +761,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         while self.window.bytes() < IN_FLIGHT_BYTES_MAX {
             let log = self.fresh.pop_front()?;
             let Some(next) = self.next_unless_paused(store, current_logs, log) else { continue };
-            let batches = from_cache(store, cache, log, next, TURN_BYTES);
+            let batches = from_cache(store, cache, log, next, self.turn_bytes);
             if !batches.is_empty() {
                 return Some((log, batches));
             }
@@ -754,9 +795,9 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         }
         loop {
             let (log, bytes) = match self.catch_up.pop_front().or_else(|| self.resume_backlog()) {
-                Some(log) => (log, TURN_BYTES),
+                Some(log) => (log, self.turn_bytes),
                 None if old_bytes_budget == 0 || self.is_bulk_paused => return None,
-                None => (self.old.pop_front()?, TURN_BYTES.min(old_bytes_budget)),
+                None => (self.old.pop_front()?, self.turn_bytes.min(old_bytes_budget)),
             };
             let Some(next) = self.next_unless_paused(store, current_logs, log) else { continue };
             let batches = from_cache(store, cache, log, next, bytes);

@@ -11,6 +11,7 @@ struct SentRange {
     end: Sequence,
     bytes: usize,
     is_catch_up: bool,
+    sent_at: Duration,
 }
 
 /// Counts unacknowledged bytes, and measures how long the follower has made no progress.
@@ -63,19 +64,20 @@ impl<L: Copy + Ord> Window<L> {
         }
         self.bytes += bytes;
         self.catch_up_bytes += if is_catch_up { bytes } else { 0 };
-        self.ranges.entry(log).or_default().push_back(SentRange { end, bytes, is_catch_up });
+        self.ranges.entry(log).or_default().push_back(SentRange { end, bytes, is_catch_up, sent_at: now });
     }
 
-    /// Releases the ranges of `log` that lie entirely below `end`.
-    pub(crate) fn release(&mut self, log: L, end: Sequence, now: Duration) {
-        let Some(ranges) = self.ranges.get_mut(&log) else { return };
+    /// Releases the ranges of `log` that lie entirely below `end`. Returns when the last of them was sent.
+    pub(crate) fn release(&mut self, log: L, end: Sequence, now: Duration) -> Option<Duration> {
+        let (ranges, mut sent_at) = (self.ranges.get_mut(&log)?, None);
         while let Some(range) = ranges.pop_front_if(|range| range.end <= end) {
             self.bytes -= range.bytes;
             self.catch_up_bytes -= if range.is_catch_up { range.bytes } else { 0 };
-            self.progress_at = now;
+            (self.progress_at, sent_at) = (now, Some(range.sent_at));
         }
         if ranges.is_empty() {
             self.ranges.remove(&log);
         }
+        sent_at
     }
 }

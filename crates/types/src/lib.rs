@@ -29,6 +29,7 @@ pub mod map;
 pub mod names;
 pub mod partitions;
 mod rate_limiter;
+mod rate_meter;
 pub mod receipt;
 pub mod releases;
 
@@ -47,6 +48,7 @@ pub use map::{
 pub use names::{ConsumerGroupName, ConsumerName, InvalidConsumerGroupName, InvalidName, TopicName};
 pub use partitions::{Partition, PartitionCount, PartitionLayout, PartitionedId, Partitioner};
 pub use rate_limiter::RateLimiter;
+pub use rate_meter::RateMeter;
 pub use receipt::Receipt;
 
 /// The topic in whose labels `trunkline backup create` records the last backup. The labels are `number`, `started-ms`

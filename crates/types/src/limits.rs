@@ -149,7 +149,7 @@ pub const GATEWAY_STATE_LIFETIME: Duration = Duration::from_secs(3);
 /// that a failover does not wait for a connection.
 pub const STANDBY_INTERVAL: Duration = Duration::from_secs(8);
 /// How long a store's background work waits for other work with which it can share a network message or an fsync.
-/// Neither a `LOCAL` push nor a consumer waits for background work.
+/// No `LOCAL` push waits for background work.
 pub const BACKGROUND_LINGER: Duration = Duration::from_millis(64);
 /// The highest number that a node accepts from another node in fields such as counts, log positions and Raft terms.
 /// It is far below `u64::MAX`, so that arithmetic on these numbers cannot overflow.

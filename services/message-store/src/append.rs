@@ -7,6 +7,7 @@ pub(crate) mod input;
 mod spans;
 mod stopped;
 pub(crate) mod stream;
+mod wan_linger;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,7 +22,7 @@ use trunkline_ordering::store::{
     AppendProgress, AppendStage, AppendUpdate, FenceResults, FencedAppends, LogNo, LogRollover,
     PendingAppends, Run, latest_writer,
 };
-use trunkline_ports::{NodeContext, Span};
+use trunkline_ports::{Batching, NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
@@ -36,6 +37,7 @@ use self::foreign::ForeignWrites;
 use self::input::AppendInput;
 use self::spans::PushSpans;
 use self::stopped::{Flow, StoppedFlows};
+use self::wan_linger::WanLinger;
 use crate::blobs::Blobs;
 use crate::convert;
 use crate::diverged::DivergedGroups;
@@ -94,6 +96,7 @@ pub(crate) struct Coordinator {
     waiting: usize,
     spans: PushSpans<PushId>,
     delays: Delays,
+    wan_linger: WanLinger,
 }
 
 impl Coordinator {
@@ -105,6 +108,7 @@ impl Coordinator {
         buckets: usize,
     ) -> Self {
         Self {
+            wan_linger: WanLinger::new(&ctx.batching),
             ctx,
             shutdown,
             diverged,
@@ -167,9 +171,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns the number of pushes that are waiting for a result.
+    /// Returns the number of pushes that are waiting for a result. It is at least 1 while records linger, so that a
+    /// shutdown does not leave them in this datacenter.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting
+        self.waiting.max(self.wan_linger.due().is_some().into())
     }
 
     /// Returns whether the limit on waiting pushes has been reached.
@@ -191,6 +196,10 @@ impl Coordinator {
         permit: OwnedSemaphorePermit,
     ) {
         let now = store.now();
+        // Without a WAN, the wait would be most of a message's latency.
+        let is_urgent = store.layout.map.round_trip_worst() < Batching::DEFAULT_INTERVAL_MAX
+            || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
+        self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
         for append in batches {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
             let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
@@ -593,12 +602,18 @@ impl Coordinator {
 
     /// Returns when [`Self::flush`] must be called even if nothing happens.
     pub(crate) fn due(&self, store: &StoreState) -> Option<Instant> {
-        self.delays.due().map(|due| Instant::now() + due.saturating_sub(store.now()))
+        let measure_at = self.delays.due().map(|due| Instant::now() + due.saturating_sub(store.now()));
+        measure_at.into_iter().chain(self.wan_linger.due()).min()
+    }
+
+    /// See [`WanLinger::poll`].
+    pub(crate) fn poll_wan_linger(&mut self, now: Instant) -> bool {
+        self.wan_linger.poll(now)
     }
 
     /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
-    pub(crate) fn flush(&mut self, store: &StoreState) {
-        self.delays.measure(store, &self.ctx.load);
+    pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
+        self.delays.measure(store, wan_delay, &self.ctx.load);
         let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
         self.streams_with_results.retain(|id| {
             let Some(stream) = streams.get_mut(id) else { return false };

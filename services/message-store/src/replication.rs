@@ -52,6 +52,8 @@ use crate::{convert, identity};
 
 /// The bytes per second of its backlog that a follower still gets while it or this store is congested.
 const CONGESTED_BULK_RATE: u64 = 256 << 10;
+/// The same while records queue on the way, where the streams of many followers can share one link.
+const QUEUED_BULK_RATE: u64 = 32 << 10;
 /// It covers the time between two progress checks, which resume paused bulk.
 const BULK_BURST: Duration = Duration::from_millis(100);
 
@@ -274,7 +276,14 @@ impl Replication {
     }
 
     /// Sends the messages that are due, as far as the streams have capacity.
-    pub(crate) fn flush(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
+    pub(crate) fn flush(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &Blobs,
+        is_tick: bool,
+        is_wan_lingering: bool,
+    ) {
+        self.source.set_wan_lingering(store, is_wan_lingering);
         for log in store.take_grown() {
             self.source.on_grown(store, log);
         }
@@ -287,6 +296,11 @@ impl Replication {
                 source.tx.send(ReplicateRequest { congested: self.ctx.load.is_congested(), ..frame });
             }
         }
+    }
+
+    /// See [`Source::wan_delay`].
+    pub(crate) fn wan_delay(&self, store: &StoreState) -> Duration {
+        self.source.wan_delay(store.now())
     }
 
     /// Returns whether records or acknowledgements are waiting for a tick of the flush timer.
@@ -525,7 +539,6 @@ impl Replication {
         frame: ReplicateRequest,
     ) -> Result<(), FollowerError> {
         self.on_peer_map(store, node, frame.map_version, frame.switched_in);
-        self.followers.get(&node).inspect(|follower| follower.bulk.set_peer_congested(frame.congested));
         for cursor in frame.cursors {
             let name = convert::log_id(cursor.log)?;
             let (next, on_disk) =
@@ -554,7 +567,14 @@ impl Replication {
             self.source.on_status(store, node, status);
             self.update_status();
         }
+        let Some(FollowerConnection { bulk, .. }) = self.followers.get(&node) else { return Ok(()) };
+        let has_queue = self.source.is_congested(node, store.now());
+        if has_queue || frame.congested || self.ctx.load.is_congested() {
+            bulk.set_rate_min(if has_queue { QUEUED_BULK_RATE } else { CONGESTED_BULK_RATE });
+        }
+        bulk.set_peer_congested(frame.congested || has_queue);
         if frame.cursors_done {
+            bulk.start_slowly();
             self.source.on_cursors_done(store, node);
         }
         Ok(())
@@ -662,11 +682,8 @@ impl Replication {
                                 let is_limited = store.topology().is_learner(node, bucket);
                                 let limit =
                                     if is_limited { self.copy_limit.burst_bytes() } else { usize::MAX };
-                                store.loader.backlog(
-                                    read,
-                                    until,
-                                    bytes.max(self.backlog_read_bytes.min(limit)),
-                                );
+                                let read_ahead = if bulk.is_yielding() { 0 } else { self.backlog_read_bytes };
+                                store.loader.backlog(read, until, bytes.max(read_ahead.min(limit)));
                             } else {
                                 store.loader.batches(read, until, bytes);
                             }

@@ -448,7 +448,7 @@ impl Worker {
         // A merge would write rows that the deletion of a bucket has already passed.
         self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
-        self.replication.flush(store, &self.blobs, is_tick);
+        self.replication.flush(store, &self.blobs, is_tick, self.coordinator.poll_wan_linger(now));
         for log in store.catalog.logs_mut().take_complete() {
             self.coordinator.on_log_closed(store, log);
             self.replication.forget(store, log);
@@ -456,7 +456,7 @@ impl Worker {
             self.sequencer.on_log_closed(store, log);
             store.forget(log);
         }
-        self.coordinator.flush(store);
+        self.coordinator.flush(store, self.replication.wan_delay(store));
         self.sequencer.flush(store, &|topic| self.sizes.excess_below(topic), is_tick);
         self.readers.flush(store);
         if self.replication.needs_tick() || self.sequencer.needs_tick() {

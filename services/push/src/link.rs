@@ -1,7 +1,7 @@
 //! The connection to one store: a single Append stream that all pushes share and that is reopened when it breaks.
 //!
 //! Each caller's batches are sent in the order in which they were queued. Appends that are already queued share a frame,
-//! and small ones a batch. On a busy server, single pushes wait for the next tick. Results are matched to callers by tag.
+//! and small ones a batch. On a busy server, concurrent single pushes wait for a tick. Results are matched to callers by tag.
 //! When the stream breaks, the outcome of records already put into a frame is unknown, and all other records are rejected
 //! as "not stored".
 
@@ -36,6 +36,10 @@ use pending::PendingAppends;
 const APPENDS_QUEUED_MAX: usize = 1_024;
 /// Single pushes stop waiting for a tick when there are this many, because they then share the cost of a frame well enough.
 const LINGERING_MAX: usize = 8;
+/// See [`Batching::slower`].
+const LINGER_TICKS: u32 = 2;
+/// Pushes stop waiting for ticks after this many in a row were alone. A caller that sends one at a time would wait in vain.
+const UNSHARED_FRAMES_MAX: u32 = 4;
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The state of the connection to a store.
@@ -92,6 +96,7 @@ impl Link {
             foreign_writes: foreign_writes.clone(),
             state: state_tx,
             lingering: Vec::new(),
+            unshared_frames: UNSHARED_FRAMES_MAX,
             pending: PendingAppends::default(),
             streams_opened: 0,
         };
@@ -174,6 +179,8 @@ struct LinkTask {
     throttle: Throttle,
     /// The appends that wait for the next tick.
     lingering: Vec<Queued>,
+    /// The number of frames since two appends were last in progress at the same time.
+    unshared_frames: u32,
     pending: PendingAppends,
     streams_opened: u64,
 }
@@ -228,15 +235,19 @@ impl LinkTask {
                 }
                 next = next_append => {
                     let next = next?;
+                    if next.is_some() && (is_lingering || !self.queue.is_empty() || !self.pending.is_empty()) {
+                        self.unshared_frames = 0;
+                    }
                     let may_linger = has_wan && next.as_ref().is_some_and(|next| self.may_linger(&next.append));
                     self.lingering.extend(next);
                     if !may_linger {
+                        self.unshared_frames = self.unshared_frames.saturating_add(1);
                         let batches = self.build_frame(stream);
                         if !batches.is_empty() {
                             outbound.send(&AppendRequest { hello: None, batches }).await?;
                         }
                     } else if !is_lingering {
-                        tick.as_mut().reset(self.ctx.batching.next_tick(Instant::now()));
+                        tick.as_mut().reset(self.ctx.batching.slower(LINGER_TICKS).next_tick(Instant::now()));
                     }
                 }
             }
@@ -251,6 +262,7 @@ impl LinkTask {
             && append.push_stream == 0
             && append.level < AckLevel::Ordered
             && self.lingering.len() + 1 < LINGERING_MAX
+            && self.unshared_frames < UNSHARED_FRAMES_MAX
             && self.ctx.batching.is_busy()
     }
 

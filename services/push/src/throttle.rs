@@ -3,6 +3,9 @@
 //! The limit is the recently admitted rate, scaled by the [`Pressure`]: twice that rate without pressure, the same at
 //! 100%, and nothing at 200%. It therefore settles at the rate that the bottleneck can carry, whichever that is. Each
 //! *tenant* is guaranteed an equal share of the limit, and any tenant may use what the others leave.
+//!
+//! A limit starts at once only if the load has *surged*. Otherwise the pressure has another cause, such as a backlog or a
+//! stall, which normally yields or ends by itself (I7).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,21 +14,32 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{NodeContext, Pressure, Resource};
 use trunkline_rpc::Backoff;
+use trunkline_types::RateMeter;
 
-/// The time constant of the admitted rate, in seconds.
-const RATE_SECONDS: f64 = 2.0;
-/// The lowest limit, in cost per second: about ten messages of 5 kB.
-const LIMIT_MIN: f64 = 131_072.0;
-/// The same while the WAN or ordering is the bottleneck. A route that has just become slower causes that pressure for a few
+/// A load that has not surged is limited only if the overload lasts this long.
+const STEADY_LOAD_GRACE: Duration = Duration::from_millis(1_500);
+/// A load surges if it exceeds this multiple of the admitted rate by more than a [`BURST`] and this cost.
+const SURGE_FACTOR: f64 = 1.5;
+const SURGE_MIN: f64 = 65_536.0;
+/// The lowest limit, in cost per second: two or three messages of 5 kB. It must be below the capacity of any cluster.
+const LIMIT_MIN: f64 = 32_768.0;
+/// The longest time for which one large batch blocks later ones.
+const DEBT_MAX: Duration = Duration::from_secs(8);
+/// The WAN and ordering start no limit below this rate. A route that has just become slower causes their pressure for a few
 /// seconds at any load, and must not get a light load rejected (I7).
-const REMOTE_LIMIT_MIN: f64 = 4.0 * LIMIT_MIN;
-/// The part of the admitted rate that is divided into guaranteed shares, however low the limit is.
+const LIGHT_RATE_MAX: f64 = 524_288.0;
+/// A load that has not surged keeps that rate for this long, until the store has recognized the slower route.
+const LIGHT_RATE_KEPT_FOR: Duration = Duration::from_secs(6);
+/// The part of the admitted rate that is divided into guaranteed shares, however low the limit is, and its minimum.
 const SHARES_MIN: f64 = 0.2;
+const SHARED_RATE_MIN: f64 = 131_072.0;
 /// The cost of a request and of each of its messages, as the number of bytes that need the same CPU time.
 const REQUEST_COST: usize = 8 << 10;
 const MESSAGE_COST: usize = 64;
 /// A push that would have to wait longer for its turn is not admitted.
-const WAIT_MAX: Duration = Duration::from_millis(100);
+const WAIT_MAX: Duration = Duration::from_millis(40);
+/// Pushes may be this much ahead of a rate.
+const BURST: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 /// The limit ends when no resource has been congested for this long. A tenant that pushes nothing for this long no
 /// longer has a share.
@@ -97,15 +111,15 @@ impl Throttle {
         for store in stores {
             let state = store.updated();
             wait = wait.max(match state.check(demand) {
-                Err(Throttled { bottleneck: Resource::Cpu | Resource::Disk, .. })
-                    if Arc::strong_count(&state.calls) == 1 =>
+                Err(Throttled { bottleneck, .. })
+                    if is_local(bottleneck) && Arc::strong_count(&state.calls) == 1 =>
                 {
                     Duration::ZERO
                 }
                 checked => checked?,
             });
         }
-        stores.iter().for_each(|store| store.state().charge(demand));
+        stores.iter().for_each(|store| store.charge(demand));
         Ok(Turn { wait, _calls: stores.iter().map(|store| store.state().calls.clone()).collect() })
     }
 
@@ -116,16 +130,21 @@ impl Throttle {
             let checked = self.updated().check(demand);
             match checked {
                 Ok(wait) => {
-                    self.state().charge(demand);
+                    self.charge(demand);
                     return Turn { wait, _calls: Vec::new() }.wait().await;
                 }
                 Err(Throttled { bottleneck, retry_after }) => {
                     on_pause(bottleneck);
                     // The limit changes, so a long estimate is soon out of date.
-                    sleep(retry_after.min(WAIT_MAX).max(backoff.next(&self.ctx.process))).await;
+                    sleep(retry_after.min(BURST).max(backoff.next(&self.ctx.process))).await;
                 }
             }
         }
+    }
+
+    /// Counts `demand` as admitted, even if the limit has no room for it.
+    pub(crate) fn charge(&self, demand: Demand) {
+        self.state().charge(demand);
     }
 
     fn updated(&self) -> MutexGuard<'_, State> {
@@ -144,8 +163,14 @@ impl Throttle {
 struct State {
     now: Instant,
     store: Pressure,
-    admitted: Rate,
-    tenants: BTreeMap<u64, Rate>,
+    admitted: RateMeter<Instant>,
+    /// The admitted cost beyond [`SURGE_FACTOR`] times the rate. It is negative after a pause.
+    surge: f64,
+    /// Whether the load is surging, or has surged during the current limit.
+    has_surged: bool,
+    /// When the current period of congestion first became an overload.
+    overloaded_at: Option<Instant>,
+    tenants: BTreeMap<u64, RateMeter<Instant>>,
     pruned_at: Instant,
     limit: Option<Limit>,
     /// Each unary push in flight holds a clone.
@@ -167,7 +192,10 @@ impl State {
         Self {
             now,
             store,
-            admitted: Rate::new(now),
+            admitted: RateMeter::new(now),
+            surge: 0.0,
+            has_surged: false,
+            overloaded_at: None,
             tenants,
             pruned_at: now,
             limit: None,
@@ -180,11 +208,11 @@ impl State {
         let (pressure, elapsed) = (server.then(self.store), now - self.now);
         self.now = now;
         if now >= self.pruned_at + IDLE_AFTER / 2 {
-            self.tenants.retain(|_, rate| now < rate.at + IDLE_AFTER);
+            self.tenants.retain(|_, rate| rate.idle_time(now) < IDLE_AFTER);
             self.pruned_at = now;
         }
         self.limit.take_if(|limit| now >= limit.congested_at + IDLE_AFTER);
-        if pressure.is_overloaded() && self.limit.is_none() {
+        if self.needs_limit(pressure, elapsed) && self.limit.is_none() {
             self.limit =
                 Some(Limit { rate: 0.0, debt: 0.0, bottleneck: pressure.resource, congested_at: now });
         }
@@ -192,28 +220,47 @@ impl State {
         if pressure.is_congested() {
             (limit.bottleneck, limit.congested_at) = (pressure.resource, now);
         }
-        let rate_min = match limit.bottleneck {
-            Resource::Cpu | Resource::Disk => LIMIT_MIN,
-            Resource::Wan | Resource::Ordering => REMOTE_LIMIT_MIN,
+        let is_new = self.overloaded_at.is_some_and(|at| now < at + LIGHT_RATE_KEPT_FOR);
+        let rate_min = if is_new && !self.has_surged && !is_local(limit.bottleneck) {
+            LIGHT_RATE_MAX
+        } else {
+            LIMIT_MIN
         };
-        limit.rate = rate_min.max(self.admitted.at(now) * (2.0 - f64::from(pressure.percent) / 100.0));
+        limit.rate =
+            rate_min.max(self.admitted.per_second(now) * (2.0 - f64::from(pressure.percent) / 100.0));
         // An unused limit allows a burst, but only a short one.
-        limit.debt =
-            (limit.debt - limit.rate * elapsed.as_secs_f64()).max(-limit.rate * WAIT_MAX.as_secs_f64());
-        if !pressure.is_overloaded() {
-            // The queue is short again. A larger debt would block pushes for as long as other work keeps it congested.
-            limit.debt = limit.debt.min(limit.rate * RETRY_AFTER_MAX.as_secs_f64());
-        }
+        limit.debt = (limit.debt - limit.rate * elapsed.as_secs_f64()).max(-limit.rate * BURST.as_secs_f64());
+        // Once the queue is short again, a large debt would block pushes for as long as other work keeps it congested.
+        let debt_max = if pressure.is_overloaded() { DEBT_MAX } else { RETRY_AFTER_MAX };
+        limit.debt = limit.debt.min(limit.rate * debt_max.as_secs_f64());
+    }
+
+    /// Tracks the surge and the overload, and returns whether they require a limit.
+    fn needs_limit(&mut self, pressure: Pressure, elapsed: Duration) -> bool {
+        let rate = self.admitted.per_second(self.now);
+        // The pushes that have queued during a pause arrive together, and are no surge. Their allowance soon expires.
+        self.surge = self.surge.max(self.surge * (-elapsed.div_duration_f64(BURST)).exp());
+        self.surge -= SURGE_FACTOR * rate * elapsed.as_secs_f64();
+        self.has_surged =
+            self.surge > rate * BURST.as_secs_f64() + SURGE_MIN || (self.has_surged && self.limit.is_some());
+        self.overloaded_at.take_if(|_| !pressure.is_congested());
+        pressure.is_overloaded()
+            && (rate > LIGHT_RATE_MAX || is_local(pressure.resource))
+            && (self.now >= *self.overloaded_at.get_or_insert(self.now) + STEADY_LOAD_GRACE
+                || self.has_surged)
     }
 
     /// Returns how long `demand` must wait for its turn.
     fn check(&self, demand: Demand) -> Result<Duration, Throttled> {
         let Some(limit) = self.limit else { return Ok(Duration::ZERO) };
-        let used = self.tenants.get(&demand.tenant).map(|rate| rate.at(self.now));
-        let tenants = self.tenants.len() + usize::from(used.is_none());
-        let share = limit.rate.max(self.admitted.at(self.now) * SHARES_MIN) / tenants as f64;
+        let known = self.tenants.get(&demand.tenant).copied();
+        let tenants = self.tenants.len() + usize::from(known.is_none());
+        let mut used = known.unwrap_or(RateMeter::new(self.now));
+        used.add(demand.cost, self.now);
+        let share = limit.rate.max(self.admitted.per_second(self.now) * SHARES_MIN).max(SHARED_RATE_MIN)
+            / tenants as f64;
         // Half of a share, so that a tenant that has had the whole limit to itself cannot exceed it in a burst.
-        if used.unwrap_or(0.0) + demand.cost / RATE_SECONDS <= share / 2.0 {
+        if used.per_second(self.now) <= share / 2.0 {
             return Ok(Duration::ZERO);
         }
         let wait = Duration::from_secs_f64(limit.debt.max(0.0) / limit.rate);
@@ -225,33 +272,18 @@ impl State {
 
     fn charge(&mut self, demand: Demand) {
         let now = self.now;
-        self.admitted.add(now, demand.cost);
-        self.tenants.entry(demand.tenant).or_insert_with(|| Rate::new(now)).add(now, demand.cost);
+        self.admitted.add(demand.cost, now);
+        self.surge += demand.cost;
+        self.tenants.entry(demand.tenant).or_insert(RateMeter::new(now)).add(demand.cost, now);
         if let Some(limit) = &mut self.limit {
             limit.debt += demand.cost;
         }
     }
 }
 
-/// An exponentially weighted moving average of a rate.
-#[derive(Clone, Copy, Debug)]
-struct Rate {
-    per_second: f64,
-    at: Instant,
-}
-
-impl Rate {
-    fn new(now: Instant) -> Self {
-        Self { per_second: 0.0, at: now }
-    }
-
-    fn at(self, now: Instant) -> f64 {
-        self.per_second * (-(now - self.at).as_secs_f64() / RATE_SECONDS).exp()
-    }
-
-    fn add(&mut self, now: Instant, cost: f64) {
-        *self = Self { per_second: self.at(now) + cost / RATE_SECONDS, at: now };
-    }
+/// Returns whether a `LOCAL` push waits for `resource`.
+fn is_local(resource: Resource) -> bool {
+    matches!(resource, Resource::Cpu | Resource::Disk)
 }
 
 #[cfg(test)]
@@ -328,6 +360,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn steady_load_is_limited_only_if_the_overload_lasts() {
+        for (other_work_ms, is_limited) in [(600, false), (3_000, true)] {
+            let mut model = Model::new(50);
+            model.run(10, [CAPACITY / 2]);
+            model.queue_ms += other_work_ms;
+            assert_eq!(model.run(4, [CAPACITY / 2]).0 < [CAPACITY / 2], is_limited);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn small_tenant_keeps_its_load() {
         let ([large, _, small], _) = Model::new(50).run(60, [CAPACITY * 10, CAPACITY * 2, CAPACITY / 100]);
         assert_eq!(small, CAPACITY / 100);
@@ -354,9 +396,11 @@ mod tests {
     async fn rejection_names_the_bottleneck() {
         let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 1 << 20, 1));
         state.store = Pressure { resource: Resource::Disk, percent: 200 };
-        state.advance(state.now, Pressure::default());
-        assert_eq!(state.check(demand), Ok(Duration::ZERO));
-        state.charge(demand);
+        for _ in 0..2 {
+            state.advance(state.now, Pressure::default());
+            assert_eq!(state.check(demand), Ok(Duration::ZERO));
+            state.charge(demand);
+        }
         assert_eq!(
             state.check(demand),
             Err(Throttled { bottleneck: Resource::Disk, retry_after: RETRY_AFTER_MAX })

@@ -80,8 +80,10 @@ impl ClientUpload {
             return Err(PushError::Invalid(invalid("chunk.payload_checksum", "does not fit the payload")));
         }
         // The store ends an upload that pauses for too long.
-        let turn = self.throttle.pace(Demand::new(self.tenant, 0, chunk.data.len(), 1), |_| ());
-        let _ = timeout(PAYLOAD_IDLE_MAX / 4, turn).await;
+        let demand = Demand::new(self.tenant, 0, chunk.data.len(), 1);
+        if timeout(PAYLOAD_IDLE_MAX / 4, self.throttle.pace(demand, |_| ())).await.is_err() {
+            self.throttle.charge(demand);
+        }
         self.upload.send(chunk.data, sum).await.map_err(PushError::rejected)
     }
 

@@ -3,8 +3,6 @@
 //!
 //! All nodes share one simulated core, and the disks and the WAN have a bandwidth. Each [`Script`] starts and ends with half
 //! of [`CAPACITY`], which must be *normal*: every push succeeds in time, and every message is delivered soon.
-//!
-//! The cluster misses some of its targets here. `docs/internals/testing.md` lists them, and the checks cover what holds.
 
 mod traffic;
 
@@ -32,7 +30,7 @@ const CAPACITY: u32 = 200;
 /// The speeds that [`CAPACITY`] needs. They were found by experiment.
 const POLLS_PER_SECOND: u64 = 13_000;
 const DISK_BYTES_PER_SECOND: u64 = 1_150_000;
-const WAN_BYTES_PER_SECOND: u64 = 570_000;
+const WAN_BYTES_PER_SECOND: u64 = 390_000;
 
 const PUSH_TIME_MAX: Duration = Duration::from_millis(500);
 const DELIVERY_TIME_MAX: Duration = Duration::from_secs(2);
@@ -52,18 +50,14 @@ pub enum Bottleneck {
     Cpu,
     /// The disk of each store.
     Disk,
-    /// The link of a cluster with two datacenters.
+    /// The links between the datacenters.
     Wan,
 }
 
 impl Bottleneck {
     /// Returns the limit on the p99 of accepted pushes. The target is [`PUSH_TIME_MAX`] for every bottleneck.
     fn p99_max(self) -> Duration {
-        match self {
-            Self::Cpu => Duration::from_millis(700),
-            Self::Disk => Duration::from_millis(550),
-            Self::Wan => PUSH_TIME_MAX,
-        }
+        if self == Self::Wan { PUSH_TIME_MAX } else { Duration::from_millis(550) }
     }
 }
 
@@ -74,10 +68,10 @@ pub enum Script {
     Excess(Bottleneck, u32),
     /// The same, with a round trip of 150 ms.
     DistantExcess(Bottleneck, u32),
-    /// A datacenter is cut off for 5 s, and receives all pushes. Every resource has room for its backlog.
-    Cut,
-    /// A datacenter is down for 10 s at 70% of the capacity of the CPU, and returns.
-    Outage,
+    /// A datacenter is cut off for this many seconds at 70% of the capacity, and receives all pushes.
+    Cut(Bottleneck, u64),
+    /// A datacenter is down for 30 s at 70% of the capacity, and returns.
+    Outage(Bottleneck),
     /// Many consumers pause, and return to messages that are no longer cached.
     Backlog,
 }
@@ -85,25 +79,22 @@ pub enum Script {
 impl Script {
     /// Returns the speeds of the CPU, the disks and the WAN, in percent of what [`CAPACITY`] needs.
     fn speeds(self) -> [u64; 3] {
+        // A link carries the pushes of one of the `pushing` datacenters.
+        let speeds = |bottleneck, pushing: u64| match bottleneck {
+            Bottleneck::Cpu => [100, 400, 1_200 / pushing],
+            Bottleneck::Disk => [200, 100, 900 / pushing],
+            Bottleneck::Wan => [200, 200, 300 / pushing],
+        };
         match self {
-            Self::Excess(bottleneck, _) | Self::DistantExcess(bottleneck, _) => match bottleneck {
-                Bottleneck::Cpu => [100, 400, 300],
-                Bottleneck::Disk => [200, 100, 200],
-                Bottleneck::Wan => [200, 200, 100],
-            },
-            Self::Cut => [400, 800, 1_000],
-            Self::Outage => [100, 400, 300],
-            Self::Backlog => [400, 100, 300],
+            Self::Excess(bottleneck, _) | Self::DistantExcess(bottleneck, _) => speeds(bottleneck, 3),
+            Self::Cut(bottleneck, _) => speeds(bottleneck, 1),
+            Self::Outage(bottleneck) => speeds(bottleneck, 2),
+            Self::Backlog => [400, 100, 440],
         }
     }
 
     fn map(self) -> ClusterMap {
-        let map = match self {
-            Self::Excess(Bottleneck::Wan, _) | Self::DistantExcess(Bottleneck::Wan, _) => {
-                MapBuilder::with_datacenters(&["nyc", "sea"]).round_trips(70)
-            }
-            _ => MapBuilder::three_datacenters(),
-        };
+        let map = MapBuilder::three_datacenters();
         let map = if matches!(self, Self::DistantExcess(..)) { map.round_trips(150) } else { map };
         map.groups(1, 1).build()
     }
@@ -143,12 +134,12 @@ pub async fn explore_with(world: World, script: Script, hooks: Arc<dyn PortHooks
             run.check_excess(&overload, bottleneck);
             run.check_no_extra_work(&normal);
         }
-        Script::Cut => {
+        Script::Cut(_, seconds) => {
             // A third of the pushes would stay below the lowest limit of a throttle.
             run.traffic.push_only_in(ABSENT);
-            run.interrupt(false, Duration::from_secs(5)).await;
+            run.interrupt(false, Duration::from_secs(seconds)).await;
         }
-        Script::Outage => run.interrupt(true, Duration::from_secs(10)).await,
+        Script::Outage(_) => run.interrupt(true, Duration::from_secs(30)).await,
         Script::Backlog => {
             run.offer(50, 0, Duration::from_secs(10)).await;
             run.offer(10, 100, Duration::from_secs(16)).await;
@@ -178,7 +169,7 @@ impl Run {
         cluster.start_all().await;
         sleep(BALANCING).await;
         let mut clients = cluster.clients_everywhere();
-        clients.retain(|client| client.name() != ABSENT || script != Script::Outage);
+        clients.retain(|client| client.name() != ABSENT || !matches!(script, Script::Outage(_)));
         let traffic = Traffic::new(&cluster, world.random.clone(), clients, consumers).await;
         Self { world, cluster, traffic, machine, findings: Vec::new() }
     }
@@ -300,7 +291,7 @@ impl Run {
         self.offer(70, 70, duration).await;
         self.cluster.heal();
         stopped.iter().for_each(|name| self.cluster.start_node(name));
-        self.offer(70, 70, duration * 3 / 2).await;
+        self.offer(70, 70, duration * 4).await;
         self.cluster.wait_until_ready().await;
         let record = self.traffic.record();
         let errors: Vec<&Status> = record.pushes[start.pushes..].iter().filter_map(error_of).collect();

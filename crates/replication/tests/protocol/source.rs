@@ -405,3 +405,18 @@ fn only_replicas_detect_a_rollback() {
         assert_eq!(checked.is_err(), is_detected, "{own:?} checks {other:?}");
     }
 }
+
+#[test]
+fn records_linger_for_the_wan_only_while_the_sibling_receives_them() {
+    for (followers, lingers) in [(&[RELAY, SIBLING][..], true), (&[RELAY], false)] {
+        let store = Store::with_log(ME, 1);
+        let mut source = source(&store, followers);
+        drain(&mut source, &store, RELAY);
+        let mut store = Store::with_log(ME, 4);
+        store.heard.push(SIBLING);
+        source.on_grown(&store, ME);
+        source.set_wan_lingering(&store, true);
+        assert_eq!(drain(&mut source, &store, RELAY).is_empty(), lingers);
+        assert_eq!(drain(&mut source, &store, SIBLING).contains(&Records(ME, 1..4)), lingers);
+    }
+}

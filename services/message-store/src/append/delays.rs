@@ -48,8 +48,8 @@ impl Delays {
         self.groups.values().flatten().any(|queue| queue.is_long).then_some(self.measured_at + INTERVAL)
     }
 
-    /// Updates `load`, unless that has just been done.
-    pub(super) fn measure(&mut self, store: &StoreState, load: &Load) {
+    /// Updates `load`, unless that has just been done. `wan_delay` is the queue delay of the slowest datacenter.
+    pub(super) fn measure(&mut self, store: &StoreState, wan_delay: Duration, load: &Load) {
         let now = store.now();
         if now < self.measured_at + INTERVAL {
             return;
@@ -64,7 +64,7 @@ impl Delays {
         };
         let ordered = |log| logs.get(log).map(|log| (log.staged_end(), log.accepted_end()));
         let (wan_limit, ordering_limit) = (load.queue_delay() * 3 / 2, load.queue_delay() * 2);
-        let (mut wan, mut ordering) = (Duration::ZERO, Duration::ZERO);
+        let (mut wan, mut ordering) = (wan_delay, Duration::ZERO);
         for [to_replicate, to_order] in self.groups.values_mut() {
             wan = wan.max(to_replicate.measure(now, round_trip + BACKGROUND_LINGER, wan_limit, replicated));
             let normal = round_trip * 5 / 2 + BACKGROUND_LINGER;

@@ -85,7 +85,7 @@ async fn receive_responses(
 ) -> Result<(), TransferError> {
     let mut aliases = AliasDecoder::default();
     loop {
-        let mut frame = inbound.next().await?;
+        let mut frame = inbound.next_until(|since| handle.contacts.deadline(node, since)).await?;
         handle.contacts.record(node);
         aliases.decode(&mut frame)?;
         let bytes = frame.encoded_len();

@@ -11,7 +11,7 @@ use crate::stores::memory::{CachedMessage, MemoryReservation};
 
 /// Cached messages are evicted after this long without a call.
 const EVICT_AFTER: Duration = Duration::from_secs(15);
-/// A client that has made no call for this long does not notice a delay of one batching tick.
+/// A client that has made no call for this long does not notice a delay of a few batching ticks.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Tracks how recently a subscription was used, and the memory that its cached messages take.

@@ -74,6 +74,10 @@ pub(super) struct PendingAppends {
 }
 
 impl PendingAppends {
+    pub(super) fn is_empty(&self) -> bool {
+        self.sent.is_empty()
+    }
+
     /// Registers a batch that holds the records of `waiters`, in this order. Returns the tag of its first record.
     pub(super) fn register(&mut self, checksum: u64, waiters: Vec<Waiter>) -> u64 {
         let (first_tag, is_shared) = (self.last_tag + 1, waiters.len() > 1);

@@ -58,14 +58,15 @@ async fn stream_slows_down_and_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_pushes_wait_for_a_tick_only_on_a_busy_server() {
+async fn single_pushes_wait_for_a_tick_only_if_concurrent_on_a_busy_server() {
     let cluster = Cluster::start().await;
     cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
-    for (load, expected_ms) in [(0, 0..100), (100, 140..200)] {
+    for (load, callers, expected_ms) in [(100, 1, 0..100), (0, 2, 0..100), (100, 2, 280..400)] {
         cluster.server.ctx.batching.set_load(load);
         let started = Instant::now();
         for _ in 0..10 {
-            cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
+            let pushes = (0..callers).map(|_| cluster.push("a", AckLevel::Local, TIMEOUT));
+            assert!(join_all(pushes).await.iter().all(Result::is_ok));
         }
         assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     }

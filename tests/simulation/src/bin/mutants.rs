@@ -160,7 +160,7 @@ impl Scenario {
             Mutant::DiskPressureIgnored => Some(Excess(Bottleneck::Disk, 3)),
             Mutant::WanPressureIgnored | Mutant::SlowReplicationRewound => Some(Excess(Bottleneck::Wan, 3)),
             Mutant::SlowReadsRepeated => Some(Backlog),
-            Mutant::CutReportedAsPressure => Some(Cut),
+            Mutant::CutReportedAsPressure => Some(Cut(Bottleneck::Cpu, 4)),
             _ => None,
         }
     }

@@ -21,7 +21,7 @@ fn excess_is_shed_if_the_cpu_is_short() {
 
 #[test]
 fn backlog_of_a_cut_rejects_no_push() {
-    check(Script::Cut);
+    check(Script::Cut(Cpu, 4));
 }
 
 mod slow {
@@ -43,7 +43,11 @@ mod slow {
 
     #[test]
     fn returning_datacenter_rejects_no_push() {
-        check(Script::Outage);
+        for bottleneck in [Cpu, Disk, Wan] {
+            check(Script::Cut(bottleneck, 4));
+            check(Script::Cut(bottleneck, 15));
+            check(Script::Outage(bottleneck));
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) struct ReadParams {
     pub(crate) bytes_max: u64,
     /// Whether this is a long poll, which waits for a first message until the caller cancels it.
     pub(crate) long_poll: bool,
-    /// Whether the read may wait for the next batching tick.
+    /// Whether the read may wait for several batching ticks.
     pub(crate) may_linger: bool,
     /// When the caller cancels the read.
     pub(crate) deadline: Instant,
@@ -101,6 +101,8 @@ pub(super) struct PendingReads {
     abandoned: Vec<u64>,
     /// Whether an unsent read is for existing messages, and so must be sent immediately.
     urgent: bool,
+    /// See [`Self::may_linger`].
+    needs_next_tick: bool,
     /// The response bytes received on the current stream, for flow control.
     received_bytes: u64,
     /// The value of `received_bytes` that was last reported to the store.
@@ -117,6 +119,11 @@ impl PendingReads {
         // The store may be waiting for this flow control update.
         let window = self.received_bytes - self.reported_bytes >= READS_IN_FLIGHT_BYTES_MAX / 4;
         (window || !self.unsent.is_empty() || !self.abandoned.is_empty(), window || self.urgent)
+    }
+
+    /// Returns whether all unsent reads [may linger](ReadParams::may_linger).
+    pub(super) fn may_linger(&self) -> bool {
+        !self.needs_next_tick
     }
 
     /// Adds a read. A long poll joins an existing one for the same message. Rejects the read if its owner has
@@ -140,6 +147,7 @@ impl PendingReads {
             return;
         };
         self.last_tag += 1;
+        self.needs_next_tick |= !params.may_linger;
         self.urgent |= !(params.long_poll || params.may_linger)
             || self.backlogs.get(&params.topic).is_some_and(|&watermark| params.from <= watermark);
         if params.long_poll {
@@ -205,6 +213,7 @@ impl PendingReads {
             read.sent = true;
             requests.push(encode_read(tag, &read.params));
         }
+        self.needs_next_tick &= !self.unsent.is_empty();
         self.urgent &= !self.unsent.is_empty();
         let count = self.abandoned.len().min(READS_PER_MESSAGE_MAX);
         let abandoned = self.abandoned.drain(..count).collect();

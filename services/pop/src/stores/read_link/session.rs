@@ -20,6 +20,8 @@ use super::pending::{PendingReads, QueuedRead};
 
 /// Maximum number of reads taken from the queue at once.
 const RECV_BATCH_MAX: usize = 256;
+/// The most batching ticks for which the reads of infrequent Pops wait. Their responses then share socket writes too.
+const LINGER_TICKS: u32 = 4;
 /// A stream without reads for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
@@ -114,7 +116,7 @@ impl ReadSession {
     ) -> Result<(), StreamError> {
         let mut reads = Vec::with_capacity(RECV_BATCH_MAX);
         let (mut must_send, mut send_at, mut last_used) = (false, None::<Instant>, Instant::now());
-        let mut schedule = FlushSchedule::default();
+        let (mut schedule, lingering) = (FlushSchedule::default(), self.ctx.batching.slower(LINGER_TICKS));
         let (mut received_at, mut is_disk_stalled) = (Instant::now(), false);
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -165,8 +167,12 @@ impl ReadSession {
                 Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}
             }
             let (now, (due, urgent)) = (Instant::now(), self.pending.due());
-            let flush_at = || schedule.flush_at(&self.ctx.batching, now);
-            must_send = must_send || urgent || (due && *send_at.get_or_insert_with(flush_at) <= now);
+            must_send |= urgent;
+            if due && !must_send {
+                let batching = if self.pending.may_linger() { &lingering } else { &self.ctx.batching };
+                let at = send_at.unwrap_or_else(|| schedule.flush_at(batching, now));
+                must_send = *send_at.insert(at.min(batching.flush_at(now))) <= now;
+            }
         }
     }
 }
