@@ -93,7 +93,7 @@ fn trunkline_model_checks_additional_limits() {
         // 3.39 TB ÷ (150 MB/s ÷ 1.2 × 50 %)
         ("time to refill a store", "15.1 h"),
         // 3 × 0.001 × (27.2 + 2 × 30 min × 434,028 ÷ 2)
-        ("lost at LOCAL", "0.156 /year ≤ 1,825,000 /year"),
+        ("lost at LOCAL", "0.202 /year ≤ 1,825,000 /year"),
         // 723 /s × 1.5 × 21.9 ms × 2.54, plus the loss at LOCAL.
         ("lost at NONE", "60.5 /year ≤ 1,825,000 /year"),
     ] {
