@@ -35,7 +35,7 @@ BATCH_MESSAGES_MAX = 1_000
 # Below the server's 4 MiB, to leave room for the encoding and the producer IDs.
 BATCH_BYTES_MAX = 3 << 20
 PRODUCER_ID_BYTES = 16
-# The producer ID is replaced after this many failed pushes to one topic, because each leaves a gap and the server allows 1,023.
+# The producer ID is replaced after this many failed pushes to one topic. Each leaves a gap, and 1,023 are allowed.
 FAILURES_MAX = 256
 # The producer ID is also replaced after this many partitions of all topics, which bounds the memory.
 SEQUENCES_MAX = 1 << 16
@@ -277,7 +277,10 @@ class Producer:
     def _assign(self, topic: str, pushes: list[_Push], numbers: bool, compresses: bool) -> None:
         """Gives the messages without a producer ID a partition if they need one, and a sequence number."""
         with self._lock:
-            if self._failures.get(topic, 0) >= FAILURES_MAX or max(len(self._sequences), len(self._partitions)) >= SEQUENCES_MAX:
+            if (
+                self._failures.get(topic, 0) >= FAILURES_MAX
+                or max(len(self._sequences), len(self._partitions)) >= SEQUENCES_MAX
+            ):
                 self._replace_id()
             count = self._partitions.get(topic, 1)
             keyless = hash((self._id, time.monotonic_ns() // KEYLESS_PERIOD_NS)) % count
