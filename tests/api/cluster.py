@@ -23,6 +23,8 @@ from trunkline.internal.v1 import node_pb2, node_pb2_grpc
 
 BINARY = os.environ["TRUNKLINE_BIN"]
 ROOT = Path(__file__).resolve().parents[2]
+# Tests that run in parallel overload the machine, which must not get their pushes rejected.
+QUEUE_DELAY = "10s" if "PYTEST_XDIST_WORKER" in os.environ else None
 DATACENTERS = ("nyc", "mci", "sea")
 # The packed ID of the first ordering group.
 ORDERING_GROUP = 1 << 16
@@ -237,7 +239,9 @@ class Dev(Cluster):
         """Starts the cluster, or starts it again on its data."""
         if wan == "none":
             # Such a cluster need not fail over as fast as a real one, and other tests compete with it for CPU and disk.
-            flags = ("--election-timeout", "2s", "--queue-delay", "10s", *flags)
+            flags = ("--election-timeout", "2s", *flags)
+        if QUEUE_DELAY:
+            flags = ("--queue-delay", QUEUE_DELAY, *flags)
         for index, datacenter in enumerate(DATACENTERS):
             self.endpoints[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 1}"
             self.admins[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 20}"
@@ -297,6 +301,8 @@ class Processes(Cluster):
     def write_config(self, name):
         config = f'[cluster]\nname = "test"\nseeds = {self.seeds}\n'
         config += f'[node]\ndatacenter = "{name.split("-")[0]}"\nname = "{name}"\ndata-dir = "{self.directory / name}"\n'
+        if QUEUE_DELAY:
+            config += f'[overload]\nqueue-delay = "{QUEUE_DELAY}"\n'
         config += "[listen]\n" + "".join(f'{listener} = "{address}"\n' for listener, address in self.listen[name].items())
         (self.directory / f"{name}.toml").write_text(config + self.settings)
 

@@ -11,6 +11,8 @@ use trunkline_testkit::Client;
 use crate::binary::trunkline;
 use crate::connect;
 
+/// Tests that run in parallel overload the machine, which must not get their pushes rejected.
+const QUEUE_DELAY: &str = "10s";
 /// The servers of each datacenter in [`TestCluster::processes`], in the order in which they are stopped.
 const SERVERS: [(&str, &str); 6] = [
     ("push", "push"),
@@ -37,7 +39,11 @@ impl TestCluster {
 
     /// Like [`TestCluster::dev`], with additional command-line flags.
     pub async fn dev_with(wan: &str, flags: &[&str]) -> Self {
-        let cluster = Cluster::dev(trunkline(), &temp_dir(), &[&["--wan", wan], flags].concat());
+        let cluster = Cluster::dev(
+            trunkline(),
+            &temp_dir(),
+            &[&["--wan", wan, "--queue-delay", QUEUE_DELAY], flags].concat(),
+        );
         let mut cluster = Self::new(cluster.expect("a cluster can be created"), connect::client);
         cluster.start_dev().await.expect("trunkline dev starts");
         cluster
@@ -60,8 +66,12 @@ impl TestCluster {
     /// Defines processes as [`Cluster::serve`] does, and starts none. Push servers must be in the order of
     /// [`DATACENTERS`], one in each.
     pub fn serve(servers: &[(&str, &str)]) -> Self {
-        let cluster = Cluster::serve(trunkline(), &temp_dir(), servers);
-        Self::new(cluster.expect("a cluster can be created"), connect::client)
+        let mut cluster =
+            Cluster::serve(trunkline(), &temp_dir(), servers).expect("a cluster can be created");
+        for (name, _) in servers {
+            cluster.command_of(name).arg(format!("--set=overload.queue-delay={QUEUE_DELAY}"));
+        }
+        Self::new(cluster, connect::client)
     }
 
     /// Wraps `cluster`. `connect` creates the client of a datacenter from its name, push address and pop address.
