@@ -174,12 +174,7 @@ impl StoreClient {
             let sent_at = Instant::now();
             let outcome =
                 self.read_from(candidate, range, form, if long_poll { until } else { sent_at }).await;
-            self.count_read(candidate, reserved, &outcome);
-            if reserved > 0 && matches!(outcome, Ok(ReadOutcome::Batch(_))) {
-                // The first read also opens a connection and a stream.
-                let normal = self.peers.ctx().map().round_trip_worst() * 3;
-                self.remote_budget.record_delay(sent_at.elapsed().saturating_sub(normal));
-            }
+            self.count_read(candidate, reserved, sent_at.elapsed(), &outcome);
             match outcome {
                 Ok(ReadOutcome::Batch(batch)) => return Ok(batch),
                 Ok(ReadOutcome::Empty(batch)) => {
@@ -604,7 +599,13 @@ impl StoreClient {
     }
 
     /// Updates the metric and the budget of remote reads, from which this read has `reserved` bytes.
-    fn count_read(&self, from: &Candidate, reserved: u64, outcome: &Result<ReadOutcome, Status>) {
+    fn count_read(
+        &self,
+        from: &Candidate,
+        reserved: u64,
+        took: Duration,
+        outcome: &Result<ReadOutcome, Status>,
+    ) {
         let bytes = if let Ok(ReadOutcome::Batch(batch)) = outcome { Some(batch.read_bytes()) } else { None };
         match bytes {
             Some(bytes) if from.is_local => self.remote_budget.record_local_read(bytes),
@@ -613,6 +614,11 @@ impl StoreClient {
         }
         if reserved > 0 {
             self.remote_budget.settle(reserved, bytes.unwrap_or(0));
+        }
+        if reserved > 0 && bytes.is_some() {
+            // The first read also opens a connection and a stream.
+            self.remote_budget
+                .record_delay(took.saturating_sub(self.peers.ctx().map().round_trip_worst() * 3));
         }
     }
 }
