@@ -241,7 +241,12 @@ class Client:
         return self.UpdateTopic(options=options, update_mask={"paths": list(options)}).topic
 
     def position(self):
+        """The position in the dispatcher, which includes acknowledgements that are not committed yet."""
         return self.GetSubscription().subscription.position
+
+    def committed_position(self):
+        """The committed position, as this datacenter knows it. A backup saves it, and it survives a crash."""
+        return self.GetSubscription(without_status=True).subscription.position
 
     def consume(self, credit=100, credit_bytes=64 * MIB, **start):
         stream = Stream(self, "Consume")

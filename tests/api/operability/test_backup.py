@@ -156,7 +156,7 @@ def test_restored_redrive_reaches_only_its_subscription(dev, tmp_path):
     client.using(consumer="other").subscribe()
     client.push(b"job")
     assert client.RedriveDeadLetters(ids=ids_of(fail(client, 1))).redriven
-    wait_until(lambda: client.position() == 1)
+    wait_until(lambda: client.committed_position() == 1)
     assert client.push(b"next") == [3]
     dev.cli("backup", "create", "--to", location)
     dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
@@ -232,7 +232,7 @@ def test_dead_letter_keeps_its_original_across_two_restores(dev, tmp_path):
     client, location = subscribe(dev.client()), tmp_path / "backups"
     client.push(b"job")
     fail(client, 1)
-    wait_until(lambda: client.position() == 1)
+    wait_until(lambda: client.committed_position() == 1)
     for _ in range(2):
         dev.cli("backup", "create", "--to", location)
         client.DeleteTopic()

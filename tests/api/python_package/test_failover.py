@@ -168,7 +168,7 @@ def test_reads_leave_a_cut_off_datacenter(dev, caplog):
             next(messages).ack()
             for client, consumer in [(popper, "pop"), (local, "local")]:
                 client.pop("t", consumer, ack=True)
-            wait_until(lambda: mci.position() == 1)
+            wait_until(lambda: mci.committed_position() == 1)
             dev.cli("cut", "nyc")
             streamed = pool.submit(next, messages)
             with pytest.raises(trunkline.TrunklineError, match="cut off"):

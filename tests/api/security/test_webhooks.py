@@ -78,8 +78,7 @@ def test_https_delivery_continues_after_a_restart(tmp_path, monkeypatch):
         client.subscribe(webhook={"url": receiver.url})
         client.push_large(payload)
         assert receiver.next().body == payload
-        # With the status, the position includes acks that are not committed yet.
-        wait_until(lambda: client.GetSubscription(without_status=True).subscription.position == 1)
+        wait_until(lambda: client.committed_position() == 1)
         cluster.kill("dev")
         cluster.launch("none", "--allow-webhooks")
         client.push(b"later")

@@ -56,7 +56,7 @@ class FixtureCluster(Processes):
 
 
 def wait_for_commit(client, position):
-    wait_until(lambda: client.GetSubscription(without_status=True).subscription.position == position)
+    wait_until(lambda: client.committed_position() == position)
 
 
 def use_messages(cluster, client):
