@@ -61,7 +61,7 @@ pub(super) fn start(shared: Arc<Shared>, options: Options) -> io::Result<JoinHan
             next_segment,
             next_deletions: Bytes::new(),
             sweep: BTreeSet::new(),
-            checkpointed_bytes: 0,
+            checkpoint_at_bytes: 0,
             last_sample: (now, 0),
             index_measured_at: None,
         };
@@ -81,8 +81,8 @@ struct Cleaner<'a> {
     next_deletions: Bytes,
     /// The segments that are rewritten because `Storage::reclaim_space` was called.
     sweep: BTreeSet<u32>,
-    /// The bytes that had been committed at the last checkpoint.
-    checkpointed_bytes: u64,
+    /// The total of committed bytes at which the next checkpoint is due.
+    checkpoint_at_bytes: u64,
     /// The bytes that had been committed at an earlier time.
     last_sample: (Instant, u64),
     index_measured_at: Option<Instant>,
@@ -383,14 +383,16 @@ impl Cleaner<'_> {
 
     /// Bounds the part of the log that recovery has to replay.
     fn checkpoint_if_due(&mut self) -> Result<(), ScanError> {
-        let bytes = self.shared.metrics.bytes.get() - self.checkpointed_bytes;
-        if bytes >= self.options.write_ahead_log.as_u64() { self.checkpoint() } else { Ok(()) }
+        if self.shared.metrics.bytes.get() >= self.checkpoint_at_bytes { self.checkpoint() } else { Ok(()) }
     }
 
     /// Makes everything that has been written to RocksDB durable.
     fn checkpoint(&mut self) -> Result<(), ScanError> {
         self.shared.wait_for_space(self.shared.flush_bytes(), || {})?;
-        self.checkpointed_bytes = self.shared.metrics.bytes.get();
+        // Replicas write the same bytes. Without jitter, their checkpoints would slow all of them down at once.
+        let bytes_max = self.options.write_ahead_log.as_u64();
+        self.checkpoint_at_bytes =
+            self.shared.metrics.bytes.get().saturating_add(rand::random_range(bytes_max / 2..=bytes_max));
         Ok(self.shared.write(|database| {
             let families: Vec<_> =
                 self.shared.families.iter().map(|family| handle(database, *family)).collect();
