@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::socket::Socket;
 
-/// Maximum size of the buffer. A larger write is not copied, but sent directly after the buffered bytes.
+/// Maximum size of the buffer. A larger write is not copied, but sent at once, in one system call with the buffered bytes.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
 
 /// A socket wrapper that buffers small writes and ignores flushes. Its [`WriteCoalescer`] later sends the buffered
@@ -105,11 +105,14 @@ impl<S: Socket> WriteBuffer<S> {
             return Poll::Ready(Err(error));
         }
         let count = slices.iter().map(|slice| slice.len()).sum::<usize>();
-        if self.bytes.len() + count > BUFFER_BYTES_MAX {
-            ready!(self.poll_send(context))?;
-        }
-        if count > BUFFER_BYTES_MAX {
-            return Pin::new(&mut self.socket).poll_write_vectored(context, slices);
+        while self.bytes.len() + count > BUFFER_BYTES_MAX {
+            let buffered = self.bytes.len();
+            let all = [&[IoSlice::new(&self.bytes)], slices].concat();
+            let sent = ready!(Pin::new(&mut self.socket).poll_write_vectored(context, &all))?;
+            self.bytes.advance(sent.min(buffered));
+            if sent == 0 || sent > buffered {
+                return Poll::Ready(Ok(sent.saturating_sub(buffered)));
+            }
         }
         slices.iter().for_each(|slice| self.bytes.extend_from_slice(slice));
         Poll::Ready(Ok(count))
