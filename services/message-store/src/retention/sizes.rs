@@ -22,6 +22,10 @@ use crate::usage::{TopicUsage, Volume};
 
 /// The maximum number of cached batches of one topic that are counted at a time.
 const COUNTED_MAX: usize = 200_000;
+/// With more topics than this, those without a limit take turns to be counted, one turn per second.
+const TOPICS_PER_TURN: u64 = 2_000;
+/// With more turns, new batches could leave the cache before they are counted.
+const TURNS_MAX: u64 = 3;
 /// The number of seconds between two saves of the sizes.
 const SAVE_EVERY: u64 = 10;
 /// The maximum number of concurrent disk reads for topics without a limit.
@@ -200,7 +204,10 @@ impl TopicSizes {
 
     /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
-        let changed = store.catalog.topics().iter().filter(|(id, topic)| self.needs_update(*id, topic));
+        let turns = (self.topics.len() as u64).div_ceil(TOPICS_PER_TURN).clamp(1, TURNS_MAX);
+        let changed = store.catalog.topics().iter().filter(|(id, topic)| {
+            (id.0 % turns == self.seconds % turns || limit(topic) > 0) && self.needs_update(*id, topic)
+        });
         // A discarded record leaves the uncounted bytes without changing its topic.
         for id in BTreeSet::from_iter(changed.map(|(id, _)| id).chain(store.uncounted.topics())) {
             self.update(store, id);

@@ -4,7 +4,8 @@
 //! pop server scans by itself, so no exporter has to be elected or replaced. A scan makes these calls, normally
 //! within its datacenter:
 //!
-//! 1. It lists each ordering group for the numbers of partitions, and each position group, up to 1,000 entries per call.
+//! 1. It lists each ordering group for the numbers of partitions, and each position group. On a busy machine, a periodic
+//!    scan spreads that over a few seconds, so that it does not delay pushes and pops.
 //! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call. If a backlog is compacted, it
 //!    also asks for the number of removed IDs.
 //! 3. It asks the stores for the commit times of the oldest unacknowledged messages, also 256 per call. Times that the
@@ -27,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 use trunkline_api::v1::{Stall, StallReason};
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, Pacer, Resource};
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::collector;
 use trunkline_types::limits::PAGE_SIZE_MAX;
@@ -45,7 +46,13 @@ pub(crate) use meter::{LagMeter, Measured};
 use offsets::{ConsumerGroupLag, ConsumerGroupLags};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
-/// Timeout for listing a position group.
+/// The subscriptions per call on a busy machine. Such a page occupies a thread for a few milliseconds.
+const BUSY_PAGE_SIZE: usize = 200;
+/// The subscriptions per second that a periodic scan lists on a busy machine, unless that takes longer than
+/// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
+const BUSY_LIST_RATE: u64 = 10_000;
+const BUSY_LIST_SECONDS_MAX: u64 = 5;
+/// Timeout for a page of a position group's subscriptions, and for all its offsets.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each of the other steps of a scan.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,6 +66,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The same two values while the machine is busy.
 const BUSY_PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_millis(3);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(50);
+/// Multiplies the time for each subscription while the CPU is the bottleneck.
+const OVERLOAD_FACTOR: u32 = 10;
 
 type Latest = Option<Arc<LagSnapshot>>;
 
@@ -67,6 +76,7 @@ type Latest = Option<Arc<LagSnapshot>>;
 pub(crate) struct LagScans {
     latest: watch::Receiver<Latest>,
     requested: Arc<Notify>,
+    pacer: Arc<Pacer>,
     history: MetricsHistory,
 }
 
@@ -90,26 +100,26 @@ impl LagScans {
         let (requested, interval) = (Arc::new(Notify::new()), options.lag_refresh_interval);
         let (process, request) = (scanner.ctx.process.clone(), requested.clone());
         let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
+        let pacer = scanner.pacer.clone();
         process.spawn("lag-scan", async move {
-            let mut pause = interval;
+            let (mut pause, mut busy_rate) = (interval, BUSY_LIST_RATE);
             loop {
                 tokio::select! {
                     biased;
                     () = shutdown.stopped() => return,
                     () = request.notified() => {}
-                    () = sleep(pause) => {}
+                    () = sleep(pause) => {
+                        scanner.pacer.set_rate(if scanner.ctx.batching.is_busy() { busy_rate } else { u64::MAX });
+                    }
                 }
                 let snapshot = scanner.scan().await;
                 let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
-                pause = interval.max(if scanner.ctx.batching.is_busy() {
-                    BUSY_PAUSE_MAX.min(BUSY_PAUSE_PER_SUBSCRIPTION * count)
-                } else {
-                    PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count)
-                });
+                pause = pause_after(&scanner.ctx, count, interval);
+                busy_rate = BUSY_LIST_RATE.max(u64::from(count) / BUSY_LIST_SECONDS_MAX);
                 publish.send_replace(Some(Arc::new(snapshot)));
             }
         });
-        Self { latest, requested, history }
+        Self { latest, requested, pacer, history }
     }
 
     pub(crate) fn history(&self) -> &MetricsHistory {
@@ -132,11 +142,23 @@ impl LagScans {
         };
         let mut latest = self.latest.clone();
         if !is_recent(&latest.borrow()) {
+            self.pacer.set_rate(u64::MAX);
             self.requested.notify_one();
         }
         let found = timeout_at(deadline, async { latest.wait_for(is_recent).await.ok()?.clone() }).await;
         found.ok().flatten().filter(|snapshot| snapshot.has_all_groups()).ok_or(PopError::NoReplicaReachable)
     }
+}
+
+/// Returns the time until the next periodic scan, after one that has found `count` subscriptions.
+fn pause_after(ctx: &NodeContext, count: u32, interval: Duration) -> Duration {
+    let factor = if ctx.load.bottleneck() == Some(Resource::Cpu) { OVERLOAD_FACTOR } else { 1 };
+    let busy_pause = BUSY_PAUSE_MAX.min(BUSY_PAUSE_PER_SUBSCRIPTION * factor * count);
+    if !ctx.batching.is_busy() || busy_pause <= interval {
+        return interval.max(PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count));
+    }
+    // The jitter keeps servers that have started together from scanning together.
+    interval.max(busy_pause.mul_f64(1.0 - (ctx.process.random() % 25) as f64 / 100.0))
 }
 
 /// The owner of positions that a scan measures, without its lag.
@@ -198,6 +220,8 @@ pub(crate) struct LagScanner {
     /// The topics that had several partitions when they could last be listed.
     partition_counts: BTreeMap<TopicId, PartitionCount>,
     meter: LagMeter,
+    /// Limits the subscriptions that are listed per second, unless a caller waits for the scan.
+    pacer: Arc<Pacer>,
 }
 
 impl LagScanner {
@@ -216,6 +240,7 @@ impl LagScanner {
             topics,
             webhooks,
             partition_counts: BTreeMap::new(),
+            pacer: Arc::new(Pacer::new(u64::MAX)),
         }
     }
 
@@ -245,19 +270,21 @@ impl LagScanner {
 
     /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
-        let (filter, until) = (ListFilter::default(), Instant::now() + LIST_TIMEOUT);
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let page = self.positions.list(group, filter, after, PAGE_SIZE_MAX, until).await;
+            let until = Instant::now() + LIST_TIMEOUT;
+            let limit = if self.ctx.batching.is_busy() { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
+            let page = self.positions.list(group, ListFilter::default(), after, limit, until).await;
             let page =
                 page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
             is_current &= !page.is_stale;
-            let last = page.subscriptions.last().filter(|_| page.subscriptions.len() >= PAGE_SIZE_MAX);
+            let last = page.subscriptions.last().filter(|_| page.subscriptions.len() >= limit);
             let next = last.map(|last| (last.topic.clone(), last.consumer.clone()));
             entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
             let Some(next) = next else { return Some((entries, is_current)) };
             after = next;
+            self.pacer.admit(limit as u64).await;
         }
     }
 

@@ -19,6 +19,8 @@ use crate::group::topics::Topic;
 const ACKNOWLEDGED_TICKS_MAX: u64 = 15;
 /// Minimum ticks between two `durable_everywhere` updates while records are still being discarded.
 const DURABLE_EVERYWHERE_TICKS: u64 = 10;
+/// Ticks between two removals of the progress that stores have reported for deleted topics.
+const FORGET_TICKS: u64 = 30;
 
 /// Scans the group's topics for messages to trim, a limited number of topics at a time.
 #[derive(Clone, Debug, Default)]
@@ -115,8 +117,7 @@ impl TrimPlanner {
                 parts.push(TrimPart { topic: topic.id, config_index: topic.config_index, below });
             }
         }
-        if next == TopicId(0) {
-            // The round is complete, so drop the reported progress of deleted topics.
+        if self.ticks.is_multiple_of(FORGET_TICKS) {
             sessions.forget_topics(|topic| state.topics().get(topic).is_some());
         }
         self.next = next;
