@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_types::ClusterMap;
 use trunkline_types::limits::BACKGROUND_LINGER;
 
 /// The machine's load up to which a node does not wait for ticks, in percent.
@@ -52,6 +53,11 @@ impl Batching {
         let measured =
             Measurements { load_percent: AtomicU32::new(0), round_trip_micros: AtomicU64::new(u64::MAX) };
         Self { origin: Instant::now(), interval_max, factor: 1, measured: Arc::new(measured) }
+    }
+
+    /// Returns whether the datacenters of `map` are so far apart that a tick is a small part of a message's latency.
+    pub fn has_wan(map: &ClusterMap) -> bool {
+        map.round_trip_worst() >= Self::DEFAULT_INTERVAL_MAX
     }
 
     /// Returns a policy for work that can wait longer. Its interval is `factor` times as long, but at most

@@ -196,8 +196,7 @@ impl Coordinator {
         permit: OwnedSemaphorePermit,
     ) {
         let now = store.now();
-        // Without a WAN, the wait would be most of a message's latency.
-        let is_urgent = store.layout.map.round_trip_worst() < Batching::DEFAULT_INTERVAL_MAX
+        let is_urgent = !Batching::has_wan(&store.layout.map)
             || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
         self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
         for append in batches {

@@ -206,8 +206,13 @@ impl From<PushError> for Status {
             }
             PushError::PartitionsChanged => unavailable(reason::STALE),
             PushError::Draining => unavailable(reason::DRAINING),
-            PushError::Overloaded(_) => status::overloaded(message, RETRY_AFTER),
-            PushError::Throttled(throttled) => status::overloaded(message, throttled.retry_after),
+            // These are already marked as not stored, and must be cheap.
+            PushError::Overloaded(_) => return status::overloaded(message, RETRY_AFTER),
+            PushError::Throttled(Throttled { retry_after, .. }) => {
+                // Rounding makes the errors repeat, so that HTTP/2 sends their headers as table indexes.
+                let steps = retry_after.div_duration_f64(RETRY_AFTER).ceil();
+                return status::overloaded(message, RETRY_AFTER.mul_f64(steps));
+            }
             PushError::Topic(LookupError::Overloaded(_)) => {
                 status::overloaded(format!("{message} at this push server"), RETRY_AFTER)
             }

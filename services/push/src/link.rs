@@ -212,8 +212,7 @@ impl LinkTask {
         self.foreign_writes.store(0, Ordering::Relaxed);
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
-        // Without a WAN, a tick would be most of a push's latency.
-        let has_wan = self.ctx.map().round_trip_worst() >= Batching::DEFAULT_INTERVAL_MAX;
+        let has_wan = Batching::has_wan(&self.ctx.map());
         let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         loop {
             let is_lingering = !self.lingering.is_empty();

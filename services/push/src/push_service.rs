@@ -23,8 +23,10 @@ pub(crate) struct PushHandlers(pub(crate) Arc<PushContext>);
 
 impl PushHandlers {
     fn to_status(&self, error: PushError, spans: &SendSpans<'_>) -> Status {
-        let status = error.into();
-        self.0.metrics.record_error(&status);
+        let (is_throttled, status) = (matches!(error, PushError::Throttled(_)), error.into());
+        if !is_throttled {
+            self.0.metrics.record_error(&status);
+        }
         spans.fail_remaining(&status);
         status
     }

@@ -76,7 +76,7 @@ pub(crate) struct Throttle {
     state: Arc<Mutex<State>>,
 }
 
-/// The permission for a unary push, which holds it until it has its result.
+/// The permission for a push. A unary one holds it until it has its result.
 #[derive(Debug)]
 pub(crate) struct Turn {
     wait: Duration,
@@ -123,15 +123,15 @@ impl Throttle {
         Ok(Turn { wait, _calls: stores.iter().map(|store| store.state().calls.clone()).collect() })
     }
 
-    /// Waits until a stream may send `demand`. Calls `on_pause` each time that the limit has no room for it.
-    pub(crate) async fn pace(&self, demand: Demand, mut on_pause: impl FnMut(Resource)) {
+    /// Waits until a stream has a turn for `demand`. Cancel safe. Calls `on_pause` each time that the limit has no room for it.
+    pub(crate) async fn pace(&self, demand: Demand, mut on_pause: impl FnMut(Resource)) -> Turn {
         let mut backoff = STREAM_BACKOFF;
         loop {
             let checked = self.updated().check(demand);
             match checked {
                 Ok(wait) => {
                     self.charge(demand);
-                    return Turn { wait, _calls: Vec::new() }.wait().await;
+                    return Turn { wait, _calls: Vec::new() };
                 }
                 Err(Throttled { bottleneck, retry_after }) => {
                     on_pause(bottleneck);
@@ -164,8 +164,7 @@ struct State {
     now: Instant,
     store: Pressure,
     admitted: RateMeter<Instant>,
-    /// The admitted cost beyond [`SURGE_FACTOR`] times the rate. It is negative after a pause.
-    surge: f64,
+    surge: Surge,
     /// Whether the load is surging, or has surged during the current limit.
     has_surged: bool,
     /// When the current period of congestion first became an overload.
@@ -175,6 +174,24 @@ struct State {
     limit: Option<Limit>,
     /// Each unary push in flight holds a clone.
     calls: Arc<()>,
+}
+
+/// The admitted cost beyond [`SURGE_FACTOR`] times the admitted rate. It is negative after a pause.
+#[derive(Debug, Default)]
+struct Surge(f64);
+
+impl Surge {
+    fn add(&mut self, cost: f64) {
+        self.0 += cost;
+    }
+
+    /// Subtracts what `rate` allows in `elapsed`, and returns whether the load is surging.
+    fn advance(&mut self, rate: f64, elapsed: Duration) -> bool {
+        // The pushes that have queued during a pause arrive together, and are no surge. Their allowance soon expires.
+        self.0 = self.0.max(self.0 * (-elapsed.div_duration_f64(BURST)).exp());
+        self.0 -= SURGE_FACTOR * rate * elapsed.as_secs_f64();
+        self.0 > rate * BURST.as_secs_f64() + SURGE_MIN
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +210,7 @@ impl State {
             now,
             store,
             admitted: RateMeter::new(now),
-            surge: 0.0,
+            surge: Surge::default(),
             has_surged: false,
             overloaded_at: None,
             tenants,
@@ -238,11 +255,7 @@ impl State {
     /// Tracks the surge and the overload, and returns whether they require a limit.
     fn needs_limit(&mut self, pressure: Pressure, elapsed: Duration) -> bool {
         let rate = self.admitted.per_second(self.now);
-        // The pushes that have queued during a pause arrive together, and are no surge. Their allowance soon expires.
-        self.surge = self.surge.max(self.surge * (-elapsed.div_duration_f64(BURST)).exp());
-        self.surge -= SURGE_FACTOR * rate * elapsed.as_secs_f64();
-        self.has_surged =
-            self.surge > rate * BURST.as_secs_f64() + SURGE_MIN || (self.has_surged && self.limit.is_some());
+        self.has_surged = self.surge.advance(rate, elapsed) || (self.has_surged && self.limit.is_some());
         self.overloaded_at.take_if(|_| !pressure.is_congested());
         pressure.is_overloaded()
             && (rate > LIGHT_RATE_MAX || is_local(pressure.resource))
@@ -273,7 +286,7 @@ impl State {
     fn charge(&mut self, demand: Demand) {
         let now = self.now;
         self.admitted.add(demand.cost, now);
-        self.surge += demand.cost;
+        self.surge.add(demand.cost);
         self.tenants.entry(demand.tenant).or_insert(RateMeter::new(now)).add(demand.cost, now);
         if let Some(limit) = &mut self.limit {
             limit.debt += demand.cost;

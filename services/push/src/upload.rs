@@ -81,8 +81,9 @@ impl ClientUpload {
         }
         // The store ends an upload that pauses for too long.
         let demand = Demand::new(self.tenant, 0, chunk.data.len(), 1);
-        if timeout(PAYLOAD_IDLE_MAX / 4, self.throttle.pace(demand, |_| ())).await.is_err() {
-            self.throttle.charge(demand);
+        match timeout(PAYLOAD_IDLE_MAX / 4, self.throttle.pace(demand, |_| ())).await {
+            Ok(turn) => turn.wait().await,
+            Err(_) => self.throttle.charge(demand),
         }
         self.upload.send(chunk.data, sum).await.map_err(PushError::rejected)
     }

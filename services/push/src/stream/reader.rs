@@ -290,7 +290,7 @@ impl<'a> Reader<'a> {
                     bottleneck = resource;
                     ctx.metrics.record_throttled(resource);
                 };
-                store.pace(demand, on_pause).await;
+                store.pace(demand, on_pause).await.wait().await;
             }
         };
         let has_turn = self.pause(turn, submission.indexes.start, || ()).await;
