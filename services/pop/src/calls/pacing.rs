@@ -9,7 +9,8 @@
 //! - The previous response to the same [`Poller`] was small and recent. A backlog is therefore never held.
 //! - The principal's polls have used up their budget. Each costs [`POLL_COST`], and each returned message earns 1.
 //!
-//! The held calls of a principal continue in order as the budget allows, or else well before their deadlines.
+//! The held calls of a principal continue in order as the budget allows. Otherwise each continues at its poller's next
+//! [slot](Poller::slot_after), or well before its deadline.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::num::NonZeroUsize;
@@ -42,8 +43,7 @@ const FREE_POLLS_PER_SECOND: u64 = 5;
 const BURST: Duration = Duration::from_secs(4);
 /// A longer debt is not recorded, so that it does not outlast the calls that have caused it.
 const DEBT_MAX: Duration = Duration::from_secs(2);
-/// The longest time between two polls that holding causes, for a subscription and for a reader. One Kafka request can
-/// consist of several reads.
+/// The time between two slots of a subscription and of a reader. One Kafka request can consist of several reads.
 const POP_INTERVAL: Duration = Duration::from_secs(10);
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 /// A call that waits at least this long is a long poll. Its wait is extended to [`LONG_POLL_WAIT`].
@@ -90,6 +90,16 @@ impl Poller {
     fn new(caller: &Caller, hash: u64, interval: Duration) -> Self {
         Self { principal: caller.principal_tag().map_or(0, PrincipalTag::get), hash, interval }
     }
+
+    /// Returns the first slot that is at least half an interval after the `previous` poll. Both count from any fixed time.
+    ///
+    /// The slots of all pollers are spread evenly. With equal delays, the polls would return in waves that stop all pushes.
+    fn slot_after(self, previous: Duration) -> Duration {
+        let (earliest, interval_ms) = (previous + self.interval / 2, self.interval.as_secs() * 1_000);
+        let phase_ms = (u128::from(self.hash) + earliest.as_millis()) % u128::from(interval_ms);
+        earliest + self.interval
+            - Duration::from_millis(u64::try_from(phase_ms).expect("it is below the interval"))
+    }
 }
 
 /// The budget and the queue of one principal.
@@ -114,6 +124,7 @@ impl Tenant {
 pub(crate) struct Pacer {
     load: Load,
     shutdown: Shutdown,
+    started_at: Instant,
     held: Budget,
     /// The pollers whose last response was small, each with the time at which that call was admitted.
     small_at: Mutex<LruCache<Poller, Instant>>,
@@ -144,7 +155,15 @@ impl Pacer {
     pub(crate) fn new(load: Load, shutdown: Shutdown, outcomes: Family<Outcome, Counter>) -> Self {
         let (small_at, tenants) =
             (LruCache::sparse(TRACKED_MAX).into(), LruCache::sparse(TRACKED_MAX).into());
-        Self { load, shutdown, held: Budget::new(HELD_MAX), small_at, tenants, outcomes }
+        Self {
+            load,
+            shutdown,
+            started_at: Instant::now(),
+            held: Budget::new(HELD_MAX),
+            small_at,
+            tenants,
+            outcomes,
+        }
     }
 
     /// Returns when a call with `wait` and `deadline` may run. Runs `acknowledge` before it holds or rejects the call.
@@ -173,7 +192,8 @@ impl Pacer {
         let poller = poller();
         let tenant = lock(&self.tenants).get_or_insert(poller.principal, Tenant::new).clone();
         let small_at = lock(&self.small_at).peek(&poller).copied();
-        let until = small_at.map_or(now, |at| (at + poller.interval).min(now + wait_max));
+        let slot_at = small_at.map(|at| self.started_at + poller.slot_after(at - self.started_at));
+        let until = slot_at.unwrap_or(now).min(now + wait_max);
         if until > now && (!tenant.debt().is_zero() || tenant.turn.try_lock().is_err()) {
             acknowledge().await;
             let slot = self.held.try_reserve(poller.principal, 1);
@@ -264,6 +284,18 @@ mod tests {
         let paced = pacer.admit(poller, None, began + 10 * SECOND, || ready(())).await;
         paced.map_err(|error| status::retry_after(&error.to_status()))?.finish(messages, poller);
         Ok(began.elapsed())
+    }
+
+    #[test]
+    fn slots_are_spread_evenly_and_repeat_every_interval() {
+        let mut by_second = [0; 16];
+        for topic in 0..1_000 {
+            let poller = Poller::subscription(&Caller::UNRESTRICTED, &format!("topic-{topic}"), "c");
+            let slot = poller.slot_after(Duration::ZERO);
+            assert_eq!(poller.slot_after(slot + SECOND), slot + POP_INTERVAL);
+            by_second[usize::try_from(slot.as_secs()).unwrap()] += 1;
+        }
+        assert!(by_second[5..15].iter().all(|count| (60..140).contains(count)), "{by_second:?}");
     }
 
     #[tokio::test(start_paused = true)]
