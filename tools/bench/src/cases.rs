@@ -331,8 +331,8 @@ static CASES: &[Case] = &[
     Case::new(
         "overload",
         "pushes of 5 kB, 345 topics, 3,450 polling subscriptions, the cluster on one core, real WAN",
-        Scenario::Overload { rates: &[200, 400, 600, 900, 1_300, 2_000, 3_000] },
-        20,
+        Scenario::Overload { rates: &[200, 400, 600, 1_200, 2_000, 4_000] },
+        60,
     )
     .showing(&[DELIVERED_RATE, PUSH_P99, POP_P99, VISIBLE_P99, FAILED, CPU_PER_MESSAGE]),
     Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, real WAN", PEAK, 60),

@@ -14,6 +14,8 @@ use Limit::{AtLeast, AtMost};
 
 /// The last commit whose stores handled each message separately.
 const BEFORE_BATCHES: &str = "baseline fb09f949";
+/// The last commit without admission control.
+const BEFORE_ADMISSION: &str = "baseline c8c60ad5";
 const KAFKA: &str = "Kafka";
 
 /// A limit on the median of one metric of Trunkline.
@@ -72,8 +74,8 @@ pub(crate) fn of(case: &Case) -> Vec<Target> {
         "wan-real" => vec![target(PUSH_MEAN_P50, ALL_PUSH, None, AtMost(62.0))],
         "stretched-150ms" => everywhere(OFFSET_COMMIT_P50, "", 180.0).into(),
         "full-real" => vec![
-            target(CPU_PER_MESSAGE, "", Some((BEFORE_BATCHES, "")), AtMost(0.6)),
-            target(PEAK_MEMORY, "", Some((BEFORE_BATCHES, "")), AtMost(0.5)),
+            target(CPU_PER_MESSAGE, "", Some((BEFORE_ADMISSION, "")), AtMost(0.45)),
+            target(PEAK_MEMORY, "", Some((BEFORE_ADMISSION, "")), AtMost(0.5)),
             target(PUSH_P99, "", None, AtMost(500.0)),
             target(POP_P99, "", None, AtMost(500.0)),
             target(VISIBLE_P99, "", None, AtMost(1_000.0)),
