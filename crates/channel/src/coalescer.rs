@@ -196,6 +196,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn buffered_bytes_and_a_large_write_share_one_call() {
+        let (near, mut far) = duplex(4 * BUFFER_BYTES_MAX);
+        let (sizes, written) = std::sync::mpsc::channel();
+        // The callback runs for each slice, but only after the call, so its first read returns all slices.
+        let near = InspectWriter::new(near, move |_| {
+            let mut buffer = vec![0; 4 * BUFFER_BYTES_MAX];
+            if let Some(size) = far.read(&mut buffer).now_or_never() {
+                sizes.send(size.unwrap()).unwrap();
+            }
+        });
+        let (mut socket, _coalescer) = coalesce_writes(near);
+        socket.write_all(b"head").await.expect("room");
+        socket.write_all(&vec![7; 2 * BUFFER_BYTES_MAX]).await.expect("room");
+        assert_eq!(Vec::from_iter(written.try_iter()), [4 + 2 * BUFFER_BYTES_MAX]);
+    }
+
+    #[tokio::test]
     async fn send_is_deferred_only_once() {
         let (near, mut far) = duplex(1_000);
         let (mut socket, coalescer) = coalesce_writes(near);

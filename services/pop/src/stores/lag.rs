@@ -143,3 +143,21 @@ impl LagTracker {
         entry.is_lagging()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_read_pauses_remote_reads() {
+        let budget = RemoteBudget::new();
+        budget.record_delay(QUEUED_FROM / 2);
+        assert!(budget.reserve(1).is_some());
+        budget.record_delay(QUEUED_FROM);
+        for _ in 0..QUEUED_PAUSE_SECONDS {
+            assert_eq!(budget.reserve(1), None);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert!(budget.reserve(1).is_some());
+    }
+}

@@ -2,6 +2,7 @@
 
 use tokio::time::sleep;
 use trunkline_api::condition::Condition;
+use trunkline_testkit::MapBuilder;
 use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::Permission;
 use trunkline_wire::internal::store_service::DESCRIBE_TOPICS;
@@ -97,6 +98,34 @@ async fn scan_batches_its_calls_and_reuses_commit_times() {
         cluster.request_count(DESCRIBE_TOPICS.path()) - before
     };
     assert_eq!((calls_of_scan().await, calls_of_scan().await), (4, 2), "one call per local store and step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_server_spreads_the_periodic_scan_over_time() {
+    let map = MapBuilder::three_datacenters().groups(1, 1).build();
+    let cluster = TestCluster::with_map(map, crate::Options::default()).await;
+    cluster.topics.create("t");
+    // These fill less than one normal page, so the scan pauses only if its pages are small.
+    let consumers = Vec::from_iter((0..900).map(|n| format!("c{n}")));
+    let subscriptions = consumers.iter().map(|consumer| cluster.subscribe("nyc", "t", consumer, EARLIEST));
+    futures::future::try_join_all(subscriptions).await.unwrap();
+    let time_until_exported = async |lag: u64| {
+        // A requested scan restarts the interval of 10 s.
+        sleep(Duration::from_secs(1)).await;
+        by_lag(&cluster, 1).await;
+        cluster.topics.push("t", 1);
+        sleep(Duration::from_millis(9_900)).await;
+        let began = Instant::now();
+        while cluster.metric("nyc", "subscriptions_lag_messages") != lag {
+            assert!(began.elapsed() < Duration::from_secs(1), "the scan finds every subscription");
+            sleep(Duration::from_millis(10)).await;
+        }
+        began.elapsed()
+    };
+    let idle = time_until_exported(900).await;
+    cluster.pops["nyc"].node.ctx.batching.set_load(100);
+    let busy = time_until_exported(1_800).await;
+    assert!(busy >= idle + Duration::from_millis(30), "{busy:?} when busy, {idle:?} when idle");
 }
 
 async fn list(

@@ -1,10 +1,15 @@
 //! Slow stores, slow dispatchers and a shortage of CPU time.
 
+use prometheus_client::registry::Registry;
 use tokio::time::sleep;
+use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::Resource;
+use trunkline_types::MessageId;
 use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
 use super::*;
+use crate::metrics::Metrics;
+use crate::stores::{ReadRange, StoreClient};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -106,6 +111,57 @@ async fn seek_by_push_time_waits_for_a_deferred_remote_read() {
     cluster.topics.push_dated("t", &[""], 10_000);
     let time = At::Time(trunkline_wire::convert::timestamp::from_ms(5_000));
     assert_eq!(cluster.seek("nyc", time, "").await.unwrap().position, 0);
+}
+
+/// A seek by time would skip the message if the batch were only empty.
+#[tokio::test(start_paused = true)]
+async fn read_that_times_out_after_a_lagging_store_is_deferred() {
+    let cluster = subscribed().await;
+    let stores = cluster.stores("nyc", "t");
+    cluster.store(&stores[0]).limit_watermark(0);
+    cluster.store(&stores[1]).pause_reads(Instant::now() + 60 * SECOND, false);
+    cluster.topics.push("t", 1);
+    let peers = PeerSelector::new(cluster.pops["nyc"].node.ctx.clone());
+    let client = StoreClient::new(peers, Metrics::new(&mut Registry::default()));
+    let range = ReadRange {
+        topic: cluster.topics.partition_id("t"),
+        principal: None,
+        from: MessageId::FIRST,
+        messages_max: 1,
+        overrun_max: 0,
+        bytes_max: 1,
+        wait: 2 * SECOND,
+        deadline: Instant::now() + 5 * SECOND,
+        may_linger: false,
+        filter: None,
+    };
+    assert!(client.read(range).await.unwrap().is_deferred);
+}
+
+#[tokio::test(start_paused = true)]
+async fn congested_server_slows_down_restores() {
+    let cluster = TestCluster::new().await;
+    let restore = Some(v1::TopicRestore { first_id: 1, last_id: 20, ..Default::default() });
+    let compression = v1::Compression::Lz4.into();
+    cluster.topics.set_options(v1::TopicOptions { restore, compression, ..Default::default() });
+    let topic_id = cluster.topics.create("t").0;
+    let commit_time = Some(trunkline_wire::convert::timestamp::from_ms(1));
+    for (message_ids, is_congested) in [(1..=10, false), (11..=20, true)] {
+        let began = Instant::now();
+        for message_id in message_ids {
+            let message = Some(v1::Message { payload: vec![0; 1_000_000].into(), ..Default::default() });
+            let received = Some(v1::ReceivedMessage { message_id, message, ..Default::default() });
+            let request = v1::RestoreMessagesRequest {
+                topic: Some(v1::TopicReference { name: "t".to_owned(), topic_id, partition: 0 }),
+                messages: vec![v1::SavedMessage { received, commit_time, lost: false, waiting: false }],
+                gap_position: None,
+            };
+            cluster.call("nyc", v1::backup_service::RESTORE_MESSAGES, &request, 10 * SECOND).await.unwrap();
+        }
+        // Congestion leaves a burst of 4 MiB, and 4 MiB per second.
+        assert_eq!(began.elapsed() > SECOND, is_congested, "{:?}", began.elapsed());
+        overload(&cluster).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
