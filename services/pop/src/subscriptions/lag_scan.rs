@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{FutureExt as _, join, join_all};
 use prometheus_client::registry::Registry;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -52,7 +52,7 @@ const BUSY_PAGE_SIZE: usize = 200;
 /// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
 const BUSY_LIST_RATE: u64 = 10_000;
 const BUSY_LIST_SECONDS_MAX: u64 = 5;
-/// Timeout for a page of a position group's subscriptions, and for all its offsets.
+/// Timeout for listing a position group, without the pauses.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each of the other steps of a scan.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -116,6 +116,8 @@ impl LagScans {
                 let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
                 pause = pause_after(&scanner.ctx, count, interval);
                 busy_rate = BUSY_LIST_RATE.max(u64::from(count) / BUSY_LIST_SECONDS_MAX);
+                // A caller that has arrived during this scan requests another only if this one is too old for it.
+                request.notified().now_or_never();
                 publish.send_replace(Some(Arc::new(snapshot)));
             }
         });
@@ -141,11 +143,16 @@ impl LagScans {
             })
         };
         let mut latest = self.latest.clone();
-        if !is_recent(&latest.borrow()) {
-            self.pacer.set_rate(u64::MAX);
-            self.requested.notify_one();
-        }
-        let found = timeout_at(deadline, async { latest.wait_for(is_recent).await.ok()?.clone() }).await;
+        let accept_or_request = |latest: &Latest| {
+            let is_accepted = is_recent(latest);
+            if !is_accepted {
+                self.pacer.set_rate(u64::MAX);
+                self.requested.notify_one();
+            }
+            is_accepted
+        };
+        let found =
+            timeout_at(deadline, async { latest.wait_for(accept_or_request).await.ok()?.clone() }).await;
         found.ok().flatten().filter(|snapshot| snapshot.has_all_groups()).ok_or(PopError::NoReplicaReachable)
     }
 }
@@ -270,10 +277,10 @@ impl LagScanner {
 
     /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
+        let until = Instant::now() + LIST_TIMEOUT + Duration::from_secs(BUSY_LIST_SECONDS_MAX);
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let until = Instant::now() + LIST_TIMEOUT;
             let limit = if self.ctx.batching.is_busy() { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
             let page = self.positions.list(group, ListFilter::default(), after, limit, until).await;
             let page =

@@ -35,6 +35,8 @@ pub(super) struct TrimPlanner {
     last_queried: TopicId,
     /// The tick of the last `durable_everywhere` update.
     durable_everywhere_tick: u64,
+    /// The tick at which the progress of deleted topics was last removed.
+    forget_tick: u64,
 }
 
 impl TrimPlanner {
@@ -117,7 +119,8 @@ impl TrimPlanner {
                 parts.push(TrimPart { topic: topic.id, config_index: topic.config_index, below });
             }
         }
-        if self.ticks.is_multiple_of(FORGET_TICKS) {
+        if self.ticks >= self.forget_tick + FORGET_TICKS {
+            self.forget_tick = self.ticks;
             sessions.forget_topics(|topic| state.topics().get(topic).is_some());
         }
         self.next = next;
