@@ -22,7 +22,7 @@ use trunkline_ordering::store::{
     AppendProgress, AppendStage, AppendUpdate, FenceResults, FencedAppends, LogNo, LogRollover,
     PendingAppends, Run, latest_writer,
 };
-use trunkline_ports::{Batching, NodeContext, Span};
+use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
@@ -196,7 +196,7 @@ impl Coordinator {
         permit: OwnedSemaphorePermit,
     ) {
         let now = store.now();
-        let is_urgent = !Batching::has_wan(&store.layout.map)
+        let is_urgent = !store.layout.has_wan
             || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
         self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
         for append in batches {

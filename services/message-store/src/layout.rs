@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trunkline_placement as placement;
+use trunkline_ports::Batching;
 use trunkline_replication::{Holder, PeerStore, Topology};
 use trunkline_types::{Bucket, BucketRole, ClusterMap, GroupId, Node, NodeId, Role};
 
@@ -24,6 +25,8 @@ pub(crate) struct Layout {
     /// The number of datacenters that count toward durability. They have the lowest indexes, and are followed by
     /// those that are being added or removed.
     pub(crate) datacenters: u16,
+    /// See [`Batching::has_wan`].
+    pub(crate) has_wan: bool,
     /// The sessions for the ordering groups of all buckets that this store holds.
     pub(crate) plans: Vec<SessionPlan>,
     /// This store's role in each bucket, by bucket number.
@@ -62,7 +65,7 @@ impl Layout {
         let plans = plans(&map, &own, &roles);
         let datacenters = u16::try_from(map.datacenters.len()).unwrap_or(u16::MAX);
         let topology = Topology::new(me, datacenter_of(&map, &own), peers, holders);
-        Some(Self { map, topology, datacenters, plans, roles })
+        Some(Self { has_wan: Batching::has_wan(&map), map, topology, datacenters, plans, roles })
     }
 
     /// Returns this store's role in `bucket`, or `None` if it is not a holder.

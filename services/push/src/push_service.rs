@@ -23,6 +23,7 @@ pub(crate) struct PushHandlers(pub(crate) Arc<PushContext>);
 
 impl PushHandlers {
     fn to_status(&self, error: PushError, spans: &SendSpans<'_>) -> Status {
+        // `record_error` decodes the status, which would make each rejection of an overload more expensive.
         let (is_throttled, status) = (matches!(error, PushError::Throttled(_)), error.into());
         if !is_throttled {
             self.0.metrics.record_error(&status);

@@ -52,7 +52,9 @@ const BUSY_PAGE_SIZE: usize = 200;
 /// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
 const BUSY_LIST_RATE: u64 = 10_000;
 const BUSY_LIST_SECONDS_MAX: u64 = 5;
-/// Timeout for listing a position group, without the pauses.
+/// A listing that lasts longer than this, such as one from a remote voter, continues in full pages and without pauses.
+const PACED_TIME_MAX: Duration = Duration::from_secs(2 * BUSY_LIST_SECONDS_MAX);
+/// Timeout for listing a position group at full speed.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each of the other steps of a scan.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -102,8 +104,9 @@ impl LagScans {
         let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
         let pacer = scanner.pacer.clone();
         process.spawn("lag-scan", async move {
-            let (mut pause, mut busy_rate) = (interval, BUSY_LIST_RATE);
+            let (mut pause, mut count) = (interval, 0);
             loop {
+                let busy_rate = BUSY_LIST_RATE.max(u64::from(count) / BUSY_LIST_SECONDS_MAX);
                 tokio::select! {
                     biased;
                     () = shutdown.stopped() => return,
@@ -113,9 +116,10 @@ impl LagScans {
                     }
                 }
                 let snapshot = scanner.scan().await;
-                let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                let found = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                // A failed scan must not make the next one start sooner.
+                count = if snapshot.has_all_groups() { found } else { count.max(found) };
                 pause = pause_after(&scanner.ctx, count, interval);
-                busy_rate = BUSY_LIST_RATE.max(u64::from(count) / BUSY_LIST_SECONDS_MAX);
                 // A caller that has arrived during this scan requests another only if this one is too old for it.
                 request.notified().now_or_never();
                 publish.send_replace(Some(Arc::new(snapshot)));
@@ -277,11 +281,13 @@ impl LagScanner {
 
     /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
-        let until = Instant::now() + LIST_TIMEOUT + Duration::from_secs(BUSY_LIST_SECONDS_MAX);
+        let paced_until = Instant::now() + PACED_TIME_MAX;
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let limit = if self.ctx.batching.is_busy() { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
+            let is_paced = self.ctx.batching.is_busy() && Instant::now() < paced_until;
+            let limit = if is_paced { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
+            let until = paced_until.min(Instant::now()) + LIST_TIMEOUT;
             let page = self.positions.list(group, ListFilter::default(), after, limit, until).await;
             let page =
                 page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
@@ -291,7 +297,9 @@ impl LagScanner {
             entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
             let Some(next) = next else { return Some((entries, is_current)) };
             after = next;
-            self.pacer.admit(limit as u64).await;
+            if is_paced {
+                self.pacer.admit(limit as u64).await;
+            }
         }
     }
 
