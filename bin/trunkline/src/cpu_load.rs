@@ -92,9 +92,9 @@ pub(crate) fn register_pressure(load: &Load, registry: &mut Registry) {
 
 /// The limits on the CPU time of this process.
 struct Limits {
-    /// The directory of the innermost cgroup (version 2) that contains this process and has a limit.
+    /// The directory of the cgroup with the lowest limit, among those that contain this process.
     cgroup: Option<PathBuf>,
-    /// The cores that the process may run on, or its limit in cgroup version 1 if that is lower. In thousandths.
+    /// The cores that the process may run on, or that limit if it is lower. In thousandths.
     millicores: u128,
 }
 
@@ -110,15 +110,12 @@ impl Limits {
             let ancestors = own.into_iter().flat_map(Path::ancestors);
             ancestors.map(move |cgroup| root.join("sys/fs/cgroup").join(controller).join(cgroup))
         };
-        let quotas = directories("cpu").filter_map(|directory| {
-            let read = |file| numbers(&fs::read_to_string(directory.join(file)).ok()?).map(|[number]| number);
-            (1_000 * read("cpu.cfs_quota_us")?).checked_div(read("cpu.cfs_period_us")?)
-        });
+        let limited = directories("").chain(directories("cpu"));
+        let limited =
+            limited.filter_map(|directory| Some((UsedTime::of_cgroup(&directory)?.millicores, directory)));
+        let (limit, cgroup) = limited.min().unzip();
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self {
-            cgroup: directories("").find(|directory| UsedTime::of_cgroup(directory).is_some()),
-            millicores: quotas.fold(1_000 * cores as u128, u128::min),
-        }
+        Self { cgroup, millicores: limit.unwrap_or(u128::MAX).min(1_000 * cores as u128) }
     }
 }
 
@@ -182,9 +179,13 @@ struct UsedTime {
 impl UsedTime {
     /// Returns `None` if the cgroup has no limit.
     fn of_cgroup(directory: &Path) -> Option<Self> {
-        let [quota, period] = numbers(&fs::read_to_string(directory.join("cpu.max")).ok()?)?;
-        let stat = fs::read_to_string(directory.join("cpu.stat")).ok()?;
-        let [micros] = numbers(stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?)?;
+        let read = |file: &str| fs::read_to_string(directory.join(file)).ok();
+        let version_1 = || Some(read("cpu.cfs_quota_us")? + " " + &read("cpu.cfs_period_us")?);
+        let [quota, period] = numbers(&read("cpu.max").or_else(version_1)?)?;
+        let stat = read("cpu.stat")?;
+        let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name)?.parse::<u128>().ok());
+        // The CPU controller of version 1 reports no usage, but each throttled period has used the whole quota.
+        let micros = field("usage_usec ").or_else(|| Some(field("nr_throttled ")? * quota))?;
         Some(Self { micros, millicores: (1_000 * quota).checked_div(period)? })
     }
 
@@ -248,13 +249,19 @@ mod tests {
             write(root, &format!("sys/fs/cgroup/cpu/{cgroup}/cpu.cfs_quota_us"), quota);
             write(root, &format!("sys/fs/cgroup/cpu/{cgroup}/cpu.cfs_period_us"), "20000");
         }
-        let read = |ticks: &str| {
+        let read = |ticks: &str, throttled: u32| {
+            write(
+                root,
+                "sys/fs/cgroup/cpu/pod/cpu.stat",
+                &format!("nr_periods 99\nnr_throttled {throttled}\n"),
+            );
             write(root, "proc/self/stat", &format!("7 (a) b) S 1 7 7 0 -1 4194304 90 0 0 0 {ticks} 0 0 20"));
             Reading::take(root, &Limits::find(root))
         };
-        let before = read("100 50");
+        let before = read("100 50", 5);
         advance(Duration::from_secs(1)).await;
-        assert_eq!(read("115 55").percent_since(&before), 80);
+        assert_eq!(read("115 55", 5).percent_since(&before), 80);
+        assert_eq!(read("101 50", 50).percent_since(&before), 90, "other processes use up the limit");
     }
 
     #[tokio::test(start_paused = true)]
