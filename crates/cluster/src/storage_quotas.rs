@@ -32,6 +32,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 const ENCODING_BYTES: u64 = 16;
 /// The request that reaches a limit may exceed it by this much, so that a batch of any size can use the last free bytes.
 const EXCESS_BYTES_MAX: u64 = BATCH_BYTES_MAX as u64 + (1 << 20);
+/// Tombstones may exceed a quota on the stored bytes by a tenth of it, and at least by this much.
+const TOMBSTONE_ROOM_MIN: u64 = 1 << 20;
 
 /// The error for messages that a storage quota has no room for. They are not stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -39,7 +41,8 @@ pub enum StorageFull {
     /// The topics with the prefix are too large.
     #[error(
         "the topics with the prefix \"{prefix}\" store {used} bytes, and their quota of {limit} stored bytes has no room \
-         for {added} more; retry after messages have expired, shorten their retention, or see `trunkline quota set`"
+         for {added} more; {}, or see `trunkline quota set`",
+        advice(*.are_tombstones)
     )]
     Prefix {
         /// The prefix whose quota is reached.
@@ -50,6 +53,8 @@ pub enum StorageFull {
         used: u64,
         /// The bytes of the rejected messages.
         added: u64,
+        /// Whether all of them are tombstones, whose extra room is used up too.
+        are_tombstones: bool,
     },
     /// The delay logs of the topic's partitions are too large.
     #[error(
@@ -68,6 +73,14 @@ pub enum StorageFull {
     },
 }
 
+fn advice(are_tombstones: bool) -> &'static str {
+    if are_tombstones {
+        "the extra room for tombstones is used up too, so retry after a compaction"
+    } else {
+        "retry after messages have expired, shorten their retention, delete keys in requests that have only tombstones"
+    }
+}
+
 impl From<StorageFull> for Status {
     fn from(full: StorageFull) -> Self {
         status::quota_exceeded(full.to_string(), RETRY_AFTER)
@@ -81,6 +94,8 @@ pub struct NewMessage {
     pub bytes: u64,
     /// Whether it goes to the topic's delay log.
     pub is_delayed: bool,
+    /// Whether it only deletes keys of a compacted topic.
+    pub is_tombstone: bool,
 }
 
 /// Decides on one server whether topics have room for new messages. Clones share the counts.
@@ -96,9 +111,19 @@ struct State {
     used: MeasureStorageResponse,
     /// The bytes that were admitted after the latest measurement began.
     admitted: MeasureStorageResponse,
+    /// For each prefix that is at its limit, the fewest used bytes at which it has received a tombstone.
+    tombstone_bases: BTreeMap<TopicPrefix, u64>,
 }
 
 impl State {
+    /// Returns the limit for tombstones under a prefix that has reached its `limit`. Their room starts above the bytes that it
+    /// stores, because those can be far above a quota that was lowered.
+    fn tombstone_limit(&mut self, prefix: &TopicPrefix, limit: u64, used: u64) -> u64 {
+        let base = self.tombstone_bases.entry(prefix.clone()).or_insert(used);
+        *base = used.min(*base);
+        limit.saturating_add(EXCESS_BYTES_MAX).max(*base).saturating_add(TOMBSTONE_ROOM_MIN.max(limit / 10))
+    }
+
     /// Replaces the counts with a measurement. `earlier` has the bytes that were admitted in the interval before it began.
     ///
     /// Those bytes may or may not have reached a store in time. They are added only as far as the count would otherwise
@@ -127,7 +152,7 @@ impl StorageQuotas {
     }
 
     /// Counts `messages` as stored in the topic `name`. `topic` is the ID of any of its partitions. If their push
-    /// fails, the next two measurements correct that.
+    /// fails, the next two measurements correct that. If all are tombstones, they have some room above the quota.
     ///
     /// # Errors
     /// [`StorageFull`] if a quota is reached, or if the messages would exceed it by more than 5 MiB. Nothing is counted
@@ -144,8 +169,9 @@ impl StorageQuotas {
             return Ok(());
         }
         let topic = map.partition_layout().topic_of(topic);
-        let (mut total, mut delayed) = (0_u64, 0_u64);
+        let (mut total, mut delayed, mut are_tombstones) = (0_u64, 0_u64, true);
         for message in messages {
+            are_tombstones &= message.is_tombstone;
             total += message.bytes + ENCODING_BYTES;
             delayed += if message.is_delayed { message.bytes + ENCODING_BYTES } else { 0 };
         }
@@ -153,8 +179,16 @@ impl StorageQuotas {
         for (prefix, quota) in quotas() {
             if let Some(limit) = quota.stored_bytes.filter(|_| total > 0) {
                 let used = state.used.prefixes.get(prefix.as_str()).copied().unwrap_or(0);
-                if !has_room(limit, used, total) {
-                    return Err(StorageFull::Prefix { prefix: prefix.clone(), limit, used, added: total });
+                let is_allowed = has_room(limit, used, total)
+                    || (are_tombstones && has_room(state.tombstone_limit(prefix, limit, used), used, total));
+                if !is_allowed {
+                    return Err(StorageFull::Prefix {
+                        prefix: prefix.clone(),
+                        limit,
+                        used,
+                        added: total,
+                        are_tombstones,
+                    });
                 }
                 new.prefixes.insert(prefix.to_string(), total);
             }
@@ -196,6 +230,9 @@ impl StorageQuotas {
             let earlier = std::mem::take(&mut self.state().admitted);
             if let Some(measured) = measure(&ctx.network, &map, &ctx.identity.datacenter).await {
                 self.state().adopt(measured, earlier);
+                let full = self.usage().into_iter().filter(|(_, used, limit)| used >= limit);
+                let full = BTreeSet::from_iter(full.map(|(prefix, ..)| prefix));
+                self.state().tombstone_bases.retain(|prefix, _| full.contains(prefix));
             }
             sleep(MEASURE_INTERVAL).await;
         }
@@ -292,7 +329,7 @@ mod tests {
             ("other servers have pushed", 500, 505),
             ("the old bytes have expired", 0, 35),
         ] {
-            let mut state = State { used: sizes(135), admitted: sizes(5) };
+            let mut state = State { used: sizes(135), admitted: sizes(5), ..State::default() };
             state.adopt(sizes(measured), sizes(30));
             assert_eq!(state.used, sizes(expected), "{case}");
         }

@@ -108,6 +108,7 @@ pub(crate) struct CheckedBatch {
     records: RecordBatch,
     /// Whether it has arrived compressed.
     was_compressed: bool,
+    has_values: bool,
     uncompressed_bytes: usize,
     summary: ContentSummary,
     /// The TTL, the partition and the producer fields.
@@ -184,7 +185,8 @@ impl CheckedBatch {
         let (uncompressed_bytes, summary) =
             (opened.uncompressed_bytes(), ContentSummary::of_records(&opened));
         let was_compressed = is_compressed(&records);
-        let checked = Self { records, was_compressed, uncompressed_bytes, summary, fields };
+        let has_values = opened.iter().any(|record| record.value.is_some());
+        let checked = Self { records, was_compressed, has_values, uncompressed_bytes, summary, fields };
         quotas.charge(caller, std::iter::repeat_n(checked.bytes_per_message(), checked.count()));
         Ok((checked, opened))
     }
@@ -212,8 +214,12 @@ impl CheckedBatch {
     }
 
     /// Describes the batch for the storage quotas, which count compressed bytes.
-    pub(crate) fn to_store(&self) -> NewMessage {
-        NewMessage { bytes: self.encoded_bytes() as u64, is_delayed: false }
+    pub(crate) fn to_store(&self, topic: &TopicInfo) -> NewMessage {
+        NewMessage {
+            bytes: self.encoded_bytes() as u64,
+            is_delayed: false,
+            is_tombstone: topic.is_compacted && !self.has_values,
+        }
     }
 
     /// Returns the messages, of which the first has the index `first` in its call.

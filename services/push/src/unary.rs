@@ -168,7 +168,7 @@ async fn push_request(
             ctx.storage.admit(
                 &target.name,
                 topic.id,
-                messages.iter().map(|message| validate::to_store(message, 0)),
+                messages.iter().map(|message| validate::to_store(message, 0, &topic)),
             )?;
             ctx.record_push(caller, &target.name, messages.len(), bytes);
             let summary = ContentSummary::of_messages(&messages);
@@ -179,7 +179,7 @@ async fn push_request(
                 Part::of_one_batch(chooser.of_batch(batch.fields()[0].partition)?, batch.members(0));
             let turn = take_turn(&[part.partition], batch.count(), batch.encoded_bytes())?;
             let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
-            ctx.storage.admit(&target.name, topic.id, [batch.to_store()])?;
+            ctx.storage.admit(&target.name, topic.id, [batch.to_store(&topic)])?;
             ctx.record_push(caller, &target.name, batch.count(), batch.uncompressed_bytes());
             let summary = batch.summary();
             part.batches.push(encoder.wrap(*batch));

@@ -190,8 +190,12 @@ pub(crate) fn delay_of_topic(
 }
 
 /// Describes a message for the storage quotas. `large_bytes` is the size of its large payload, or 0.
-pub(crate) fn to_store(message: &Message, large_bytes: u64) -> NewMessage {
-    NewMessage { bytes: size(message) as u64 + large_bytes, is_delayed: message.is_delayed() }
+pub(crate) fn to_store(message: &Message, large_bytes: u64, topic: &TopicInfo) -> NewMessage {
+    NewMessage {
+        bytes: size(message) as u64 + large_bytes,
+        is_delayed: message.is_delayed(),
+        is_tombstone: topic.is_compacted && message.null_payload,
+    }
 }
 
 /// Checks a page size. 0 selects the maximum.

@@ -316,7 +316,11 @@ impl AccessControl {
     ) -> Result<(), PopError> {
         let copies = messages.into_iter().map(|received| {
             let provenance = received.provenance.as_ref().map_or(0, |provenance| provenance.encoded_len());
-            NewMessage { bytes: copied_bytes(received) + provenance as u64 + added_bytes, is_delayed: false }
+            NewMessage {
+                bytes: copied_bytes(received) + provenance as u64 + added_bytes,
+                is_delayed: false,
+                is_tombstone: false,
+            }
         });
         self.storage.admit(name, topic, copies).map_err(|full| {
             self.quota_rejections.inc();

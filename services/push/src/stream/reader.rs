@@ -392,7 +392,7 @@ impl<'a> Reader<'a> {
         self.has_partitions = submission.topic.partitions.get() > 1;
         submission.indexes.end += messages.len() as u64;
         let accepted = || valid(&submission.invalid, self.next, &messages).map(|(_, message)| message);
-        let new_messages = accepted().map(|message| validate::to_store(message, 0));
+        let new_messages = accepted().map(|message| validate::to_store(message, 0, &submission.topic));
         if let Err(full) = ctx.storage.admit(&target.name, submission.topic.id, new_messages) {
             ctx.stream_quotas.refund(caller, accepted().map(|message| validate::size(message) as u64));
             return Err(full.into());
@@ -436,7 +436,9 @@ impl<'a> Reader<'a> {
             self.submitter.reject(&submission, &PushError::Invalid(status)).await;
             return Ok(());
         }
-        if let Err(full) = ctx.storage.admit(&target.name, submission.topic.id, [checked.to_store()]) {
+        if let Err(full) =
+            ctx.storage.admit(&target.name, submission.topic.id, [checked.to_store(&submission.topic)])
+        {
             self.submitter.refund(&submission);
             return Err(full.into());
         }
@@ -494,7 +496,7 @@ impl<'a> Reader<'a> {
         let admitted = self.ctx.storage.admit(
             &submission.name,
             topic.id,
-            [validate::to_store(&message, large.payload_bytes)],
+            [validate::to_store(&message, large.payload_bytes, &topic)],
         );
         admitted.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         // Only a few chunks are in memory at a time, so only their size is reserved.

@@ -6,7 +6,10 @@ use tokio::time::sleep;
 use trunkline_api::Status;
 use trunkline_api::batch::RecordBatch;
 use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
-use trunkline_api::v1::{AckLevel, Compression, EncodedBatch, LargeMessage, Message, PushStreamRequest};
+use trunkline_api::v1::{
+    AckLevel, CleanupPolicy, Compression, EncodedBatch, LargeMessage, Message, PushStreamRequest,
+    TopicOptions,
+};
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
 use trunkline_wire::convert::StoredMessage;
 
@@ -113,4 +116,35 @@ async fn retention_quota_limits_the_delayed_messages_of_each_topic() {
     let mut stream = open(&cluster).await;
     stream.0.send(&PushStreamRequest { large, ..request("a.2", AckLevel::Local, &[]) }).await.expect("sent");
     assert_full(end(&mut stream).await.1, "delayed messages");
+}
+
+#[tokio::test(start_paused = true)]
+async fn tombstones_have_bounded_room_even_far_above_the_quota() {
+    let cluster = cluster(total(MIB)).await;
+    let body = StoredMessage { content: message(1 << 20), ..StoredMessage::default() };
+    cluster.topics.push_bodies("a.1", &body, 10);
+    sleep(MEASURED).await;
+    let value = Message { key: "k".repeat(200), ..Message::default() };
+    let tombstone = Message { null_payload: true, ..value.clone() };
+    assert_full(push(&cluster, "a.2", tombstone.clone()).await, "expired");
+    cluster.topics.set_options(TopicOptions {
+        cleanup_policy: CleanupPolicy::Compact.into(),
+        default_ack_level: AckLevel::Local.into(),
+        ..TopicOptions::default()
+    });
+    cluster.topics.create("a.keys");
+    push(&cluster, "a.keys", tombstone.clone()).await.expect("room for tombstones");
+
+    let mut stream = open(&cluster).await;
+    let mut push_batch = async |messages: Vec<Message>| {
+        let records = RecordBatch::encode(&messages, 0).into_bytes();
+        let batch = Some(EncodedBatch { records, ..EncodedBatch::default() });
+        let request =
+            PushStreamRequest { batch, whole_batches: true, ..request("a.keys", AckLevel::Local, &[]) };
+        stream.0.send(&request).await.expect("sent");
+        error(&results(&mut stream, 1).await[0]).map_or(Ok(()), Err)
+    };
+    assert_full(push_batch(vec![tombstone.clone(), value]).await, "only tombstones");
+    push_batch(vec![tombstone.clone(); 6_000]).await.expect("it uses up the room");
+    assert_full(push_batch(vec![tombstone]).await, "after a compaction");
 }

@@ -303,7 +303,7 @@ async fn delay_logs_of_all_partitions_share_their_quota() {
         (StorageQuotas::start(&cluster.server.ctx), TopicName::new("orders").expect("a name"));
     let admit = |partition: u32| {
         let id = cluster.topics.partition(partition).partition_id("orders");
-        quotas.admit(&name, id, [NewMessage { bytes: 1 << 20, is_delayed: true }])
+        quotas.admit(&name, id, [NewMessage { bytes: 1 << 20, is_delayed: true, is_tombstone: false }])
     };
     assert_eq!(admit(1), Ok(()));
     assert!(matches!(admit(0), Err(StorageFull::Delayed { .. })));

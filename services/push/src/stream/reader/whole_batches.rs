@@ -123,8 +123,9 @@ impl WholeBatchReader {
 async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(), PushError> {
     let Admitted { mut submission, checked, large, now } = admitted;
     let (ctx, topic) = (reader.ctx, submission.topic);
-    let to_store =
-        large.as_ref().map_or_else(|| checked.to_store(), |message| validate::to_store(message, 0));
+    let to_store = large
+        .as_ref()
+        .map_or_else(|| checked.to_store(&topic), |message| validate::to_store(message, 0, &topic));
     let valid = checked.summary().check(&topic).and_then(|()| match large {
         Some(_) => {
             validate::chunks_of_topic("batch.records[0].value", &topic, ctx.options.inline_bytes_max.as_u64())
