@@ -8,7 +8,7 @@ tests:
     interval: 1m
     input_series:
       - series: trunkline_message_store_producers{node="nyc-store-1"}
-        values: 524287x9 524288x10
+        values: 2097151x9 2097152x10
       - series: trunkline_message_store_principals_at_producer_quota{node="sea-store-1"}
         values: 0x9 1x10
     alert_rule_test:

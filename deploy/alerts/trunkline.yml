@@ -412,7 +412,7 @@ groups:
       # A store rejects new generated producer IDs from half of its limit.
       - alert: TrunklineProducersFull
         expr: >-
-          trunkline_message_store_producers >= 524288 or trunkline_message_store_principals_at_producer_quota > 0
+          trunkline_message_store_producers >= 2097152 or trunkline_message_store_principals_at_producer_quota > 0
         for: 5m
         labels: { severity: ticket }
         annotations:

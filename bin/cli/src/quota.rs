@@ -83,7 +83,7 @@ pub struct Limits {
     /// For a principal: open streams on each server
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["prefix", "all_topics"])]
     streams: Option<LimitUpdate>,
-    /// For a principal: producer IDs that each store remembers, at most 250000. `default` is 50000
+    /// For a principal: producer IDs that each store remembers, at most 1500000. `default` is 500000
     #[arg(long, value_name = "COUNT", value_parser = producer_limit, conflicts_with_all = ["prefix", "all_topics"])]
     producers: Option<LimitUpdate>,
     /// For a prefix: the number of topics. Each partition counts as one

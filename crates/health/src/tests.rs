@@ -430,7 +430,7 @@ fn first_bottleneck_is_reported() {
 
 #[test]
 fn full_producer_tables_and_quotas_are_reported() {
-    let store = Some(StoreStatus { producers: 600_000, ..StoreStatus::default() });
+    let store = Some(StoreStatus { producers: 2_400_000, ..StoreStatus::default() });
     Fixture::seen_from("nyc")
         .edit("sea-message-store-1", |status| status.store = store)
         .edit("sea-message-store-1", |status| status.principals_at_producer_quota = vec!["shop".to_owned()])

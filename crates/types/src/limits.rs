@@ -412,11 +412,12 @@ pub const PRODUCER_RANGES_MAX: usize = 1_024;
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
 /// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
-pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 20;
-/// Like [`PRODUCERS_PER_STORE_MAX`], for the producers of one principal, unless its quota sets another limit.
-pub const PRODUCERS_PER_PRINCIPAL_DEFAULT: u64 = 50_000;
+pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 22;
+/// Like [`PRODUCERS_PER_STORE_MAX`], for the producers of one principal, unless its quota sets another limit. A producer
+/// counts once for each partition, so this allows 244 generated IDs that each use 1,024 partitions.
+pub const PRODUCERS_PER_PRINCIPAL_DEFAULT: u64 = 500_000;
 /// The highest limit on producers that a quota can set. One principal cannot bring a store to half of its limit.
-pub const PRODUCERS_PER_PRINCIPAL_MAX: u64 = 250_000;
+pub const PRODUCERS_PER_PRINCIPAL_MAX: u64 = 1_500_000;
 /// The number of producers that a store accepts from each principal, even if others have filled its table.
 pub const PRODUCERS_PER_PRINCIPAL_RESERVED: u64 = 100;
 /// The number of producers at which a store accepts no more for redrives, except for the first few of each topic. These
@@ -436,7 +437,10 @@ pub const GENERATED_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600
 /// The number of a principal's producers in one partition above which idle Kafka producers are forgotten early. Each start
 /// of such a producer takes a new ID, and stores reject those at twice this number.
 pub const PRODUCERS_PER_TOPIC_CROWDED: usize = PRODUCERS_PER_TOPIC_MAX / 4;
-/// How long the deduplication state of a Kafka producer is kept, at least, above [`PRODUCERS_PER_TOPIC_CROWDED`]. By
+/// Like [`PRODUCERS_PER_TOPIC_CROWDED`], for the sum over the partitions of one ordering group. It is far below
+/// [`PRODUCERS_PER_PRINCIPAL_DEFAULT`], because a store has the partitions of several groups.
+pub const PRODUCERS_PER_GROUP_CROWDED: usize = 10_000;
+/// How long the deduplication state of a Kafka producer is kept, at least, above either of these numbers. By
 /// default, Kafka's clients retry a batch for up to five minutes.
 pub const KAFKA_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of producers per second that an ordering group's leader checks for expired deduplication state.

@@ -135,7 +135,7 @@ impl Metrics {
     }
 
     fn register_producers(&self, registry: &mut Registry) {
-        let help = "Producers whose deduplication state this store keeps. The limit is 1,048,576";
+        let help = "Producers whose deduplication state this store keeps. The limit is 4,194,304";
         registry.register("producers", help, self.producers.clone());
         let help = "Principals that have used at least half of their quota of producer IDs on this store";
         registry.register("principals_at_producer_quota", help, self.principals_at_producer_quota.clone());

@@ -203,7 +203,7 @@ async fn lists_are_tables() {
     };
     let (_, out, _) = exchange("quota list", access_service::LIST_QUOTAS, quotas).await;
     for row in
-        ["(default) unlimited unlimited 5 50000", "a. unlimited unlimited 7days unlimited unlimited 12 B"]
+        ["(default) unlimited unlimited 5 500000", "a. unlimited unlimited 7days unlimited unlimited 12 B"]
     {
         assert!(words(&out).contains(row), "{out}");
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use trunkline_types::limits::{
     GENERATED_PRODUCER_KEPT_MIN, KAFKA_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX,
-    PRODUCERS_PER_TOPIC_CROWDED, RETENTION_AGE_MAX,
+    PRODUCERS_PER_GROUP_CROWDED, PRODUCERS_PER_TOPIC_CROWDED, RETENTION_AGE_MAX,
 };
 use trunkline_types::{IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
@@ -45,8 +45,27 @@ pub(super) struct TopicProducers {
     pub(super) last_number: u32,
     pub(super) by_number: BTreeMap<u32, Producer>,
     numbers: BTreeMap<ProducerId, u32>,
-    /// The number of producers of each principal that has any.
-    counts: BTreeMap<Option<ProducerOwner>, usize>,
+    counts: OwnerCounts,
+}
+
+/// The number of producers of each principal that has any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct OwnerCounts(BTreeMap<Option<ProducerOwner>, usize>);
+
+impl OwnerCounts {
+    fn of_owner(&self, id: &ProducerId) -> usize {
+        self.0.get(&id.owner()).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, id: &ProducerId) {
+        *self.0.entry(id.owner()).or_default() += 1;
+    }
+
+    fn remove(&mut self, id: &ProducerId) {
+        if let Some(count) = self.0.remove(&id.owner()).filter(|count| *count > 1) {
+            self.0.insert(id.owner(), count - 1);
+        }
+    }
 }
 
 /// The producer sequence numbers that each producer has used in each topic of a Raft group. The group uses them to
@@ -54,6 +73,8 @@ pub(super) struct TopicProducers {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerTable {
     topics: BTreeMap<TopicId, TopicProducers>,
+    /// The sums over all topics.
+    counts: OwnerCounts,
 }
 
 impl ProducerTable {
@@ -152,7 +173,8 @@ impl ProducerTable {
             return None;
         }
         let number = *table.numbers.entry(id).or_insert_with(|| {
-            *table.counts.entry(id.owner()).or_default() += 1;
+            table.counts.add(&id);
+            self.counts.add(&id);
             table.last_number += 1;
             table.last_number
         });
@@ -166,7 +188,7 @@ impl ProducerTable {
     /// for `age_ms`.
     ///
     /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries idempotent. That of a
-    /// Kafka producer expires sooner while its principal has many producers in the topic.
+    /// Kafka producer expires sooner while its principal has many producers in the topic or in the group.
     pub(super) fn is_expired(
         &self,
         topic: TopicId,
@@ -174,15 +196,18 @@ impl ProducerTable {
         retention_ms: u64,
         age_ms: u64,
     ) -> bool {
-        let count = || self.topics.get(&topic)?.counts.get(&producer.id.owner()).copied();
-        let kept =
-            if producer.id.is_kafka() && count().is_some_and(|count| count > PRODUCERS_PER_TOPIC_CROWDED) {
-                KAFKA_PRODUCER_KEPT_MIN
-            } else if producer.id.is_generated() {
-                GENERATED_PRODUCER_KEPT_MIN
-            } else {
-                Duration::from_millis(age_ms).clamp(PRODUCER_KEPT_MIN, RETENTION_AGE_MAX)
-            };
+        let is_crowded = || {
+            let in_topic = self.topics.get(&topic).map_or(0, |table| table.counts.of_owner(&producer.id));
+            in_topic > PRODUCERS_PER_TOPIC_CROWDED
+                || self.counts.of_owner(&producer.id) > PRODUCERS_PER_GROUP_CROWDED
+        };
+        let kept = if producer.id.is_kafka() && is_crowded() {
+            KAFKA_PRODUCER_KEPT_MIN
+        } else if producer.id.is_generated() {
+            GENERATED_PRODUCER_KEPT_MIN
+        } else {
+            Duration::from_millis(age_ms).clamp(PRODUCER_KEPT_MIN, RETENTION_AGE_MAX)
+        };
         Duration::from_millis(retention_ms.saturating_sub(producer.last.retention_ms)) >= kept
     }
 
@@ -203,15 +228,16 @@ impl ProducerTable {
         let table = self.topics.get_mut(&topic)?;
         table.by_number.remove(&number);
         table.numbers.remove(&id);
-        if let Some(count) = table.counts.remove(&id.owner()).filter(|count| *count > 1) {
-            table.counts.insert(id.owner(), count - 1);
-        }
+        table.counts.remove(&id);
+        self.counts.remove(&id);
         Some(id)
     }
 
     /// Removes all producers of a deleted topic.
     pub(super) fn delete(&mut self, topic: TopicId) {
-        self.topics.remove(&topic);
+        for id in self.topics.remove(&topic).unwrap_or_default().numbers.keys() {
+            self.counts.remove(id);
+        }
     }
 
     pub(super) fn topics(&self) -> impl Iterator<Item = (TopicId, &TopicProducers)> + '_ {
@@ -221,9 +247,10 @@ impl ProducerTable {
     /// Restores one topic's producers from a snapshot.
     pub(super) fn restore(&mut self, topic: TopicId, last_number: u32, by_number: BTreeMap<u32, Producer>) {
         let numbers = by_number.iter().map(|(&number, producer)| (producer.id, number)).collect();
-        let mut counts = BTreeMap::new();
+        let mut counts = OwnerCounts::default();
         for producer in by_number.values() {
-            *counts.entry(producer.id.owner()).or_insert(0_usize) += 1;
+            counts.add(&producer.id);
+            self.counts.add(&producer.id);
         }
         self.topics.insert(topic, TopicProducers { last_number, by_number, numbers, counts });
     }
@@ -354,6 +381,20 @@ mod tests {
         let (table, mut restored) = (&producers.topics[&TOPIC], ProducerTable::default());
         restored.restore(TOPIC, table.last_number, table.by_number.clone());
         assert_eq!(restored, producers);
+    }
+
+    #[test]
+    fn kafka_producers_expire_early_if_many_partitions_have_a_few() {
+        let mut producers = ProducerTable::default();
+        for nth in 0..=PRODUCERS_PER_GROUP_CROWDED as u64 + 1 {
+            let key = ProducerSeq { producer: ProducerId::of_kafka(nth.cast_signed(), 0), sequence: 1 };
+            producers.deduplicate(TopicId(TOPIC.0 + ((nth % 100) << 16)), key, 1, 9, at(4, 0));
+        }
+        let kept = KAFKA_PRODUCER_KEPT_MIN.as_secs() * 1_000;
+        assert_eq!(producers.forget(TOPIC, 1, 4, kept - 1, 0), None);
+        assert_eq!(producers.forget(TOPIC, 1, 4, kept, 0), Some(ProducerId::of_kafka(0, 0)));
+        producers.delete(TopicId::new(2, Bucket(3)));
+        assert_eq!(producers.forget(TOPIC, 2, 4, kept, 0), None, "there is room again");
     }
 
     #[test]

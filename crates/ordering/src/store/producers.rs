@@ -416,7 +416,10 @@ mod tests {
     #[test]
     fn default_quota_spans_topics_and_spares_other_principals() {
         let (mut producers, alice, bob) = (with_quota(None), principal("alice"), principal("bob"));
-        for nth in 0..PRODUCERS_PER_PRINCIPAL_DEFAULT {
+        let pushed = 2 * PRODUCERS_PER_TOPIC_MAX as u64;
+        let elsewhere = PRODUCERS_PER_PRINCIPAL_DEFAULT - pushed;
+        producers.counts.update(TopicId(3 << 16), &key_of(&alice, 0, 1).producer, 0, elsewhere);
+        for nth in 0..pushed {
             let topic = TopicId((1 + nth / PRODUCERS_PER_TOPIC_MAX as u64) << 16);
             push(&mut producers, topic, key_of(&alice, nth, 1)).unwrap();
         }

@@ -255,7 +255,7 @@ impl AccessPolicy {
                 quota.bytes_per_second.is_none_or(|rate| rate.get() >= PrincipalQuota::BYTES_PER_SECOND_MIN);
             require(is_valid, "bytes_per_second", "must be at least 1024")?;
             let is_valid = quota.producers.is_none_or(|count| count <= PRODUCERS_PER_PRINCIPAL_MAX);
-            require(is_valid, "producers", "must be at most 250000")?;
+            require(is_valid, "producers", "must be at most 1500000")?;
         }
         for quota in self.prefix_quotas.values() {
             let (ages, sizes) =
