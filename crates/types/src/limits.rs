@@ -654,7 +654,7 @@ pub const OFFSET_OVERHEAD_BYTES: usize = 96;
 pub const CONSUMER_GROUP_OVERHEAD_BYTES: usize = KIB;
 /// Maximum counted size of the consumer groups in one position group.
 pub const CONSUMER_GROUPS_BYTES_MAX: usize = 256 * MIB;
-/// Like [`CONSUMER_GROUPS_BYTES_MAX`], for those that one principal has created.
+/// Like [`CONSUMER_GROUPS_BYTES_MAX`], for those that one principal has created, while no other has any.
 pub const CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX: usize = 32 * MIB;
 /// The memory of one pop server for the consumer groups that it coordinates, their waiting calls, and commits in flight.
 /// Principals share it.

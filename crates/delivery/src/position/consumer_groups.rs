@@ -224,10 +224,16 @@ struct Usage {
 }
 
 impl Usage {
+    /// A principal's limit shrinks in proportion to the room that the others leave, so that a few cannot use up all of it.
     fn has_room(&self, owner: u64, bytes: usize) -> bool {
         let owned = self.by_owner.get(&owner).copied().unwrap_or(0);
-        self.total + bytes <= CONSUMER_GROUPS_BYTES_MAX
-            && (owner == NO_OWNER || owned + bytes <= CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX)
+        let room = CONSUMER_GROUPS_BYTES_MAX.saturating_sub(self.total - owned);
+        let shares = if owner == NO_OWNER {
+            1
+        } else {
+            CONSUMER_GROUPS_BYTES_MAX / CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX
+        };
+        bytes == 0 || owned + bytes <= room / shares
     }
 
     fn add(&mut self, owner: u64, bytes: usize) {

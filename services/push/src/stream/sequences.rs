@@ -5,6 +5,7 @@
 //! Such a gap in the numbers looks like that of a batch which the client has given up. Clients retry a batch only after or
 //! behind all earlier ones, so a batch after a gap is rejected once, and its retry is accepted.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, PoisonError};
 
@@ -12,13 +13,15 @@ use lru::LruCache;
 use tokio::time::Instant;
 use trunkline_api::status::invalid;
 use trunkline_cluster::topics::LookupError;
-use trunkline_types::{ProducerId, TopicId};
+use trunkline_types::{ProducerId, ProducerOwner, TopicId};
 
 use crate::context::PushContext;
 use crate::error::PushError;
 
 const PERIOD: u64 = 1 << 31;
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
+/// Maximum number of entries in [`Gaps`]. Each takes about 100 bytes.
+const GAPS_MAX: usize = 262_144;
 
 /// A partition, and a producer's ID as the stores see it.
 type Key = (TopicId, ProducerId);
@@ -73,17 +76,30 @@ impl Sequences {
 }
 
 /// For each producer of a push server, the number of its last batch that was rejected because of a gap.
+///
+/// A batch whose entry was evicted is rejected again, so a full table evicts from the principal that has the most entries.
 #[derive(Debug)]
-pub(crate) struct Gaps(Mutex<LruCache<Key, u64>>);
+pub(crate) struct Gaps {
+    by_owner: Mutex<BTreeMap<Option<ProducerOwner>, LruCache<Key, u64>>>,
+    entries_max: usize,
+}
 
 impl Gaps {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(LruCache::sparse(CACHED_MAX)))
+        Self { by_owner: Mutex::default(), entries_max: GAPS_MAX }
     }
 
     /// Records a batch, and returns whether it was the last one too.
     fn is_retry(&self, key: Key, sequence: u64) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).put(key, sequence) == Some(sequence)
+        let mut by_owner = self.by_owner.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = by_owner.entry(key.1.owner()).or_insert_with(LruCache::unbounded).put(key, sequence);
+        if by_owner.values().map(LruCache::len).sum::<usize>() > self.entries_max
+            && let Some(largest) = by_owner.values_mut().max_by_key(|entries| entries.len())
+        {
+            largest.pop_lru();
+            by_owner.retain(|_, entries| !entries.is_empty());
+        }
+        last == Some(sequence)
     }
 }
 
@@ -93,6 +109,8 @@ fn nearest(sequence: u64, highest: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_types::access::Principal;
+
     use super::*;
 
     #[test]
@@ -106,5 +124,17 @@ mod tests {
         ] {
             assert_eq!(nearest(sequence, highest), expected);
         }
+    }
+
+    #[test]
+    fn principal_with_many_gaps_evicts_only_its_own() {
+        let gaps = Gaps { entries_max: 4, ..Gaps::new() };
+        let key = |name: &str, id| {
+            let principal = Principal::new(name.parse().unwrap(), false);
+            (TopicId(1), principal.scope_producer(ProducerId::of_kafka(id, 0)))
+        };
+        assert!(!gaps.is_retry(key("alice", 0), 7));
+        assert!((0..9).all(|id| !gaps.is_retry(key("bob", id), 7)));
+        assert!(gaps.is_retry(key("alice", 0), 7) && !gaps.is_retry(key("bob", 0), 7));
     }
 }

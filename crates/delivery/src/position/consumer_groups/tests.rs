@@ -259,6 +259,18 @@ fn full_owner_can_only_replace_bytes_and_leaves_room_for_others() {
 }
 
 #[test]
+fn twenty_full_owners_leave_room_for_a_large_consumer_group() {
+    let mut usage = Usage::default();
+    for owner in 1..=20 {
+        while usage.has_room(owner, 1 << 16) {
+            usage.add(owner, 1 << 16);
+        }
+    }
+    assert!(usage.has_room(21, 2 << 20));
+    assert!(usage.has_room(1, 0), "an owner above its share can still commit");
+}
+
+#[test]
 fn unchanged_commit_is_written_only_to_renew_the_offset() {
     let mut log = Log::new();
     log.run(commit(A, 5));
