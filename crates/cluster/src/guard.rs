@@ -107,6 +107,11 @@ impl Guard for ClientGuard {
         })
     }
 
+    fn is_rate_limited(&self, caller: &Caller) -> bool {
+        let quota = caller.principal().map(|principal| self.map.borrow().policy.quota_of(principal));
+        quota.is_some_and(|quota| quota.bytes_per_second.or(quota.messages_per_second).is_some())
+    }
+
     fn charge(&self, caller: &Caller, cost: Cost, bytes: u64) {
         self.quotas(cost).charge_bytes(caller, bytes);
     }

@@ -209,6 +209,11 @@ pub trait Guard: Debug + Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Returns whether a quota limits the bytes or the messages per second of `caller`.
+    fn is_rate_limited(&self, _caller: &Caller) -> bool {
+        false
+    }
+
     /// Counts further bytes of a call that was admitted.
     fn charge(&self, _caller: &Caller, _cost: Cost, _bytes: u64) {}
 }

@@ -347,6 +347,11 @@ impl Router {
         self.guard.as_ref().is_none_or(|guard| guard.allows(caller, permission, name))
     }
 
+    /// See [`Guard::is_rate_limited`].
+    pub fn is_rate_limited(&self, caller: &Caller) -> bool {
+        self.guard.as_ref().is_some_and(|guard| guard.is_rate_limited(caller))
+    }
+
     /// Returns the paths of all registered methods.
     pub fn paths(&self) -> impl Iterator<Item = &'static str> + '_ {
         self.routes.keys().copied()

@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
@@ -14,6 +15,7 @@ use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
 use crate::pauses::PauseDetector;
+use crate::read_ahead::ReadAhead;
 
 /// The nodes in whose process the gateway runs.
 #[derive(Debug)]
@@ -22,6 +24,7 @@ pub(crate) struct Backend {
     pub(crate) router: Router,
     pub(crate) process: Process,
     pub(crate) pauses: PauseDetector,
+    pub(crate) read_ahead: ReadAhead,
 }
 
 /// The cluster as the clients of one home should see it.
@@ -60,6 +63,7 @@ pub(crate) struct Call {
     /// The view when the request arrived.
     pub(crate) view: Arc<ClusterView>,
     pub(crate) backend: Arc<Backend>,
+    read_ahead: Mutex<Option<OwnedSemaphorePermit>>,
     outcome: Mutex<Outcome>,
 }
 
@@ -80,7 +84,25 @@ impl Call {
         version: i16,
         client_id: String,
     ) -> Self {
-        Self { version, client_id, context, view, backend, outcome: Mutex::default() }
+        Self {
+            version,
+            client_id,
+            context,
+            view,
+            backend,
+            read_ahead: Mutex::default(),
+            outcome: Mutex::default(),
+        }
+    }
+
+    /// Adds the request's reservation in [`ReadAhead`]. A `Produce` has one if its principal has a rate quota.
+    pub(crate) fn with_read_ahead(self, reserved: Option<OwnedSemaphorePermit>) -> Self {
+        Self { read_ahead: Mutex::new(reserved), ..self }
+    }
+
+    /// Returns that reservation, once.
+    pub(crate) fn take_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
+        self.read_ahead.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Calls a public method as the client. Waits for a rate quota while the deadline allows.
@@ -187,7 +209,8 @@ impl Call {
             meter: None,
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
-        let backend = Backend { router, process, pauses: PauseDetector::new() };
+        let backend =
+            Backend { router, process, pauses: PauseDetector::new(), read_ahead: ReadAhead::default() };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())
     }
 }

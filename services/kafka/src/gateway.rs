@@ -19,6 +19,7 @@ use crate::metrics::Metrics;
 use crate::options::{Brokers, Options};
 use crate::pauses::PauseDetector;
 use crate::produce::SlowProducers;
+use crate::read_ahead::ReadAhead;
 use crate::topics::Topics;
 
 /// The Kafka gateway of one process. Clones share it, and it stops with the last of them.
@@ -56,8 +57,12 @@ impl Gateway {
         if brokers.position(&ctx.identity.datacenter).is_none() {
             return Err(format!("kafka.brokers: must name this datacenter, {}", ctx.identity.datacenter));
         }
-        let backend =
-            Arc::new(Backend { router: public, process: ctx.process.clone(), pauses: PauseDetector::new() });
+        let backend = Arc::new(Backend {
+            router: public,
+            process: ctx.process.clone(),
+            pauses: PauseDetector::new(),
+            read_ahead: ReadAhead::default(),
+        });
         let checked = backend.clone();
         let pause_checks = ctx.process.spawn("kafka pauses", async move { checked.pauses.run().await });
         let slow_producers = Arc::new(SlowProducers::default());

@@ -20,6 +20,7 @@ mod offsets;
 mod options;
 mod pauses;
 mod produce;
+mod read_ahead;
 mod settings;
 mod topics;
 

@@ -27,6 +27,7 @@ use trunkline_kafka_wire::messages::{
     ProduceResult,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_rpc::ConnectionState;
 use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
 
 use self::batch::Destination;
@@ -134,10 +135,10 @@ impl Producer {
     ) -> ProduceResponse {
         let (turn, next) = oneshot::channel();
         let previous = self.state().last_turn.replace(next);
-        let started = Instant::now();
-        let deadline = started + millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX);
+        let (mut started, timeout) =
+            (Instant::now(), millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX));
         let (refusal, acks) = (refusal(call, &request), request.acks);
-        let destinations: Vec<Result<Destination, Failure>> = if let Some(refusal) = refusal {
+        let mut destinations: Vec<Result<Destination, Failure>> = if let Some(refusal) = refusal {
             vec![Err(refusal); request.topics.len()]
         } else {
             let (mut found, mut lookups) = (Vec::with_capacity(request.topics.len()), FuturesOrdered::new());
@@ -145,19 +146,25 @@ impl Producer {
                 if lookups.len() == LOOKUPS_MAX {
                     found.extend(lookups.next().await);
                 }
-                lookups.push_back(within(call, deadline, find(topic.name.clone())));
+                lookups.push_back(within(call, started + timeout, find(topic.name.clone())));
             }
             while let Some(destination) = lookups.next().await {
                 found.push(destination);
             }
             found
         };
-        // With acks=0, the client neither waits nor retries, so a timeout would only lose its records.
-        let deadline = if acks == 0 { started + LIFETIME } else { deadline };
-        // This has no timeout, or the next request could pass the previous one. That one's deadline limits the wait.
+        // This has no timeout, or the next request could pass the previous one. That one's quota and deadline limit the wait.
         if let Some(previous) = previous {
             let _ = previous.await;
         }
+        if let Some(_reserved) = call.take_read_ahead().filter(|_| destinations.iter().any(Result::is_ok)) {
+            if let Err(error) = self.wait_for_quota(call, &request).await {
+                destinations.fill(Err(call.fail(&status::not_stored(&error), Operation::Write)));
+            }
+            started = Instant::now();
+        }
+        // With acks=0, the client neither waits nor retries, so a timeout would only lose its records.
+        let deadline = started + if acks == 0 { LIFETIME } else { timeout };
         let mut sent = Vec::with_capacity(destinations.len());
         for (Topic { name, partitions }, destination) in request.topics.into_iter().zip(destinations) {
             let mut pending = Vec::with_capacity(partitions.len());
@@ -201,6 +208,30 @@ impl Producer {
             topics.push(Topic { name, partitions: results });
         }
         ProduceResponse { topics, throttle_time_ms: call.throttle_time_ms() }
+    }
+
+    /// Waits until the rate quota admits the request as a whole. Fails if the connection closes while its client expects a
+    /// response, because the client then sends the request again.
+    async fn wait_for_quota(&self, call: &Call, request: &ProduceRequest) -> Result<(), Status> {
+        let mut push = PushStreamRequest { whole_batches: true, ..PushStreamRequest::default() };
+        for topic in &request.topics {
+            push.announced_batches.extend(topic.partitions.iter().map(|one| one.records.len() as u64));
+        }
+        if push.announced_batches.is_empty() {
+            return Ok(());
+        }
+        let closed = async {
+            let mut connection = call.context.caller.connection.clone().filter(|_| request.acks != 0)?;
+            connection.wait_for(|state| *state == ConnectionState::Closed).await.ok().map(drop)
+        };
+        let stream = self.stream.get_or_init(|| BatchStream::start(call));
+        tokio::select! {
+            biased;
+            Some(()) = closed => {
+                Err(Status::unavailable("the connection is closing, and the rate quota has not admitted the request; retry"))
+            }
+            admitted = async { stream.send(push).await.wait(call).await } => admitted.map(drop),
+        }
     }
 
     async fn send(

@@ -28,7 +28,7 @@ use trunkline_api::method::Unary;
 use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResponse, push_service};
 use trunkline_api::{Code, Status};
 use trunkline_placement::{replicas, replicas_in};
-use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, Router, TrafficClass};
 use trunkline_runtime::Shutdown;
 use trunkline_testkit::fakes::{FakeStore, FakeTopics};
 use trunkline_testkit::fixture::{node, principal};
@@ -46,6 +46,8 @@ struct Cluster {
     voters: Vec<SimulatedNode>,
     server: SimulatedNode,
     client: Network,
+    /// The public methods, as a gateway calls them.
+    router: Router,
     traces: RecordedTraces,
     registry: Registry,
     shutdown: Shutdown,
@@ -78,7 +80,7 @@ impl Cluster {
         let mut registry = Registry::default();
         let service =
             start(server.ctx.clone(), options, shutdown.clone(), &mut registry).await.expect("valid options");
-        server.listen(service.public);
+        server.listen(service.public.clone());
         let process = network.process("client", &"nyc".into());
         let client = network.network(&process);
         let drained = service.drained;
@@ -90,6 +92,7 @@ impl Cluster {
             voters,
             server,
             client,
+            router: service.public,
             traces,
             registry,
             shutdown,

@@ -482,6 +482,7 @@ impl Worker {
                 require_topic: self.client.requires_topic,
                 batch,
                 whole_batches: false,
+                announced_batches: Vec::new(),
             });
         }
         let mut until = now + self.result_timeout();

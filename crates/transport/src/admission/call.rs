@@ -128,6 +128,11 @@ impl InFlight {
         &self.call
     }
 
+    /// Returns the party that makes the call.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
     /// Returns the credential with which the call was admitted.
     pub fn credential(&self) -> &Credential {
         &self.credential

@@ -87,7 +87,7 @@ pub(super) async fn reserve(call: &Call, api: ApiKey, bytes: usize) -> Result<Re
 }
 
 fn may_retry(error: &Status, api: ApiKey, started: Instant) -> bool {
-    // Throttled producers hold the budget for long, and closing the connection would lose writes with acks=0.
+    // In an overload, producers hold the budget for long, and closing the connection would lose writes with acks=0.
     let wait_max = if api == ApiKey::Produce { DEADLINE_MAX } else { OVERLOAD_WAIT };
     status::reason_of(error).as_deref() == Some(reason::OVERLOADED) && started.elapsed() < wait_max
 }

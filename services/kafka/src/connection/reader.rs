@@ -87,6 +87,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         let permit = self.acquire(if is_administrative(api) { IN_FLIGHT_MAX } else { 1 }).await?;
         let in_flight = self.sasl.admit(api).await?;
+        let (backend, caller) = (&self.session.service.backend, in_flight.caller());
+        let read_ahead = match caller.principal_tag() {
+            Some(tag) if api == ApiKey::Produce && backend.router.is_rate_limited(caller) => {
+                Some(backend.read_ahead.reserve(tag.get(), size).await)
+            }
+            _ => None,
+        };
         let read = self.read_request(in_flight.call(), api, head, size).await;
         let (decoded, memory) =
             read.inspect_err(|error| drop(in_flight.call().finish::<()>(Err(error.clone()))))?;
@@ -94,7 +101,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if api == ApiKey::Produce && service.handlers.must_close() && service.view.borrow().accepts_writes() {
             return Err(write_failed());
         }
-        let request = AdmittedRequest { api, head, decoded, in_flight, memory, permit };
+        let request = AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead };
         Ok(Box::pin(request.run(self.session.clone())))
     }
 

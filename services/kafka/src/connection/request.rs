@@ -39,23 +39,27 @@ pub(super) struct AdmittedRequest {
     pub(super) in_flight: InFlight,
     pub(super) memory: Memory,
     pub(super) permit: OwnedSemaphorePermit,
+    /// See [`Call::with_read_ahead`].
+    pub(super) read_ahead: Option<OwnedSemaphorePermit>,
 }
 
 impl AdmittedRequest {
     /// Runs the handler. The first poll must reach it, because handlers rely on starting in request order.
     pub(super) async fn run(self, session: Arc<Session>) -> Reply {
-        let Self { api, head, decoded, in_flight, memory, permit } = self;
+        let Self { api, head, decoded, in_flight, memory, permit, read_ahead } = self;
         let (service, started) = (&session.service, Instant::now());
         let view = service.view.borrow().clone();
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
         context.caller.connection = (api == ApiKey::Produce).then(|| session.state.subscribe());
-        let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id);
+        let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
+            .with_read_ahead(read_ahead);
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
 
         let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
 
         let Outcome { error, throttle } = call.finish();
-        if !throttle.is_zero() {
+        // The next `Produce` waits in its handler, where it notices if the client gives up.
+        if !throttle.is_zero() && api != ApiKey::Produce {
             let mut until = session.throttled_until();
             *until = (Instant::now() + throttle.min(THROTTLE_MAX)).max(*until);
         }

@@ -24,6 +24,7 @@ mod security;
 const REQUEST_BUDGET_BYTES: usize = 1 << 20;
 
 /// `Produce` takes its `timeout_ms`, and the name of its topic selects an effect. `DeleteTopics` denies the topic `denied`.
+/// The `session_id` of a `Fetch` is its throttle time.
 #[derive(Default)]
 struct Fake {
     finished: Arc<AtomicUsize>,
@@ -64,6 +65,7 @@ impl Handlers for Fake {
                 AnyRequest::Produce(request) => AnyResponse::Produce(self.produce(call, request).await),
                 AnyRequest::Fetch(request) => {
                     sleep(millis(request.max_wait_ms)).await;
+                    call.throttle(millis(request.session_id));
                     AnyResponse::Fetch(FetchResponse::default())
                 }
                 AnyRequest::DeleteTopics(request) => {
@@ -262,11 +264,12 @@ async fn failed_write_closes_the_connection_only_when_the_broker_could_store_the
 }
 
 #[tokio::test(start_paused = true)]
-async fn throttle_delays_the_next_request() {
+async fn throttle_of_a_fetch_delays_the_next_request() {
     let (server, started) = (Server::open(), Instant::now());
     let mut client = server.client();
-    for (topic, seconds) in [("throttled", 0), ("a", 5)] {
-        client.call(&produce(topic, 0, 0)).await.unwrap();
+    client.call(&produce("throttled", 0, 0)).await.unwrap();
+    for seconds in [0, 5] {
+        client.call(&FetchRequest { session_id: 5_000, ..FetchRequest::default() }).await.unwrap();
         assert_eq!(started.elapsed().as_secs(), seconds);
     }
 }

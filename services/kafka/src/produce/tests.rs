@@ -53,7 +53,8 @@ impl Fixture {
                 let mut index = 0;
                 while let Some(request) = requests.next().await? {
                     streams.lock().unwrap().last_mut().unwrap().push(request.clone());
-                    sleep(if request.topic == "stalled" { DEADLINE_MAX } else { LATENCY }).await;
+                    let is_slow = request.topic == "stalled" || !request.announced_batches.is_empty();
+                    sleep(if is_slow { DEADLINE_MAX } else { LATENCY }).await;
                     let response = respond(index, &request)?;
                     responses.send(&response).await.unwrap();
                     index += 1;
@@ -131,6 +132,30 @@ async fn slow_stream_stops_the_reading_and_drops_no_batch_with_acks_0() {
     let (results, waited) = tokio::join!(join_all(requests), waited);
     assert!(results.iter().all(|result| result.error_code == ErrorCode::NONE) && !waited.is_zero());
     assert_eq!(fixture.received().len(), 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_waits_for_the_quota_beyond_its_timeout_unless_it_will_be_resent() {
+    for (acks, state, code) in [
+        (-1, ConnectionState::Open, ErrorCode::NONE),
+        (0, ConnectionState::Closed, ErrorCode::NONE),
+        (-1, ConnectionState::Closed, ErrorCode::NOT_ENOUGH_REPLICAS),
+    ] {
+        let (fixture, connection) = (Fixture::new(), watch::Sender::new(ConnectionState::Open));
+        let mut call = fixture.call(8).with_read_ahead(Some(fixture.backend.read_ahead.reserve(1, 1).await));
+        call.context.caller.connection = Some(connection.subscribe());
+        let change = async {
+            sleep(LATENCY).await;
+            connection.send_replace(state);
+            sleep(2 * DEADLINE_MAX).await;
+        };
+        let request = ProduceRequest { acks, ..request("t") };
+        let (result, ()) = tokio::join!(fixture.respond(&call, request, Duration::ZERO), change);
+        assert_eq!(
+            (result.error_code, fixture.received().len()),
+            (code, 1 + usize::from(code == ErrorCode::NONE))
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

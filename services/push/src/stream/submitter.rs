@@ -476,6 +476,12 @@ impl<'a> Submitter<'a> {
         let _ = self.events.try_send(StreamEvent::Throttled);
     }
 
+    /// Reports that the rate quota has admitted the `announced_batches` with this stream index.
+    pub(super) async fn report_admitted(&mut self, index: u64) {
+        self.notify(StreamEvent::Admitted(index)).await;
+        self.submitted = index + 1;
+    }
+
     /// Makes the responses report the time until the caller is within its rate quota.
     pub(super) async fn report_debts(&self) {
         self.notify(StreamEvent::WholeBatches).await;

@@ -35,6 +35,8 @@ pub(super) enum StreamEvent<'a> {
     Sent(u64, Box<InFlightAppend<'a>>),
     /// The message with this stream index was rejected without being sent to a store. `count` is that of `PushResult`.
     Rejected { index: u64, count: u32, error: PushError },
+    /// The rate quota has admitted the `announced_batches` with this stream index.
+    Admitted(u64),
     /// The reader waits for a rate quota.
     Throttled,
     /// The stream has `whole_batches`.
@@ -176,6 +178,9 @@ impl<'a> Writer<'a> {
             StreamEvent::Rejected { index, count, error } => {
                 let result = PushResult::from(for_stream(MessageResult::failed(error), self.broken));
                 self.results.push(PushStreamResult { index, result: Some(PushResult { count, ..result }) });
+            }
+            StreamEvent::Admitted(index) => {
+                self.results.push(PushStreamResult { index, result: Some(PushResult::default()) });
             }
             StreamEvent::Throttled => self.is_throttled = true,
             StreamEvent::WholeBatches => self.has_whole_batches = true,

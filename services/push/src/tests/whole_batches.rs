@@ -4,6 +4,7 @@ use trunkline_api::batch::RecordBatch;
 use trunkline_api::convert::timestamp;
 use trunkline_api::status::{from_message, metadata_of, overloaded, reason, reason_of};
 use trunkline_api::v1::{BatchRules, Compression, EncodedBatch, PushResult, PushStreamRequest, TopicOptions};
+use trunkline_rpc::{CallContext, Caller};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::policy;
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
@@ -171,6 +172,29 @@ async fn large_record_is_uploaded() {
     let store = cluster.ranked("orders")[0];
     let upload = store.appends().iter().map(|append| append.upload).max().unwrap();
     assert!(store.uploaded(upload) == large.payload[..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn announced_batches_wait_together_and_are_charged_once() {
+    let cluster = Cluster::start().await;
+    let mut limited = policy(&[("alice", Permission::Push, "orders")]);
+    limited.default_quota.bytes_per_second = std::num::NonZeroU64::new(1_000);
+    cluster.server.set_policy(limited);
+    cluster.topics.create("orders");
+    let (caller, started) =
+        (Caller { is_connection: true, ..Caller::new(principal("alice")) }, Instant::now());
+    let context =
+        CallContext { deadline: started + Duration::from_secs(600), trace: None, meter: None, caller };
+    let (requests, mut responses) =
+        cluster.router.open(push_service::PUSH_STREAM, &context, &cluster.server.ctx.process);
+    let empty = PushStreamRequest { whole_batches: true, ..request("orders", AckLevel::Local, &[]) };
+    let announcement = PushStreamRequest { announced_batches: vec![5_000; 2], ..empty.clone() };
+    let batch = PushStreamRequest { batch: Some(encoded(&[message(10_000)])), ..empty };
+    for (request, seconds) in [(&announcement, 0), (&batch, 0), (&batch, 0), (&announcement, 19)] {
+        requests.send(request.clone()).await.unwrap();
+        while responses.next().await.unwrap().unwrap().results.is_empty() {}
+        assert_eq!(started.elapsed().as_secs(), seconds);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,9 @@
 use tokio::time::Instant;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, EncodedBatch, Message, PayloadChunk, PushStreamRequest};
+use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
+use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
 use trunkline_wire::convert::producer;
 
 use super::{LARGE_ACK_TIMEOUT, Reader};
@@ -16,10 +18,17 @@ use crate::stream::submitter::Submission;
 use crate::stream::whole::{StoppedPartitions, WholeBatch};
 use crate::validate;
 
+/// Announced batches wait for the rate quota after this many uncompressed bytes, because their sizes do not bound that number.
+const ANNOUNCED_BYTES_MAX: usize = 64 << 20;
+
 /// The state that such a stream needs besides that of its [`Reader`].
 pub(super) struct WholeBatchReader {
     sequences: Sequences,
     stopped: StoppedPartitions,
+    /// The sizes that were charged in advance for the next batches.
+    announced: std::vec::IntoIter<u64>,
+    /// The uncompressed bytes of the batches since the last announcement. An invalid batch counts as the largest.
+    announced_bytes: usize,
 }
 
 /// A valid batch that has been charged to the rate quota.
@@ -33,7 +42,12 @@ struct Admitted<'a> {
 
 impl WholeBatchReader {
     pub(super) fn new() -> Self {
-        Self { sequences: Sequences::new(), stopped: StoppedPartitions::default() }
+        Self {
+            sequences: Sequences::new(),
+            stopped: StoppedPartitions::default(),
+            announced: Vec::new().into_iter(),
+            announced_bytes: 0,
+        }
     }
 
     /// Sends or rejects the request's batch. An error ends the stream.
@@ -42,6 +56,9 @@ impl WholeBatchReader {
         reader: &mut Reader<'_>,
         request: PushStreamRequest,
     ) -> Result<(), PushError> {
+        if !request.announced_batches.is_empty() && reader.access.caller().is_connection {
+            return self.on_announcement(reader, request.announced_batches).await;
+        }
         let name = reader.apply_settings(&request).map_err(PushError::Invalid)?;
         let is_alone = request.messages.is_empty() && request.large.is_none() && request.chunk.is_none();
         let Some(batch) = request.batch.filter(|_| is_alone) else {
@@ -61,6 +78,20 @@ impl WholeBatchReader {
         }
     }
 
+    /// Waits for the rate quota, and charges `sizes` in advance, so that the principal's other streams keep waiting.
+    async fn on_announcement(&mut self, reader: &mut Reader<'_>, sizes: Vec<u64>) -> Result<(), PushError> {
+        loop {
+            reader.wait_for_rate().await?;
+            if reader.ctx.stream_quotas.admit(reader.access.caller(), sizes.iter().copied()).is_ok() {
+                break;
+            }
+        }
+        (self.announced, self.announced_bytes) = (sizes.into_iter(), 0);
+        reader.submitter.report_admitted(reader.next).await;
+        reader.next += 1;
+        Ok(())
+    }
+
     async fn admit<'a>(
         &mut self,
         reader: &mut Reader<'a>,
@@ -69,11 +100,14 @@ impl WholeBatchReader {
         whole: &WholeBatch,
     ) -> Result<Admitted<'a>, PushError> {
         let (ctx, caller, sequence) = (reader.ctx, reader.access.caller(), batch.producer_sequence);
+        let prepaid = self.announced.next();
+        let is_admitted = prepaid.is_some() && self.announced_bytes < ANNOUNCED_BYTES_MAX;
+        let payer = Caller { is_admitted, ..Caller::new(caller.authentication.clone()) };
         // The stream must not watch a permission that it never had, or the next change of the policy would end it.
         ctx.authorizer.check(caller, Permission::Push, &target.name)?;
         reader.access.check(&target.name)?;
         loop {
-            let mut submission = reader.begin(target, true).await??;
+            let mut submission = reader.begin(target, !is_admitted).await??;
             let (topic, deadline) = (submission.topic, submission.deadline);
             let partition = Chooser::new(ctx, &topic).of_batch(batch.partition)?;
             if whole.is_stopped() {
@@ -95,14 +129,18 @@ impl WholeBatchReader {
             let (checked, large) = match CheckedBatch::admit_whole(
                 &batch,
                 &ctx.stream_quotas,
-                caller,
+                &payer,
                 inline_max,
                 now.wall_ms,
             ) {
                 // Another call has used the rate in the meantime.
                 Err(PushError::OverQuota(_)) => continue,
-                admitted => admitted?,
+                admitted => admitted.inspect_err(|_| self.announced_bytes += DECOMPRESSED_BYTES_MAX)?,
             };
+            if prepaid.is_some() {
+                ctx.stream_quotas.refund(caller, prepaid);
+                self.announced_bytes += checked.uncompressed_bytes();
+            }
             if let Some(key) = key {
                 self.sequences.record(key, batch.producer_sequence + checked.count() as u64);
             }
