@@ -14,7 +14,9 @@ mod topics;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
+use tokio::time::{Instant, timeout};
 use trunkline_api::{Message as _, v1};
+use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_ports::services::ConsumerGroupService;
 use trunkline_rpc::declaration::target;
@@ -28,7 +30,7 @@ use trunkline_types::limits::COORDINATED_BYTES_MAX;
 
 use self::listing::ListingHandler;
 use self::offsets::OffsetHandler;
-use crate::calls::access::{AccessControl, principal_tag};
+use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, deadline};
 use crate::coordinators::Coordinators;
 use crate::error::PopError;
@@ -37,11 +39,15 @@ use crate::subscriptions::SubscriptionHandler;
 
 /// Maximum number of topics that an audit record names.
 const AUDITED_TOPICS_MAX: usize = 10;
+/// A heartbeat or a leave up to this size counts toward no quota.
+const FREE_REQUEST_BYTES_MAX: usize = 4_096;
 
 /// Serves the calls of `ConsumerGroupService`.
 pub(crate) struct ConsumerGroupServer {
     access: Arc<AccessControl>,
     guard: Arc<ClientGuard>,
+    /// Counts the requests and responses of syncs. They have their own rate, so that no other debt prolongs a rebalance.
+    syncs: QuotaTracker,
     coordinators: Arc<Coordinators>,
     offsets: OffsetHandler,
     listings: ListingHandler,
@@ -61,10 +67,12 @@ impl ConsumerGroupServer {
         Self {
             access: access.clone(),
             guard: guard.clone(),
+            syncs: QuotaTracker::new(ctx.map.clone()).for_streams(),
             coordinators: Coordinators::start(
                 ctx.clone(),
                 client.clone(),
                 memory.clone(),
+                guard.clone(),
                 shutdown.clone(),
                 registry,
             ),
@@ -96,6 +104,14 @@ impl ConsumerGroupServer {
         let name = validate::consumer_group("consumer_group", name)?;
         self.access.check_consumer_group(caller, &name)?;
         Ok(name)
+    }
+
+    /// Counts a heartbeat or a leave of `bytes` as a lookup, if it is unusually large.
+    async fn admit_if_large(&self, caller: &Caller, bytes: usize, deadline: Instant) -> Result<(), PopError> {
+        if bytes > FREE_REQUEST_BYTES_MAX {
+            self.guard.admit(caller, Cost::Lookup, bytes as u64, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::authorize`], for a call that only reads. The monitor permission also allows it.
@@ -165,7 +181,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::join(&request)?;
         self.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
-        let response = self.coordinators.join(&name, request, principal_tag(caller), deadline).await?;
+        let response = self.coordinators.join(&name, request, caller, deadline).await?;
+        self.guard.charge(caller, Cost::Change, response.encoded_len() as u64);
         // The permission may have been revoked during the wait.
         self.access.check_consumer_group(caller, &name)?;
         Ok(response)
@@ -179,7 +196,13 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::sync(&request)?;
-        let response = self.coordinators.sync(&name, request, principal_tag(caller), deadline).await?;
+        // After an error, Kafka's clients would start another rebalance.
+        if timeout((deadline - Instant::now()) / 2, self.syncs.wait(caller)).await.is_err() {
+            return Ok(v1::SyncConsumerGroupResponse { pending: true, ..Default::default() });
+        }
+        self.syncs.charge_bytes(caller, request.encoded_len() as u64);
+        let response = self.coordinators.sync(&name, request, caller, deadline).await?;
+        self.syncs.charge_bytes(caller, response.encoded_len() as u64);
         self.access.check_consumer_group(caller, &name)?;
         Ok(response)
     }
@@ -192,7 +215,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::member(request.member.as_ref())?;
-        Ok(self.coordinators.heartbeat(&name, request, principal_tag(caller), deadline).await?)
+        self.admit_if_large(caller, request.encoded_len(), deadline).await?;
+        Ok(self.coordinators.heartbeat(&name, request, caller, deadline).await?)
     }
 
     async fn leave_consumer_group(
@@ -203,7 +227,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::leave(&request)?;
-        Ok(self.coordinators.leave(&name, request, principal_tag(caller), deadline).await?)
+        self.admit_if_large(caller, request.encoded_len(), deadline).await?;
+        Ok(self.coordinators.leave(&name, request, caller, deadline).await?)
     }
 
     async fn commit_offsets(

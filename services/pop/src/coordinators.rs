@@ -17,10 +17,12 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Status, retry, v1};
 use trunkline_cluster::datacenter::is_in_service;
+use trunkline_cluster::guard::ClientGuard;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::MembershipService;
-use trunkline_rpc::{Backoff, Budget, CallContext, Router, trace};
+use trunkline_rpc::{Authentication, Backoff, Budget, CallContext, Caller, Cost, Guard as _, Router, trace};
 use trunkline_runtime::Shutdown;
+use trunkline_types::access::{Principal, PrincipalName};
 use trunkline_types::{ConsumerGroupName, hash64};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forward_member_call_request::Call;
@@ -64,10 +66,12 @@ impl Coordinators {
         ctx: NodeContext,
         offsets: OffsetClient,
         memory: Budget,
+        guard: Arc<ClientGuard>,
         shutdown: Shutdown,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let context = TaskContext::new(ctx.clone(), offsets.clone(), memory, shutdown.clone(), registry);
+        let context =
+            TaskContext::new(ctx.clone(), offsets.clone(), memory, guard, shutdown.clone(), registry);
         let (tasks, peers) = (TaskRegistry::new(context), PeerMonitor::new(ctx.clone()));
         ctx.process.spawn("consumer-group-scan", Scanner::new(tasks.clone(), peers.clone()).run());
         Arc::new(Self { ctx, offsets, shutdown, tasks, peers, routes: RouteCache::default() })
@@ -82,10 +86,10 @@ impl Coordinators {
         &self,
         name: &ConsumerGroupName,
         request: v1::JoinConsumerGroupRequest,
-        principal_tag: u64,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::JoinConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall { request: Call::Join(request), principal_tag, deadline }).await? {
+        match self.run(name, MemberCall::new(Call::Join(request), caller, deadline)).await? {
             Response::Join(response) => Ok(response),
             _ => Err(wrong_response()),
         }
@@ -95,10 +99,10 @@ impl Coordinators {
         &self,
         name: &ConsumerGroupName,
         request: v1::SyncConsumerGroupRequest,
-        principal_tag: u64,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::SyncConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall { request: Call::Sync(request), principal_tag, deadline }).await? {
+        match self.run(name, MemberCall::new(Call::Sync(request), caller, deadline)).await? {
             Response::Sync(response) => Ok(response),
             _ => Err(wrong_response()),
         }
@@ -108,13 +112,10 @@ impl Coordinators {
         &self,
         name: &ConsumerGroupName,
         request: v1::HeartbeatConsumerGroupRequest,
-        principal_tag: u64,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::HeartbeatConsumerGroupResponse, Status> {
-        match self
-            .run(name, MemberCall { request: Call::Heartbeat(request), principal_tag, deadline })
-            .await?
-        {
+        match self.run(name, MemberCall::new(Call::Heartbeat(request), caller, deadline)).await? {
             Response::Heartbeat(response) => Ok(response),
             _ => Err(wrong_response()),
         }
@@ -124,10 +125,10 @@ impl Coordinators {
         &self,
         name: &ConsumerGroupName,
         request: v1::LeaveConsumerGroupRequest,
-        principal_tag: u64,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::LeaveConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall { request: Call::Leave(request), principal_tag, deadline }).await? {
+        match self.run(name, MemberCall::new(Call::Leave(request), caller, deadline)).await? {
             Response::Leave(response) => Ok(response),
             _ => Err(wrong_response()),
         }
@@ -152,6 +153,15 @@ impl Coordinators {
                 return Err(status::unavailable(reason::UNREACHABLE, message));
             }
         }
+    }
+
+    /// Runs a call from another server. A join waits for the rate quota here too, because this server counts the saves.
+    async fn run_forwarded(&self, name: &ConsumerGroupName, call: MemberCall) -> Reply {
+        if let (Call::Join(_), Some(payer)) = (&call.request, &call.payer) {
+            let caller = Caller::new(Authentication::Principal(payer.clone()));
+            self.tasks.context().guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
+        }
+        self.tasks.call(name, call, None).await
     }
 
     async fn forward_or_acquire(
@@ -215,6 +225,8 @@ impl Coordinators {
             fencing_token: route.token,
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
             principal_tag: call.principal_tag,
+            principal: call.payer.as_ref().map(|payer| payer.name().to_string()).unwrap_or_default(),
+            is_superuser: call.payer.as_ref().is_some_and(|payer| payer.is_superuser()),
             call: Some(call.request.clone()),
         };
         let (peer, options) = (LivenessWatch::peer(to), trace::call_options(call.deadline));
@@ -253,8 +265,10 @@ impl MembershipService for Coordinators {
         let deadline =
             context.deadline.min(Instant::now() + Duration::from_millis(forwarded.timeout_ms.into()));
         let reply = if forwarded.node == self.ctx.identity.node.0 {
-            let call = MemberCall { request, principal_tag: forwarded.principal_tag, deadline };
-            self.tasks.call(&name, call, None).await
+            let payer = PrincipalName::new(forwarded.principal).ok();
+            let payer = payer.map(|name| Arc::new(Principal::new(name, forwarded.is_superuser)));
+            let call = MemberCall { request, principal_tag: forwarded.principal_tag, payer, deadline };
+            self.run_forwarded(&name, call).await
         } else {
             Err(Unanswered::Retry(None))
         };

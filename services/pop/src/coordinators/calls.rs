@@ -1,6 +1,7 @@
 //! The calls of members, and those of them that wait at one group coordinator.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -8,10 +9,12 @@ use tokio::time::Instant;
 use trunkline_api::v1::{self, GroupError};
 use trunkline_api::{Code, Status};
 use trunkline_delivery::group_coordinator::{self, CallId};
-use trunkline_rpc::Reservation;
+use trunkline_rpc::{Caller, Reservation};
+use trunkline_types::access::Principal;
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
 
+use crate::calls::access::principal_tag;
 use crate::positions::route::Route;
 
 /// How long before its deadline a call gets `pending`. That response may have to wait for a save.
@@ -22,7 +25,15 @@ const PENDING_MARGIN: Duration = Duration::from_secs(1);
 pub(super) struct MemberCall {
     pub(super) request: Call,
     pub(super) principal_tag: u64,
+    /// The principal toward whose rate quota the resulting saves count.
+    pub(super) payer: Option<Arc<Principal>>,
     pub(super) deadline: Instant,
+}
+
+impl MemberCall {
+    pub(super) fn new(request: Call, caller: &Caller, deadline: Instant) -> Self {
+        Self { request, principal_tag: principal_tag(caller), payer: caller.principal().cloned(), deadline }
+    }
 }
 
 /// The reason why a call has no response.
@@ -196,11 +207,8 @@ mod tests {
             let mut calls = WaitingCalls::default();
             let receivers = growths.map(|growth| {
                 let request = Call::Join(v1::JoinConsumerGroupRequest::default());
-                let call = MemberCall {
-                    request,
-                    principal_tag: 0,
-                    deadline: Instant::now() + Duration::from_secs(9),
-                };
+                let call =
+                    MemberCall::new(request, &Caller::UNRESTRICTED, Instant::now() + Duration::from_secs(9));
                 let (sender, receiver) = ReplySender::new(&call, memory.force_reserve(0, 0, 1));
                 let call = calls.add(sender);
                 if let Some(growth) = growth {

@@ -53,7 +53,7 @@ impl TaskRegistry {
         let inbox = self.find_or_start(name, acquisition).ok_or(Unanswered::Retry(None))?;
         let ((sender, receiver), deadline) = (ReplySender::new(&call, memory), call.deadline);
         let exchange = async move {
-            inbox.send((call.request, sender)).await.ok()?;
+            inbox.send((call, sender)).await.ok()?;
             receiver.await.ok()
         };
         match timeout_at(deadline, exchange).await {

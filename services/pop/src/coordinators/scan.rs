@@ -168,6 +168,6 @@ async fn acquire(
 ) -> bool {
     // A heartbeat without a member changes nothing, and is answered when the acquisition has succeeded.
     let request = Call::Heartbeat(v1::HeartbeatConsumerGroupRequest::default());
-    let call = MemberCall { request, principal_tag: acquisition.owner, deadline };
+    let call = MemberCall { request, principal_tag: acquisition.owner, payer: None, deadline };
     Instant::now() < deadline && tasks.call(name, call, Some(acquisition)).await.is_ok()
 }

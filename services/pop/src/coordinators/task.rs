@@ -1,5 +1,6 @@
 //! The task that acquires one consumer group and drives its [`GroupCoordinator`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -10,17 +11,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use trunkline_api::Code;
+use trunkline_api::{Code, Message as _};
 use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_cluster::guard::ClientGuard;
 use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{Budget, Reservation};
+use trunkline_rpc::{Authentication, Budget, Caller, Cost, Guard as _, Reservation};
 use trunkline_runtime::Shutdown;
 use trunkline_types::ConsumerGroupName;
 use trunkline_types::limits::CLOCK_JUMP_MAX;
 use trunkline_wire::internal::forward_member_call_request::Call;
 
-use super::calls::{Growth, ReplySender, Unanswered, WaitingCalls};
+use super::calls::{Growth, MemberCall, ReplySender, Unanswered, WaitingCalls};
 use super::ownership::{Acquisition, Ownership};
 use crate::positions::offsets::OffsetClient;
 
@@ -32,13 +34,14 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 /// The bytes that a task counts in addition to the name and the membership.
 const TASK_OVERHEAD_BYTES: usize = 16 * 1_024;
 
-pub(super) type Command = (Call, ReplySender);
+pub(super) type Command = (MemberCall, ReplySender);
 
 /// The state that all tasks share.
 pub(super) struct TaskContext {
     pub(super) ctx: NodeContext,
     pub(super) offsets: OffsetClient,
     pub(super) memory: Budget,
+    pub(super) guard: Arc<ClientGuard>,
     pub(super) shutdown: Shutdown,
     pub(super) running: Gauge,
     rebalances: Counter,
@@ -50,11 +53,12 @@ impl TaskContext {
         ctx: NodeContext,
         offsets: OffsetClient,
         memory: Budget,
+        guard: Arc<ClientGuard>,
         shutdown: Shutdown,
         registry: &mut Registry,
     ) -> Self {
         let (running, rebalances, expired_members) = Default::default();
-        let context = Self { ctx, offsets, memory, shutdown, running, rebalances, expired_members };
+        let context = Self { ctx, offsets, memory, guard, shutdown, running, rebalances, expired_members };
         let to = registry.sub_registry_with_prefix("pop");
         to.register(
             "coordinated_consumer_groups",
@@ -106,6 +110,8 @@ struct Task<'a> {
     /// Time 0 of `machine`.
     origin: Instant,
     saves: u64,
+    /// The sender of the last join, sync or leave. Each save counts toward its rate quota, even if it has cancelled its call.
+    payer: Caller,
     confirmed_at: Instant,
     /// At most one save and one confirmation.
     requests: FuturesUnordered<BoxFuture<'a, Result<Completed, Unanswered>>>,
@@ -130,6 +136,7 @@ impl<'a> Task<'a> {
             machine: GroupCoordinator::new(membership, 0),
             origin: Instant::now(),
             saves: 0,
+            payer: Caller::UNRESTRICTED,
             confirmed_at,
             requests: FuturesUnordered::new(),
             responses: Vec::new(),
@@ -163,8 +170,12 @@ impl<'a> Task<'a> {
                     self.machine.saved(now_ms);
                 }
             }
-            for (request, sender) in commands.drain(..) {
-                may_have_resized |= !matches!(request, Call::Heartbeat(_));
+            for (MemberCall { request, payer, .. }, sender) in commands.drain(..) {
+                if !matches!(request, Call::Heartbeat(_)) {
+                    may_have_resized = true;
+                    self.payer =
+                        Caller::new(payer.map_or(Authentication::Disabled, Authentication::Principal));
+                }
                 let call = calls.add(sender);
                 if let Some(growth) = self.handle(now_ms, call, request) {
                     calls.record_growth(call, growth);
@@ -240,6 +251,8 @@ impl<'a> Task<'a> {
                 Effect::Respond(call, response) => self.responses.push((call, response)),
                 Effect::Save(membership) => {
                     self.saves += 1;
+                    let bytes = ownership.name.as_str().len() + membership.encoded_len();
+                    self.context.guard.charge(&self.payer, Cost::Change, bytes as u64);
                     self.start(ownership.save(self.saves, membership), true);
                 }
                 Effect::GenerationStarted => {

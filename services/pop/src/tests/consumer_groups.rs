@@ -175,6 +175,10 @@ async fn offsets_need_permissions_on_both_names() {
 
 /// Joins "g" as a new member.
 async fn join(cluster: &TestCluster) -> Result<v1::JoinConsumerGroupResponse, Status> {
+    join_at(cluster, "nyc").await
+}
+
+async fn join_at(cluster: &TestCluster, at: &str) -> Result<v1::JoinConsumerGroupResponse, Status> {
     let properties = v1::MemberProperties {
         session_timeout_ms: 60_000,
         rebalance_timeout_ms: 60_000,
@@ -187,7 +191,7 @@ async fn join(cluster: &TestCluster) -> Result<v1::JoinConsumerGroupResponse, St
         properties: Some(properties),
         ..Default::default()
     };
-    cluster.call("nyc", service::JOIN_CONSUMER_GROUP, &request, TIMEOUT).await
+    cluster.call(at, service::JOIN_CONSUMER_GROUP, &request, TIMEOUT).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,6 +246,28 @@ async fn lag_counts_the_retained_messages_after_an_offset() {
     assert_eq!(list(&cluster, "").await.unwrap(), [("g".to_owned(), Some(2))]);
     let series = r#"consumer_group_lag_messages{topic="t",active="true",consumer_group="g"}"#;
     assert_eq!(cluster.metric("nyc", series), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_assignment_delays_further_syncs_and_the_joins_at_every_server() {
+    let mut cluster = with_topics().await;
+    let mut limited = policy(&[("alice", Group, "")]);
+    limited.default_quota.bytes_per_second = NonZeroU64::new(1_000);
+    cluster.set_policy(&limited);
+    cluster.act_as(principal("alice"));
+    let v1::JoinConsumerGroupResponse { member_id, generation, .. } = join(&cluster).await.unwrap();
+    let request = v1::SyncConsumerGroupRequest {
+        consumer_group: "g".to_owned(),
+        assignments: [(member_id.clone(), vec![1_u8; 100_000].into())].into(),
+        member: Some(v1::MemberIdentity { member_id, generation, ..Default::default() }),
+    };
+    for expected in [(100_000, false), (0, true)] {
+        let response = cluster.call("mci", service::SYNC_CONSUMER_GROUP, &request, TIMEOUT).await.unwrap();
+        assert_eq!((response.assignment.len(), response.pending), expected);
+    }
+    for at in ["nyc", "sea"] {
+        assert!(status::throttle_delay(&join_at(&cluster, at).await.unwrap_err()).is_some(), "{at}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
