@@ -188,6 +188,10 @@ impl Backup {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            if self.client.wait_for_quota(&error).await {
+                retry_until = None;
+                continue;
+            }
             attempts[endpoint] += 1;
             // An upload can take any time, so the deadline starts at the first failure.
             let deadline = *retry_until.get_or_insert_with(|| self.client.deadline(DEADLINE_MAX));

@@ -34,11 +34,11 @@ impl<Q> Declaration<Q> {
 
     /// Creates a declaration.
     ///
-    /// A unary method of [`CallClass::Other`] that tenants can call has a [`Cost`]: it is a change if every call is
+    /// A unary method of [`CallClass::Other`] that needs a permission has a [`Cost`]: it is a change if every call is
     /// audited, and otherwise a lookup. The handlers of the other classes count their messages instead.
     pub const fn new(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
         let cost = match (&needs, limits.class, &audit) {
-            (Needs::Listener | Needs::Cluster(_), _, _) => None,
+            (Needs::Listener, _, _) => None,
             (_, CallClass::Other, Audit::Denials) => Some(Cost::Lookup),
             (_, CallClass::Other, _) => Some(Cost::Change),
             _ => None,
@@ -132,7 +132,7 @@ pub enum Needs<Q> {
     /// Nothing beyond the listener's own check. The client listener accepts every principal with a grant, the admin
     /// listener only administrators, and an internal listener the roles in the role table.
     Listener,
-    /// A [cluster-wide](Permission::is_cluster_wide) permission. The calls count toward no quota.
+    /// A [cluster-wide](Permission::is_cluster_wide) permission.
     Cluster(Permission),
     /// The permission on the topic that the function returns. The function can also reject an invalid request. Only for
     /// unary methods.

@@ -2,7 +2,7 @@
 //!
 //! Reading needs the backup permission. Restoring needs admin, because it can name any principal as the owner of a webhook.
 //! Every call is idempotent. The calls look topics up at the voters, because the topic resolver hides a topic until its
-//! restore is complete. They count toward no quota.
+//! restore is complete. They count toward the caller's rate quota, but no quota of a prefix rejects them.
 //!
 //! - `save` reads subscriptions, producer state and messages.
 //! - `restore` writes them to a new topic.
@@ -19,7 +19,7 @@ mod topic;
 
 use std::sync::Arc;
 
-use trunkline_api::v1;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::services::BackupService;
@@ -73,6 +73,10 @@ impl BackupServer {
     }
 }
 
+fn sizes(messages: &[v1::SavedMessage]) -> impl Iterator<Item = u64> {
+    messages.iter().map(|saved| saved.encoded_len() as u64)
+}
+
 fn name_of(reference: Option<&v1::TopicReference>) -> &str {
     reference.map_or("", |reference| &reference.name)
 }
@@ -119,8 +123,9 @@ impl BackupService for BackupServer {
         reading(Limits::BULK_READ, Audit::Denials);
     const GET_TOPIC_RANGE: Declaration<v1::GetTopicRangeRequest> =
         reading(Limits::SHORT, Audit::Target(|r| target("topic", name_of(r.topic.as_ref()))));
+    // The handlers that transfer messages count those instead.
     const READ_SAVED_MESSAGES: Declaration<v1::ReadSavedMessagesRequest> =
-        reading(Limits::BULK_READ, Audit::Denials);
+        Declaration::without_cost(Limits::BULK_READ, Needs::Cluster(Permission::Backup), Audit::Denials);
     const BEGIN_RESTORE: Declaration<v1::BeginRestoreRequest> =
         admin(Limits::SHORT, Audit::Target(begin_restore_target));
     const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> =
@@ -128,7 +133,8 @@ impl BackupService for BackupServer {
     const RESTORE_OFFSETS: Declaration<v1::RestoreOffsetsRequest> =
         admin(Limits::SHORT, Audit::Target(restore_offsets_target));
     const RESTORE_PRODUCERS: Declaration<v1::RestoreProducersRequest> = admin(Limits::SHORT, Audit::Denials);
-    const RESTORE_MESSAGES: Declaration<v1::RestoreMessagesRequest> = admin(Limits::SHORT, Audit::Denials);
+    const RESTORE_MESSAGES: Declaration<v1::RestoreMessagesRequest> =
+        Declaration::without_cost(Limits::SHORT, Needs::Cluster(Permission::Admin), Audit::Denials);
     const RESTORE_LARGE_MESSAGE: Declaration<v1::RestoreLargeMessageRequest> =
         admin(Limits::SHORT, Audit::Denials);
     const FINISH_RESTORE: Declaration<v1::FinishRestoreRequest> =
@@ -171,7 +177,10 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::ReadSavedMessagesRequest,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        self.saver.messages(&context.caller, request, validate::deadline(&context)).await
+        self.access.check_rate(&context.caller)?;
+        let response = self.saver.messages(&context.caller, request, validate::deadline(&context)).await?;
+        self.access.charge(&context.caller, sizes(&response.messages));
+        Ok(response)
     }
 
     async fn begin_restore(
@@ -211,6 +220,8 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreMessagesRequest,
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
+        self.access.check_rate(&context.caller)?;
+        self.access.charge(&context.caller, sizes(&request.messages));
         self.restorer.messages(&context.caller, request, validate::deadline(&context)).await
     }
 
@@ -229,7 +240,7 @@ impl BackupService for BackupServer {
         responses: Responder<v1::RestoreLargeMessageResponse>,
     ) -> Result<(), PopError> {
         // The other calls are authorized one by one. This one lasts as long as its client takes to send the chunks.
-        let restore = self.restorer.large_message(&context, requests);
+        let restore = self.restorer.large_message(&self.access, &context, requests);
         let next_id = self.access.while_permitted(&context.caller, Permission::Admin, restore).await?.0;
         let sent = responses.send(&v1::RestoreLargeMessageResponse { next_id }).await;
         sent.map_err(|_| PopError::ClientDisconnected)

@@ -107,7 +107,8 @@ impl LogService for LogServer {
         }
         let named = Vec::from_iter(queries.iter().map(|query| (query.topic.as_str(), query.partition)));
         let check = |topic: &TopicName| self.check_visible(caller, topic);
-        let mut targets = targets::resolve(&self.topics, &named, &check, deadline).await;
+        // The router has counted this call as a lookup.
+        let mut targets = targets::resolve(&self.topics, &named, &check, &|| (), deadline).await;
         for (query, target) in queries.iter().zip(&mut targets) {
             if matches!(query.kind(), v1::IdQueryKind::Timestamp | v1::IdQueryKind::HighestTimestamp)
                 && let Ok(found) = &*target

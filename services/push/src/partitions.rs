@@ -66,7 +66,13 @@ impl Target {
     ) -> Result<TopicInfo, PushError> {
         let (name, number) = (&self.name, self.partition_max.unwrap_or(0));
         let prevents_creation = number > 0 && !self.require_topic && ctx.topics.may_create(name, caller);
-        match ctx.topics.for_push(name, caller, self.require_topic || prevents_creation, deadline).await {
+        let found =
+            ctx.topics.for_push(name, caller, self.require_topic || prevents_creation, deadline).await;
+        if matches!(found, Err(LookupError::NotFound(_) | LookupError::CreationDenied { .. })) {
+            // A quorum has confirmed this, and the messages will be refunded.
+            ctx.quotas.charge(caller, [0]);
+        }
+        match found {
             Err(LookupError::NotFound(_)) if prevents_creation => {
                 let problem = format!(
                     "partition is {number}, but there is no topic {name}, and a push creates only partition 0; \

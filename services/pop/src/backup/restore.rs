@@ -37,6 +37,7 @@ use trunkline_wire::internal::ChunkedPayload;
 use super::gaps;
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
+use crate::calls::access::AccessControl;
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::ownership::owner_name;
@@ -235,9 +236,11 @@ impl Restorer {
     /// The chunks are passed on as they arrive, so the client must send them again if the store fails.
     pub(super) async fn large_message(
         &self,
+        access: &AccessControl,
         context: &CallContext,
         mut requests: Receiver<v1::RestoreLargeMessageRequest>,
     ) -> Result<MessageId, PopError> {
+        access.check_rate(&context.caller)?;
         let first = next_request(&mut requests).await?;
         let reference = with_id(first.topic.as_ref())?;
         let RestoredMessage { id, waiting, stored, large } =
@@ -252,6 +255,7 @@ impl Restorer {
             return Ok(next_id);
         }
         let (store, mut upload) = self.open_upload(found.partition_id, &payload).await?;
+        access.charge(&context.caller, [content_bytes(&records[&id].content) + payload.bytes]);
         let (mut chunk, mut whole) = (first.chunk, Checksum::default());
         for index in 0..payload.count() {
             if index > 0 || chunk.is_empty() {

@@ -169,6 +169,7 @@ impl AccessControl {
     }
 
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
+    /// Charges the lookup of a topic or subscription that is missing.
     pub(crate) async fn while_consuming<T>(
         &self,
         caller: &Caller,
@@ -186,7 +187,11 @@ impl AccessControl {
             denied = self.authorizer.revoked(caller, Permission::Consume, topic) => {
                 Err(AccessError::Revoked(Box::new(denied)).into())
             }
-            result = call => result,
+            result = call => result.inspect_err(|error| {
+                if matches!(error, PopError::NoTopic(_) | PopError::NoSubscription(..)) {
+                    self.charge_lookup(caller);
+                }
+            }),
         }
     }
 
@@ -284,6 +289,11 @@ impl AccessControl {
     /// Counts the messages of a unary call, with these sizes in bytes, toward the rate quota of `caller`.
     pub(crate) fn charge(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
         self.quotas.charge(caller, sizes);
+    }
+
+    /// Counts a reader's lookup that needs a quorum, such as that of a missing topic, as one empty message.
+    pub(crate) fn charge_lookup(&self, caller: &Caller) {
+        self.quotas.charge(caller, [0]);
     }
 
     /// Counts `bytes` of a unary call that belong to no message toward the rate quota of `caller`.

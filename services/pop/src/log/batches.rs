@@ -2,6 +2,7 @@
 
 mod response;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ impl BatchReader<'_> {
         let named =
             Vec::from_iter(request.partitions.iter().map(|read| (read.topic.as_str(), read.partition)));
         let check = |topic: &TopicName| self.access.check(caller, Permission::Consume, topic);
-        let targets = targets::resolve(self.topics, &named, &check, self.deadline).await;
+        let charge = || self.access.charge_lookup(caller);
+        let targets = targets::resolve(self.topics, &named, &check, &charge, self.deadline).await;
         let mut response = Response::new(request, targets, self.room(request), self.context.meter.clone());
 
         self.read_bounds(&mut response).await;
@@ -146,6 +148,9 @@ impl BatchReader<'_> {
     async fn confirm_starts(&self, response: &mut Response) {
         let ahead = response.ahead();
         let targets = Vec::from_iter(ahead.iter().map(|(_, target)| target));
+        for _topic in BTreeSet::from_iter(targets.iter().map(|target| &target.name)) {
+            self.access.charge_lookup(&self.context.caller);
+        }
         let ranges = Box::pin(Ranges::find(self.topics, targets, true, self.deadline)).await;
         for (index, target) in &ahead {
             response.add_confirmed(*index, ranges.of(target));

@@ -15,6 +15,9 @@ use crate::reading::partitions::CONCURRENCY_MAX;
 /// Checks the caller's permission on a topic.
 type Check<'a> = dyn Fn(&TopicName) -> Result<(), AccessError> + Sync + 'a;
 
+/// Charges the caller for a lookup that this datacenter cannot answer alone.
+type Charge<'a> = dyn Fn() + Sync + 'a;
+
 /// A partition that exists.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
@@ -29,6 +32,7 @@ pub(super) async fn resolve(
     topics: &TopicResolver,
     named: &[(&str, u32)],
     check: &Check<'_>,
+    charge: &Charge<'_>,
     deadline: Instant,
 ) -> Vec<Result<Target, Status>> {
     let mut highest = BTreeMap::<&str, u32>::new();
@@ -39,7 +43,7 @@ pub(super) async fn resolve(
     for round in highest.chunks(CONCURRENCY_MAX) {
         let mut lookups = Vec::new();
         for &(name, number) in round {
-            lookups.push(find(topics, name, number, check, deadline));
+            lookups.push(find(topics, name, number, check, charge, deadline));
         }
         let results = join_all(lookups).await;
         found.extend(round.iter().map(|&(name, _)| name).zip(results));
@@ -59,12 +63,26 @@ async fn find(
     name: &str,
     highest: u32,
     check: &Check<'_>,
+    charge: &Charge<'_>,
     deadline: Instant,
 ) -> Result<(TopicName, TopicId, PartitionCount), Status> {
     let name = TopicName::new(name).map_err(|problem| status::not_found(format!("topic {problem}")))?;
     check(&name).map_err(PopError::from)?;
     let missing = || PopError::NoTopic(name.clone());
-    let topic = topics.resolve(&name, deadline).await?.ok_or_else(missing)?;
+    let mut topic = topics.cached(&name).await;
+    if topic.is_none() {
+        topic = topics.find_unconfirmed(&name, deadline).await;
+    }
+    if topic.is_none() {
+        charge();
+        topic = topics.confirm(&name, deadline).await?;
+    }
+    let topic = topic.ok_or_else(missing)?;
+    let count = topics.partition_count(&name, topic, deadline).await?.ok_or_else(missing)?;
+    if highest < count.get() {
+        return Ok((name, topic, count));
+    }
+    charge();
     if let Err(error) = topics.partition_id(&name, topic, "partition", Some(highest), deadline).await
         && error.code() != Code::FailedPrecondition
     {

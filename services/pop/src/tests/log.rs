@@ -180,6 +180,23 @@ async fn content_needs_the_consume_permission_also_after_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lookups_that_need_a_quorum_count_toward_the_rate_quota() {
+    for (topic, partition, from) in [("missing", 0, 1), ("t", 7, 1), ("t", 0, 99)] {
+        let mut cluster = TestCluster::new().await;
+        cluster.topics.push("t", 1);
+        let mut limited = policy(&[("alice", Consume, "")]);
+        limited.default_quota.bytes_per_second = std::num::NonZeroU64::new(10);
+        cluster.set_policy(&limited);
+        cluster.act_as(principal("alice"));
+        let mut request = request(&[from], 0);
+        (request.partitions[0].topic, request.partitions[0].partition) = (topic.to_owned(), partition);
+        assert!(read(&cluster, &request).await[0].error.is_some());
+        let error = cluster.call("nyc", log_service::READ_BATCHES, &request, TIMEOUT).await.unwrap_err();
+        assert!(status::throttle_delay(&error).is_some(), "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn rate_quota_limits_and_then_rejects_reads() {
     let mut cluster = TestCluster::new().await;
     cluster.topics.push("t", 100);

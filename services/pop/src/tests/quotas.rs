@@ -265,3 +265,25 @@ async fn read_is_charged_for_decompressing_a_batch() {
         read_one().await.expect("the batch is cached");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn saved_and_restored_messages_count_toward_the_rate() {
+    let (mut cluster, timeout) = (TestCluster::new().await, Duration::from_secs(10));
+    let topic_id = cluster.topics.create("t").0;
+    cluster.topics.push("t", 100);
+    let mut limited = policy(&[("alice", Permission::Admin, "")]);
+    limited.default_quota = ten_per_second();
+    cluster.set_policy(&limited);
+    cluster.act_as(principal("alice"));
+    let topic = Some(v1::TopicReference { name: "t".to_owned(), topic_id, partition: 0 });
+    let read =
+        v1::ReadSavedMessagesRequest { topic: topic.clone(), from: 1, last_id: 100, ..Default::default() };
+    let save = || cluster.call("nyc", v1::backup_service::READ_SAVED_MESSAGES, &read, timeout);
+    let messages = save().await.unwrap().messages;
+    assert!(is_exceeded(&save().await));
+    // Another server counts separately. It charges the messages before it finds that the topic is not being restored.
+    let request = v1::RestoreMessagesRequest { topic, messages, ..Default::default() };
+    let restore = || cluster.call("sea", v1::backup_service::RESTORE_MESSAGES, &request, timeout);
+    assert!(!is_exceeded(&restore().await));
+    assert!(is_exceeded(&restore().await));
+}
