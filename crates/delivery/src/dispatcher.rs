@@ -37,7 +37,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `diagnosis` | Observations for operators, and the reason for a stall. They never affect delivery. |
-//! | `response` | Selects the messages of a Pop response. |
+//! | `response` | Selects the messages of a Pop response, and those that become dead letters. |
 //! | `settlement` | Validates and applies acks, nacks, releases and deadline extensions. |
 //! | `messages` | Groups the components whose state refers to message IDs. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
@@ -94,7 +94,7 @@ use crate::position::{AckSummary, StoredErrors};
 use diagnosis::Activity;
 use messages::MessageState;
 use prefetch::ReadNeed;
-use response::Response;
+use response::{Response, start_dead_letters};
 use settlement::Settlement;
 use waiting::{Blocked, WaitingPops};
 
@@ -316,9 +316,16 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     /// Returns whether the dispatcher has no work in progress, so that stopping it would neither lose an
-    /// acknowledgement nor cause an early redelivery.
+    /// acknowledgement nor cause an early redelivery or a late dead letter.
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.messages.ledger.is_idle()
+        !self.needs_messages() && !self.policy().dead_letters_ttl_expired && self.messages.ledger.is_idle()
+    }
+
+    /// Returns whether a Pop or a dead letter is waiting, so that reads must continue.
+    pub fn needs_messages(&self) -> bool {
+        self.has_waiting()
+            || self.messages.must_read_new()
+            || self.messages.ledger.outstanding().has_undeliverable()
     }
 
     /// Returns whether a commit is in flight, or changes are waiting for the next one.
@@ -356,13 +363,12 @@ impl<M: Payload> Dispatcher<M> {
     /// Frees memory by dropping the messages that the dispatcher has read from the stores. They are read again when
     /// needed.
     ///
-    /// If a Pop is waiting, only messages that were already delivered are dropped, because that Pop may need the
-    /// others.
+    /// While it [needs messages](Self::needs_messages), it drops only those that were already delivered.
     pub fn evict(&mut self) {
-        if self.waiting.is_empty() {
-            self.messages.prefetcher.evict_all();
-        } else {
+        if self.needs_messages() {
             self.messages.prefetcher.evict_delivered();
+        } else {
+            self.messages.prefetcher.evict_all();
         }
     }
 
@@ -514,7 +520,14 @@ impl<M: Payload> Dispatcher<M> {
             Phase::Releasing => {}
         }
         let (is_releasing, is_lingering) = (self.phase == Phase::Releasing, self.linger_until_ms.is_some());
-        let missing = if is_releasing || is_lingering { None } else { self.serve(now_ms, effects) };
+        let evicted = if is_releasing { None } else { start_dead_letters(now_ms, &mut self.messages) };
+        let is_serving = !is_releasing && !is_lingering && self.has_waiting();
+        let missing = if is_serving {
+            // A response can pass over messages that need a dead letter.
+            self.serve(now_ms, effects).or(start_dead_letters(now_ms, &mut self.messages))
+        } else {
+            evicted
+        };
 
         let MessageState { ledger, prefetcher, reservations, .. } = &mut self.messages;
         if ledger.is_immediate() && is_releasing {
@@ -545,15 +558,15 @@ impl<M: Payload> Dispatcher<M> {
         let (messages, mut missing) = (&mut self.messages, None);
         // Once an ordinary Pop is blocked, all later ordinary Pops are blocked for the same reason.
         let mut exhausted: Option<Blocked> = None;
-        self.waiting.serve(|pop, has_redeliveries| {
+        self.waiting.serve(|pop, has_redeliveries, reads_started| {
             let is_ordinary = !has_redeliveries
                 && pop.shard.is_none()
                 && !messages.ledger.outstanding().has_own(&pop.into());
             if is_ordinary && let Some(blocked) = exhausted {
                 return Err(blocked);
             }
-            let response =
-                Response::build(pop, has_redeliveries, now_ms, messages).inspect_err(|&blocked| {
+            let response = Response::build(pop, has_redeliveries, reads_started, now_ms, messages)
+                .inspect_err(|&blocked| {
                     if let Blocked::Evicted(id) = blocked {
                         missing.get_or_insert(id);
                     }
@@ -573,7 +586,9 @@ impl<M: Payload> Dispatcher<M> {
             return ReadNeed::Nothing;
         }
         let MessageState { ledger, prefetcher, .. } = &self.messages;
-        prefetcher.need(ledger, self.has_waiting(), self.waiting.check_at(prefetcher.reads()))
+        let check_at_ms =
+            self.waiting.check_at(prefetcher.reads(), ledger.outstanding().ready().has_failing());
+        prefetcher.need(ledger, self.has_waiting() || self.messages.must_read_new(), check_at_ms)
     }
 
     /// Holds back the waiting Pops until `until_ms` or the next event, if the read of this step has skipped messages

@@ -594,6 +594,8 @@ pub const EARLIER_FILTERS_MAX: usize = 8;
 pub const EARLIER_FILTERS_TOTAL_MAX: usize = 2_048;
 /// Maximum number of deleted subscriptions of one topic whose redrives a position group remembers.
 pub const DELETED_WITH_REDRIVES_MAX: usize = 16;
+/// The number of failed attempts after which a message no longer precedes the later messages of other keys.
+pub const IN_ORDER_ATTEMPTS_MAX: u32 = 3;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum length of the error text of a nack.

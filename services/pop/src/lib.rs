@@ -93,7 +93,7 @@ use reading::ReadHandler;
 use reading::fetching::FetchHandler;
 use reading::starts::StartResolver;
 use routing::DispatchRouter;
-use routing::webhook_scan::WebhookScanner;
+use routing::orphan_scan::OrphanScanner;
 use service::{PeerServer, PopServer};
 use stores::StoreClient;
 use stores::memory::MemoryBudget;
@@ -251,7 +251,7 @@ fn into_service(
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
-    WebhookScanner::start(&dispatch);
+    OrphanScanner::start(&dispatch);
     let log = LogServer::new(&public.access, &public.reader, &public.fetcher.peers, &public.pacer)
         .into_router(guard.clone());
     Service {

@@ -148,7 +148,7 @@ pub(crate) struct ListFilter<'a> {
     pub(crate) consumer: &'a str,
     /// Makes the read linearizable.
     pub(crate) confirmed: bool,
-    pub(crate) webhooks_only: bool,
+    pub(crate) with_background_work: bool,
 }
 
 /// Subscriptions of one position group.
@@ -511,7 +511,7 @@ impl PositionClient {
                 after_consumer,
                 min_index: self.changes.listing_index(group),
                 confirmed: filter.confirmed,
-                webhooks_only: filter.webhooks_only,
+                with_background_work: filter.with_background_work,
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;

@@ -5,8 +5,8 @@
 
 pub(crate) mod forwarding;
 pub(crate) mod liveness;
+pub(crate) mod orphan_scan;
 pub(crate) mod route_cache;
-pub(crate) mod webhook_scan;
 
 use std::sync::Arc;
 use std::time::Duration;

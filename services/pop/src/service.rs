@@ -240,7 +240,7 @@ impl PopService for PopServer {
             let op = if delay.is_some_and(|ms| ms > 0) { AckOp::NackAndCommit } else { AckOp::Nack };
             Ok(op(tokens
                 .into_iter()
-                .map(|token| Nack { token, delay_ms: delay, error: error.clone() })
+                .map(|token| Nack { error: error.clone(), ..Nack::new(token, delay) })
                 .collect()))
         };
         self.deliveries.run_ack_op(&subscriber, deadline, nack).await.map(|_| v1::NackResponse {})

@@ -1,7 +1,7 @@
 //! The parts of webhooks that all subscriptions of a server share: the allowed destinations, the limits and the metrics.
 //!
 //! A subscription's dispatcher runs the sender of its webhook (`worker::webhook`), which posts to an [`endpoint`].
-//! `routing::webhook_scan` makes sure that every such subscription has a dispatcher.
+//! `routing::orphan_scan` makes sure that every such subscription has a dispatcher.
 
 pub(crate) mod destinations;
 pub(crate) mod endpoint;

@@ -162,6 +162,10 @@ impl Worker {
     pub(crate) async fn run(mut self: Box<Self>, registration: Registration) {
         let shutdown = self.subscription.context.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
+        // Dead letters do not wait for a call.
+        if self.dispatcher.needs_messages() {
+            self.step(Event::Time);
+        }
         let mut timer = pin!(tokio::time::sleep_until(self.wake_at()));
         while !self.ownership.has_ended() {
             let wake = self.wake_at();
@@ -534,6 +538,8 @@ impl Worker {
         self.ownership.record_revision(current.revision);
         self.dead_letters.configure(&self.subscription, current);
         self.renewal.configure(current);
+        // Messages may now be out of attempts.
+        self.step(Event::Time);
     }
 
     /// Returns the time at which the worker's next timer is due.
@@ -591,7 +597,7 @@ impl Worker {
             let stall = self.webhook.explain(self.wording().stall(&diagnosis));
             self.stall_warning.report(&self.subscription.topic, &self.subscription.key.consumer, stall);
         }
-        self.reads.evict(self.dispatcher.has_waiting(), || self.eviction.is_memory_full());
+        self.reads.evict(self.dispatcher.needs_messages(), || self.eviction.is_memory_full());
         self.eviction.run(&mut self.dispatcher, self.reads.queued_bytes());
         let is_unused = last_call.elapsed() >= self.subscription.context.idle_timeout;
         if is_unused && self.dispatcher.is_idle() && !self.ownership.has_ended() {

@@ -302,7 +302,7 @@ impl PositionService for PositionServer {
         let page = positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit);
         let (listed, mut next_after) = (page.subscriptions.into_iter(), page.next_after);
         let (mut subscriptions, mut bytes) = (Vec::new(), 0);
-        for one in listed.filter(|one| !request.webhooks_only || one.options.values.webhook.is_some()) {
+        for one in listed.filter(|one| !request.with_background_work || one.has_background_work()) {
             let summary = convert::encode_summary(one);
             bytes += summary.encoded_len();
             subscriptions.push(summary);

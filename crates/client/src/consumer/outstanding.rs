@@ -5,6 +5,7 @@
 //!
 //! - The first in the [order of the server](Rank) starts first, unless another message of its key has started and is not
 //!   settled.
+//! - A message that keeps failing starts after those that have arrived before it.
 //! - If a message is not acknowledged, the buffered messages of its key are released. No others can be on their way,
 //!   because the stream has `one_batch_per_key`.
 //! - A message whose TTL has passed is released.
@@ -25,7 +26,8 @@ use trunkline_api::v1::{
 };
 use trunkline_api::{Code, Status, check};
 use trunkline_types::limits::{
-    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, EXPIRED_RANGES_MAX, TOKENS_MAX,
+    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, EXPIRED_RANGES_MAX, IN_ORDER_ATTEMPTS_MAX,
+    TOKENS_MAX,
 };
 use trunkline_types::{PartitionedId, hash64};
 
@@ -48,8 +50,8 @@ const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The place of a delivery in the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// The value of [`Outstanding::dispatchers`] at its arrival, because each dispatcher has its own order.
-    dispatcher: u64,
+    /// The value of [`Outstanding::round`] at its arrival.
+    round: u64,
     /// `Delivery.order`.
     order: u64,
     id: PartitionedId,
@@ -144,8 +146,9 @@ pub(super) struct Outstanding {
     /// The terms and the ack deadline of the latest deliveries.
     terms: DeliveryTerms,
     ack_deadline: Duration,
-    /// The number of times that the dispatcher has changed.
-    dispatchers: u64,
+    /// Increases when later deliveries must not overtake the buffered ones: for a new dispatcher, which has its own order,
+    /// and for a message that keeps failing, which would otherwise always be first.
+    round: u64,
     renew_at: Option<Instant>,
     probed_at: Option<Instant>,
     pub(super) outcomes: Outcomes,
@@ -166,7 +169,7 @@ impl Outstanding {
             window: options.messages_max.into(),
             terms: DeliveryTerms::default(),
             ack_deadline: ACK_DEADLINE_DEFAULT,
-            dispatchers: 0,
+            round: 0,
             renew_at: None,
             probed_at: None,
             outcomes: Outcomes::default(),
@@ -234,7 +237,7 @@ impl Outstanding {
             self.outcomes.forget_ids();
         } else if terms.dispatcher_id != self.terms.dispatcher_id {
             self.release_endable();
-            self.dispatchers += 1;
+            self.round += 1;
         }
         self.terms = terms;
     }
@@ -253,7 +256,9 @@ impl Outstanding {
             (held.ends_at, held.renewal) = (ends_at, Renewal::Idle);
             return;
         }
-        self.remove(id);
+        self.round += u64::from(delivery.attempt > IN_ORDER_ATTEMPTS_MAX);
+        // A message that is still buffered keeps its place before the later messages of its key.
+        let round = self.remove(id).map_or(self.round, |earlier| earlier.rank.round);
         let (terms, message) = (self.terms, received.message.as_ref());
         let is_ordered = terms.keys_ordered && self.options.one_per_key;
         let key = message.and_then(v1::Message::key_bytes).filter(|key| is_ordered && !key.is_empty());
@@ -265,7 +270,7 @@ impl Outstanding {
         let wait_max = limit.min(self.options.processing_time_max) / BUFFER_TIME_DIVISOR;
         let renewal = if terms.acknowledged { Renewal::Unnecessary } else { Renewal::Idle };
         self.ids.insert(token.clone(), id);
-        let rank = Rank { dispatcher: self.dispatchers, order: delivery.order, id };
+        let rank = Rank { round, order: delivery.order, id };
         self.held.insert(id, Held { rank, token, key, received_at: now, ends_at, renewal, started_as: None });
         self.buffer.insert(rank, Buffered { delivery: Box::new(delivery), bytes, wait_max, ttl });
         self.bytes += bytes;

@@ -44,6 +44,23 @@ fn push_keyed(subscription: &FakeSubscription, keys: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn message_that_keeps_failing_does_not_overtake_buffered_ones() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    subscription.with(|state| state.attempts = [(1, 4), (2, 3)].into());
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    for id in [3, 2, 1] {
+        subscription.push([id]);
+        sleep_ms(100).await;
+    }
+    for id in [2, 3, 1] {
+        let delivery = next(&mut consumer).await;
+        assert_eq!(delivery.id(), id);
+        delivery.ack().await.expect("the ack is committed");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn settling_messages_replenishes_credit() {
     let fixture = Fixture::new();
     let subscription = subscribe(&fixture);

@@ -123,6 +123,10 @@ pub struct DeliveryOptions {
     pub confirms_receipt: bool,
     /// Whether the client can receive a whole batch as one entry. Its responses then avoid ending inside a batch.
     pub accepts_batches: bool,
+    /// Whether the client receives no failing messages. Only for a webhook, whose messages are failing after one attempt.
+    pub skips_failing: bool,
+    /// Whether the client receives the newest deliverable message instead of the oldest. Only for a webhook.
+    pub prefers_newest: bool,
 }
 
 /// The report that one delivery has failed.
@@ -134,12 +138,14 @@ pub struct Nack {
     pub delay_ms: Option<u64>,
     /// The client's explanation.
     pub error: Option<Arc<str>>,
+    /// Whether the cause is the receiver's rate limit. A limited number of such nacks do not count as attempts.
+    pub is_rate_limited: bool,
 }
 
 impl Nack {
     /// Returns a nack without an error text.
     pub fn new(token: impl Into<Token>, delay_ms: Option<u64>) -> Self {
-        Self { token: token.into(), delay_ms, error: None }
+        Self { token: token.into(), delay_ms, error: None, is_rate_limited: false }
     }
 }
 

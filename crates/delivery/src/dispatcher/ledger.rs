@@ -110,7 +110,7 @@ impl Ledger {
             policy,
             merge,
             acks: AckTracker::new(fencing_token, start_id, acknowledged),
-            outstanding: Outstanding::new(policy.key_delivery, counts),
+            outstanding: Outstanding::new(policy, counts),
             redelivery: Redelivery::default(),
             grace_ms: 0,
             receipts: Receipts::default(),
@@ -136,6 +136,7 @@ impl Ledger {
 
     pub(super) fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
+        self.outstanding.set_policy(policy);
     }
 
     pub(super) fn set_grace(&mut self, grace_ms: u64) {
@@ -493,7 +494,10 @@ impl Ledger {
     }
 
     /// Fails the delivery of a message that a client holds. `delay_ms` replaces the delay of the retry policy.
-    pub(super) fn nack(&mut self, id: MessageId, delay_ms: Option<u64>, now_ms: u64) {
+    pub(super) fn nack(&mut self, id: MessageId, delay_ms: Option<u64>, is_rate_limited: bool, now_ms: u64) {
+        if is_rate_limited && let Some((history, _)) = self.outstanding.held_mut(id) {
+            history.excuse_rate_limited();
+        }
         let counts = Redelivery::nack(&mut self.outstanding, id, now_ms, delay_ms, &self.policy);
         self.acks.record_counts(counts.map(|counts| (id, counts)), now_ms);
     }

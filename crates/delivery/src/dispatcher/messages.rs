@@ -35,4 +35,14 @@ impl<M: Payload> MessageState<M> {
             reservations: Reservations::default(),
         }
     }
+
+    /// Returns whether dead letters depend on a read of new messages, which must then not wait for a Pop.
+    pub(super) fn must_read_new(&self) -> bool {
+        let Self { ledger, prefetcher, skips, .. } = self;
+        ledger.policy().attempts_max.is_some() && {
+            let id = prefetcher.first_new(ledger);
+            id < ledger.window_end()
+                && (id < ledger.outstanding().exhausted_end() || skips.must_read(id, ledger))
+        }
+    }
 }

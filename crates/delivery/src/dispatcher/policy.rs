@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::v1;
-use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, PROCESSING_TIME_DEFAULT};
+use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, IN_ORDER_ATTEMPTS_MAX, PROCESSING_TIME_DEFAULT};
 
 use super::client::{Client, Key};
 use super::payload::Payload;
@@ -67,6 +67,8 @@ pub struct Policy {
     pub dead_letters_ttl_expired: bool,
     /// Determines how messages with the same key are delivered. It never changes.
     pub key_delivery: KeyDelivery,
+    /// Whether the client is the sender of a webhook. It never changes.
+    pub has_webhook: bool,
 }
 
 impl From<&v1::SubscriptionOptions> for Policy {
@@ -93,6 +95,7 @@ impl From<&v1::SubscriptionOptions> for Policy {
             ack_deadline_ms: ms(options.ack_deadline, ACK_DEADLINE_DEFAULT).into(),
             processing_time_max_ms: ms(options.processing_time_max, PROCESSING_TIME_DEFAULT).into(),
             retry,
+            has_webhook,
             attempts_max: options.dead_letter.as_ref().map(|policy| policy.attempts),
             dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|policy| policy.ttl_expired),
             key_delivery: match options.key_delivery() {
@@ -119,6 +122,11 @@ impl Policy {
     /// Returns whether a message with these counts must be dead-lettered.
     pub(super) fn is_out_of_attempts(&self, counts: AttemptCounts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max)
+    }
+
+    /// Returns whether a message that has failed this often takes turns with the others, instead of preceding them.
+    pub(super) fn is_failing(&self, failures: u32) -> bool {
+        failures >= if self.has_webhook { 1 } else { IN_ORDER_ATTEMPTS_MAX }
     }
 
     /// Whether a message that failed as part of a batch is delivered alone from now on: half of its attempts are used.

@@ -79,10 +79,10 @@ impl<M: Payload> Prefetcher<M> {
 
     /// Returns the new messages that are worth reading now. `check_at_ms` is when a waiting Pop needs the confirmation
     /// that there are none.
-    pub(super) fn need(&self, ledger: &Ledger, is_pop_waiting: bool, check_at_ms: Option<u64>) -> ReadNeed {
+    pub(super) fn need(&self, ledger: &Ledger, is_awaited: bool, check_at_ms: Option<u64>) -> ReadNeed {
         let from = ledger.first_wanted(self.buffer.ahead());
-        // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
-        let is_useful = self.reads.has_more() || is_pop_waiting;
+        // At the end of the topic, prefetch only while a Pop or a dead letter is waiting. The next Pop starts its own read.
+        let is_useful = self.reads.has_more() || is_awaited;
         if !is_useful || from >= ledger.window_end() || !self.buffer.should_prefetch() {
             return ReadNeed::Nothing;
         }

@@ -1,7 +1,9 @@
-//! Selects the messages of a Pop response.
+//! Selects the messages of a Pop response, and those that become dead letters.
 //!
 //! A response first contains the messages that the client holds and has not acknowledged, then pending
 //! messages, and then new ones. A message is left out while another recipient holds its key.
+//!
+//! Failing messages (see `ledger::ready`) precede the pending ones when it is their turn, and otherwise get the room that is left.
 
 use trunkline_types::MessageId;
 
@@ -37,6 +39,7 @@ pub(super) struct Response<'a, M> {
     /// Until [`Response::sign`], each token is unsigned, and has the merged ID of its own message.
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
+    has_failing: bool,
     /// The limits of the Pop, lowered to the room that its client has left.
     messages_max: u64,
     bytes_max: u64,
@@ -44,17 +47,23 @@ pub(super) struct Response<'a, M> {
 
 impl<'a, M: Payload> Response<'a, M> {
     /// Builds the response to `pop`, or returns why it would be empty. `has_redeliveries` is whether its client holds
-    /// messages that it must receive again.
+    /// messages that it must receive again. `reads_started` is the number of reads that had started at its arrival.
     pub(super) fn build(
         pop: &'a Pop,
         has_redeliveries: bool,
+        reads_started: u64,
         now_ms: u64,
         state: &mut MessageState<M>,
     ) -> Result<Effect<M>, Blocked> {
         let mut response = Self::new(pop, now_ms, state).ok_or(Blocked::ClientFull)?;
         let stopped = if has_redeliveries { response.add_held(state) } else { Ok(()) }
-            .and_then(|()| response.add_pending(state))
-            .and_then(|()| response.add_new(state));
+            .and_then(|()| response.add_unheld(reads_started, state));
+        if !response.deliveries.is_empty() {
+            state.ledger.outstanding_mut().ready_mut().record_response(pop.shard, response.has_failing);
+        }
+        if response.has_failing {
+            response.deliveries.sort_by_key(|delivery| delivery.token.id);
+        }
         if pop.options.held_bytes_max.is_some() {
             state.ledger.outstanding_mut().add_held_bytes(&pop.client, response.bytes);
         }
@@ -108,6 +117,7 @@ impl<'a, M: Payload> Response<'a, M> {
             owner,
             deliveries,
             bytes: 0,
+            has_failing: false,
             messages_max,
             bytes_max,
         })
@@ -120,6 +130,49 @@ impl<'a, M: Payload> Response<'a, M> {
             if !state.ledger.outstanding_mut().requeue_behind_key(id) {
                 self.offer(id, state)?;
             }
+        }
+        Ok(())
+    }
+
+    fn add_unheld(&mut self, reads_started: u64, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        let is_caught_up = state.prefetcher.reads().found_nothing_since(reads_started);
+        if state.ledger.outstanding().ready().is_turn_of_failing(self.pop.shard) {
+            self.add_failing(state)?;
+        }
+        if self.pop.options.prefers_newest {
+            self.add_newest(is_caught_up, state)?;
+        }
+        self.add_pending(state)?;
+        let stopped = self.add_new(state);
+        // Only a waiting Pop starts a read. If failing messages answered each Pop at once, no new message would be found.
+        let may_fill = stopped == Err(Blocked::NoMessages) && (is_caught_up || !self.deliveries.is_empty());
+        if (may_fill || stopped == Err(Blocked::WindowFull))
+            && state.ledger.outstanding().ready().has_failing()
+        {
+            self.add_failing(state)?;
+            self.add_pending(state)?;
+        }
+        stopped
+    }
+
+    fn add_failing(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        while !self.pop.options.skips_failing
+            && let Some(id) = state.ledger.outstanding_mut().ready_mut().next_failing(self.pop.shard)
+        {
+            self.offer(id, state)?;
+            self.has_failing |= self.deliveries.last().is_some_and(|last| last.token.id == id);
+        }
+        Ok(())
+    }
+
+    /// Reads to the end of the topic or of the delivery window, and adds the deliverable messages from there backward.
+    fn add_newest(&mut self, is_caught_up: bool, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        while defer_next(self.now_ms, state) {}
+        if !is_caught_up && state.prefetcher.first_new(&state.ledger) < state.ledger.window_end() {
+            return Err(Blocked::NoMessages);
+        }
+        while let Some(id) = state.ledger.outstanding().ready().newest() {
+            self.offer(id, state)?;
         }
         Ok(())
     }
@@ -150,14 +203,16 @@ impl<'a, M: Payload> Response<'a, M> {
             }
             let key = ledger.policy().key_of(prefetcher.buffer().get(id).ok_or(Blocked::Evicted(id))?);
             let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
-            let is_waiting_copy = ledger.is_waiting_copy(id);
-            let outstanding = ledger.outstanding_mut();
-            if is_waiting_copy {
-                outstanding.suspend(id, key);
-            } else if let Some(delay) = outstanding.inherited_delay(id, self.now_ms) {
-                outstanding.delay(id, outstanding.initial_history(id, key), delay.ends_at_ms);
-            } else if is_other_shard || !outstanding.is_free(key, &self.owner) {
-                outstanding.defer(id, key);
+            let outstanding = ledger.outstanding();
+            if is_other_shard
+                || ledger.is_waiting_copy(id)
+                || outstanding.inherited_delay(id, self.now_ms).is_some()
+                || outstanding
+                    .inherited(id)
+                    .is_some_and(|counts| ledger.policy().is_failing(counts.deliveries))
+                || !outstanding.is_free(key, &self.owner)
+            {
+                defer_next(self.now_ms, state);
             } else {
                 self.offer(id, state)?;
             }
@@ -190,7 +245,7 @@ impl<'a, M: Payload> Response<'a, M> {
 
     /// Returns message `id` if it may be delivered and fits in the response. Every delivery passes this check.
     fn check<'m>(&self, id: MessageId, state: &'m MessageState<M>) -> Result<&'m M, Obstacle<M>> {
-        let MessageState { ledger, prefetcher, skips, .. } = state;
+        let ledger = &state.ledger;
         if ledger.merge().is_trimmed(id) {
             return Err(Obstacle::Expired);
         }
@@ -200,16 +255,7 @@ impl<'a, M: Payload> Response<'a, M> {
         if ledger.acks().is_window_full() {
             return Err(Obstacle::Blocked(Blocked::Uncommitted));
         }
-        let message = prefetcher.buffer().get(id).ok_or(Obstacle::Evicted)?;
-        if message.removed() > 0 {
-            return Err(Obstacle::Removed);
-        }
-        if ledger.is_out_of_attempts(id) {
-            return Err(Obstacle::OutOfAttempts(message.clone()));
-        }
-        if skips.is_past_ttl(id, message, ledger) {
-            return Err(Obstacle::PastTtl(message.clone()));
-        }
+        let message = deliverable(id, state)?;
         if !self.deliveries.is_empty() && !self.has_room_for(message) {
             return Err(Obstacle::Blocked(Blocked::ClientFull));
         }
@@ -275,6 +321,64 @@ impl<'a, M: Payload> Response<'a, M> {
         };
         first.is_some_and(|first| ledger.is_suspect(first, client) || ledger.is_suspect(id, client))
     }
+}
+
+/// Returns message `id`, unless it is not in memory or no client may receive it. Retention must not have removed it.
+fn deliverable<M: Payload>(id: MessageId, state: &MessageState<M>) -> Result<&M, Obstacle<M>> {
+    let MessageState { ledger, prefetcher, skips, .. } = state;
+    let message = prefetcher.buffer().get(id).ok_or(Obstacle::Evicted)?;
+    if message.removed() > 0 {
+        return Err(Obstacle::Removed);
+    }
+    if ledger.is_out_of_attempts(id) {
+        return Err(Obstacle::OutOfAttempts(message.clone()));
+    }
+    if skips.is_past_ttl(id, message, ledger) {
+        return Err(Obstacle::PastTtl(message.clone()));
+    }
+    Ok(message)
+}
+
+/// Makes the first new message pending. Returns `false` if it has not been read.
+fn defer_next<M: Payload>(now_ms: u64, state: &mut MessageState<M>) -> bool {
+    let MessageState { ledger, prefetcher, skips, .. } = state;
+    let id = prefetcher.first_new(ledger);
+    let Some(message) = prefetcher.buffer().get(id).filter(|_| id < ledger.window_end()) else {
+        return false;
+    };
+    let (key, is_waiting_copy) = (ledger.policy().key_of(message), ledger.is_waiting_copy(id));
+    let is_undeliverable = ledger.is_out_of_attempts(id)
+        || (skips.is_past_ttl(id, message, ledger) && skips.dead_letters_for_ttl(id, ledger));
+    let outstanding = ledger.outstanding_mut();
+    if is_waiting_copy {
+        outstanding.suspend(id, key);
+    } else if is_undeliverable {
+        outstanding.defer(id, key);
+        outstanding.set_undeliverable(id, true);
+    } else if let Some(delay) = outstanding.inherited_delay(id, now_ms) {
+        outstanding.delay(id, outstanding.initial_history(id, key), delay.ends_at_ms);
+    } else {
+        outstanding.defer(id, key);
+    }
+    prefetcher.advance(id + 1);
+    true
+}
+
+/// Starts to dead-letter the messages that are out of attempts or past their TTL, whether or not a Pop is waiting. Returns the
+/// first of them that must be read again.
+pub(super) fn start_dead_letters<M: Payload>(now_ms: u64, state: &mut MessageState<M>) -> Option<MessageId> {
+    while state.must_read_new() && defer_next(now_ms, state) {}
+    while let Some(id) = state.ledger.outstanding_mut().next_undeliverable() {
+        let is_trimmed = state.ledger.merge().is_trimmed(id);
+        let obstacle = if is_trimmed { Some(Obstacle::Expired) } else { deliverable(id, state).err() };
+        match obstacle.map(|obstacle| set_aside(id, obstacle, now_ms, state)) {
+            Some(Ok(())) => {}
+            Some(Err(_)) => return Some(id),
+            // The options have changed.
+            None => state.ledger.outstanding_mut().set_undeliverable(id, false),
+        }
+    }
+    None
 }
 
 /// Takes a message that cannot be delivered out of the way of the next ones. Fails if they must wait too.

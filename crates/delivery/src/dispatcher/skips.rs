@@ -56,6 +56,10 @@ pub(super) struct Skips {
     ends_ms: BTreeMap<MessageId, u64>,
     /// When to check the pending messages next.
     sweep_at_ms: u64,
+    /// The ID after the highest one that has been read, or 0.
+    read_end: MessageId,
+    /// The ID after the highest one that was past its TTL at the latest sweep, or 0.
+    past_ttl_end: MessageId,
 }
 
 impl Skips {
@@ -92,6 +96,7 @@ impl Skips {
         now_ms: u64,
         ledger: &mut Ledger,
     ) -> bool {
+        self.read_end = self.read_end.max(id + 1);
         let count = match (message.redrive(), message.expire_time_ms()) {
             (Some(copy), _) if copy.consumer != self.rules[0].consumer => &mut self.counts.redriven,
             (Some(copy), _) if self.check_copy(id, copy, message, ledger) => {
@@ -194,6 +199,12 @@ impl Skips {
         ledger.acknowledge_range(id..id + 1, now_ms);
     }
 
+    /// Returns whether the new message `id` must be read to find the dead letters for TTLs. It must if its TTL is unknown,
+    /// or if its TTL or that of a later message has passed.
+    pub(super) fn must_read(&self, id: MessageId, ledger: &Ledger) -> bool {
+        ledger.policy().dead_letters_ttl_expired && !(self.past_ttl_end..self.read_end).contains(&id)
+    }
+
     /// Returns the time of the next sweep, or `None` if no message has a TTL.
     pub(super) fn next_sweep(&self) -> Option<u64> {
         (!self.ends_ms.is_empty()).then_some(self.sweep_at_ms)
@@ -210,6 +221,8 @@ impl Skips {
         self.sweep_at_ms = now_ms + SWEEP_INTERVAL_MS;
         self.ends_ms.retain(|&id, _| !ledger.merge().is_trimmed(id) && !ledger.acks().is_acknowledged(id));
         self.dead_lettering.retain(|&id| !ledger.acks().is_acknowledged(id));
+        let last = self.ends_ms.iter().rfind(|(_, end_ms)| self.has_passed(**end_ms));
+        self.past_ttl_end = last.map_or(MessageId(0), |(&id, _)| id + 1);
         for id in ledger.outstanding().pending_within(MessageId(0)..MessageId::MAX) {
             if !self.ends_ms.get(&id).is_some_and(|&end_ms| self.fails_only_by_ttl(id, end_ms, ledger)) {
                 continue;
@@ -218,7 +231,7 @@ impl Skips {
                 self.skip_for_ttl(id, now_ms, ledger);
                 on_skip(id);
             } else if !self.dead_lettering.contains(&id) {
-                ledger.outstanding_mut().resume(id);
+                ledger.outstanding_mut().set_undeliverable(id, true);
             }
         }
     }

@@ -76,13 +76,16 @@ impl WaitingPops {
         self.pops.push_back(WaitingPop { pop, has_redeliveries, reads_started, check_at_ms, blocked });
     }
 
-    /// Calls `respond` with each Pop and its `has_redeliveries`, oldest first. Keeps the Pops that are blocked.
-    pub(super) fn serve(&mut self, mut respond: impl FnMut(&Pop, bool) -> Result<(), Blocked>) {
-        self.pops.retain_mut(|waiting| match respond(&waiting.pop, waiting.has_redeliveries) {
-            Ok(()) => false,
-            Err(blocked) => {
-                waiting.blocked = blocked;
-                true
+    /// Calls `respond` with each Pop, its `has_redeliveries` and its `reads_started`, oldest first. Keeps the Pops that are
+    /// blocked.
+    pub(super) fn serve(&mut self, mut respond: impl FnMut(&Pop, bool, u64) -> Result<(), Blocked>) {
+        self.pops.retain_mut(|waiting| {
+            match respond(&waiting.pop, waiting.has_redeliveries, waiting.reads_started) {
+                Ok(()) => false,
+                Err(blocked) => {
+                    waiting.blocked = blocked;
+                    true
+                }
             }
         });
         if self.pops.is_empty() {
@@ -160,12 +163,14 @@ impl WaitingPops {
         self.pops.iter().map(until).min()
     }
 
-    /// Returns when a store must confirm that there is no message for a waiting Pop.
-    pub(super) fn check_at(&self, reads: &ReadScheduler) -> Option<u64> {
+    /// Returns when a store must confirm that there is no message for a waiting Pop. That is at once if the Pop
+    /// would then receive a failing message or the newest one.
+    pub(super) fn check_at(&self, reads: &ReadScheduler, has_failing: bool) -> Option<u64> {
         let unknown = self.pops.iter().filter(|waiting| {
             waiting.blocked == Blocked::NoMessages && !reads.found_nothing_since(waiting.reads_started)
         });
-        unknown.map(|waiting| waiting.check_at_ms).min()
+        let is_urgent = |pop: &Pop| pop.options.prefers_newest || (has_failing && !pop.options.skips_failing);
+        unknown.map(|waiting| if is_urgent(&waiting.pop) { 0 } else { waiting.check_at_ms }).min()
     }
 
     /// Returns the number of messages requested by the Pops that wait for a reservation.

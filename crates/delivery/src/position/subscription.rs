@@ -151,6 +151,16 @@ impl Subscription {
         self.partitions.get(partition.index()).map_or(MessageId(0), Progress::position)
     }
 
+    /// Returns whether the subscription needs a dispatcher even if no client calls: for a webhook, for messages that are out
+    /// of attempts, or to dead-letter messages at the end of their TTL.
+    pub fn has_background_work(&self) -> bool {
+        let options = &self.options.values;
+        options.webhook.is_some()
+            || options.dead_letter.as_ref().is_some_and(|policy| {
+                policy.ttl_expired || self.counts.values().any(|counts| counts.deliveries >= policy.attempts)
+            })
+    }
+
     /// Returns whether the filter has changed since the latest acquisition.
     pub fn has_filter_change(&self) -> bool {
         self.partitions.iter().any(|progress| progress.filter_change.is_some())

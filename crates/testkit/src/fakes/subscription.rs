@@ -41,6 +41,8 @@ pub struct SubscriptionState {
     pub terms: DeliveryTerms,
     /// The keys of messages, by ID.
     pub keys: BTreeMap<u8, String>,
+    /// The attempt numbers other than 1, by ID.
+    pub attempts: BTreeMap<u8, u32>,
     /// The ends of TTLs in Unix milliseconds, by ID.
     pub expire_times: BTreeMap<u8, u64>,
     /// The number of streams that have started.
@@ -53,6 +55,7 @@ impl SubscriptionState {
     fn deliver_next(&mut self) -> Option<Delivery> {
         let id = self.waiting.pop_first()?;
         let mut delivery = delivery(id);
+        delivery.attempt = self.attempts.get(&id).copied().unwrap_or(1);
         if let Ok(dispatcher @ 1..) = u8::try_from(self.terms.dispatcher_id) {
             delivery.token = vec![id, dispatcher].into();
         }

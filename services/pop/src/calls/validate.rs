@@ -68,7 +68,7 @@ pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<D
         one_batch_per_key: options.one_batch_per_key || options.acks_in_key_order,
         acks_in_key_order: options.acks_in_key_order,
         confirms_receipt: options.confirms_receipt,
-        accepts_batches: false,
+        ..DeliveryOptions::default()
     })
 }
 

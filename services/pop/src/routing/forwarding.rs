@@ -218,7 +218,7 @@ pub(crate) fn decode_ack_op(
     let nacks = |timed: TimedTokens| {
         let nack = |entry: &TimedToken| -> Result<Nack, Malformed> {
             let error = validate::nack_error("error", &entry.error).map_err(|_| Malformed("error"))?;
-            Ok(Nack { token: token(&entry.token)?, delay_ms: entry.ms.map(u64::from), error })
+            Ok(Nack { error, ..Nack::new(token(&entry.token)?, entry.ms.map(u64::from)) })
         };
         timed.tokens.iter().map(nack).collect::<Result<Vec<_>, _>>()
     };

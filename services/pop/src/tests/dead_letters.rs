@@ -24,6 +24,25 @@ pub(super) async fn fail_twice(cluster: &TestCluster, at: &str) {
     }
 }
 
+/// Nacks all messages once, and returns the tokens of their second deliveries.
+async fn last_attempt(cluster: &TestCluster) -> Vec<bytes::Bytes> {
+    let first = tokens(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap());
+    modes::nack(cluster, "nyc", &first, 0).await.unwrap();
+    tokens(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_server_moves_dead_letters_without_a_client() {
+    let cluster = with_exhausted_batch().await;
+    cluster.set_append_behavior(&AppendBehavior::Reject(status::disk_full("the disk is full")));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.pops["nyc"].node.process.crash();
+    assert_eq!(cluster.topics.bodies("dead"), []);
+    cluster.set_append_behavior(&AppendBehavior::Normal);
+    let are_moved = async || (cluster.topics.bodies("dead").len() == 3).then_some(());
+    trunkline_testkit::eventually(Duration::from_secs(30), "the dead letters", are_moved).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn exhausted_message_is_dead_lettered() {
     let cluster = TestCluster::new().await;
@@ -103,8 +122,8 @@ async fn takeover_does_not_duplicate_dead_letter() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 1);
-    fail_twice(&cluster, "nyc").await;
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), [0_u64; 0]);
+    let last = last_attempt(&cluster).await;
+    modes::nack(&cluster, "nyc", &last, 0).await.unwrap();
     while cluster.topics.bodies("dead").is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -181,16 +200,16 @@ async fn dead_letters_bypass_producer_limit() {
     );
 }
 
-/// Returns a cluster in which the next Pop in "nyc" starts to move the messages 1 to 3 in one batch.
+/// Returns a cluster in which "nyc" is about to move the messages 1 to 3 in one batch.
 async fn with_exhausted_batch() -> TestCluster {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 3);
-    for _ in 0..2 {
-        let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap();
-        assert_eq!(ids(&deliveries), [1, 2, 3]);
-        modes::nack(&cluster, "nyc", &tokens(&deliveries), 0).await.unwrap();
-    }
+    let last = last_attempt(&cluster).await;
+    // The commit that precedes the push is repeated after the caller has prepared the stores.
+    cluster.set_quorum(false);
+    modes::nack(&cluster, "nyc", &last, 0).await.unwrap();
+    cluster.set_quorum(true);
     cluster
 }
 
@@ -315,7 +334,7 @@ async fn removing_dead_letter_topic_resumes_delivery() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 1);
-    fail_twice(&cluster, "nyc").await;
+    last_attempt(&cluster).await;
     cluster.set_quorum(false);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
     cluster.set_quorum(true);

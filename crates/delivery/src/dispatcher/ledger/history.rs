@@ -7,6 +7,8 @@ use crate::position::AttemptCounts;
 
 /// The number of unread deliveries of one message that do not count as attempts.
 const UNREAD_MAX: u8 = 5;
+/// The number of rate-limited deliveries of one message that do not count as attempts.
+const RATE_LIMITED_MAX: u8 = 10;
 
 /// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to
 /// dead-letter it.
@@ -51,6 +53,10 @@ pub(crate) struct DeliveryHistory {
     pub(super) needs_receipt: bool,
     /// The number of unread deliveries that were excused.
     pub(super) unread: u8,
+    /// The number of rate-limited deliveries that were excused.
+    rate_limited: u8,
+    /// Whether the message was found to need a dead letter, for example because of its TTL.
+    pub(super) is_undeliverable: bool,
     /// Whether an ack of the last delivery must wait for those of the earlier messages of its key.
     pub(super) acks_in_key_order: bool,
     /// Whether such an ack is waiting. No client holds the message then.
@@ -95,6 +101,8 @@ impl DeliveryHistory {
             response: 0,
             needs_receipt: false,
             unread: 0,
+            rate_limited: 0,
+            is_undeliverable: false,
             acks_in_key_order: false,
             is_ack_deferred: false,
         }
@@ -155,6 +163,19 @@ impl DeliveryHistory {
             (self.released, self.unread) = (self.released + 1, self.unread + 1);
         }
         is_excused
+    }
+
+    /// Does not count the current attempt, which a rate limit has rejected, unless that has happened too often.
+    pub(super) fn excuse_rate_limited(&mut self) {
+        if self.rate_limited < RATE_LIMITED_MAX {
+            self.excuse();
+            self.rate_limited += 1;
+        }
+    }
+
+    /// Returns the number of failed attempts, including the rate-limited ones.
+    pub(super) fn failures(&self) -> u32 {
+        self.counts().deliveries.saturating_add(self.rate_limited.into())
     }
 
     /// Records that the client has given up the message, so it can no longer extend the deadline.

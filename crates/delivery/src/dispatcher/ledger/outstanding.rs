@@ -12,10 +12,10 @@ use trunkline_types::MessageId;
 use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
 use super::keys::{Head, KeyOwner, KeyQueues};
-use super::ready::Ready;
+use super::ready::{Rank, Ready};
 use crate::dispatcher::client::{Client, Key, KeyShard};
 use crate::dispatcher::effect::Pop;
-use crate::dispatcher::policy::KeyDelivery;
+use crate::dispatcher::policy::{KeyDelivery, Policy};
 use crate::position::{AttemptCounts, RetryDelay};
 
 /// A message that waits for delivery.
@@ -71,13 +71,69 @@ pub(crate) struct Outstanding {
     ready: Ready,
     /// The failed attempts of unacknowledged messages under earlier dispatchers.
     inherited: BTreeMap<MessageId, AttemptCounts>,
-    /// Whether a client may hold only one message of a key.
-    is_one_per_key: bool,
+    /// The ID after the highest one in `inherited` that is out of attempts, or 0.
+    exhausted_end: MessageId,
+    /// The pending messages that need a dead letter, and have become ready.
+    undeliverable: BTreeSet<MessageId>,
+    policy: Policy,
 }
 
 impl Outstanding {
-    pub(super) fn new(key_delivery: KeyDelivery, inherited: BTreeMap<MessageId, AttemptCounts>) -> Self {
-        Self { inherited, is_one_per_key: key_delivery == KeyDelivery::OneAtATime, ..Self::default() }
+    pub(super) fn new(policy: Policy, inherited: BTreeMap<MessageId, AttemptCounts>) -> Self {
+        let mut outstanding = Self { inherited, ..Self::default() };
+        outstanding.set_policy(policy);
+        outstanding
+    }
+
+    /// Adopts `policy`. A message that is now out of attempts no longer waits for its retry delay.
+    pub(super) fn set_policy(&mut self, policy: Policy) {
+        if std::mem::replace(&mut self.policy, policy).attempts_max == policy.attempts_max {
+            return;
+        }
+        let last = self.inherited.iter().rfind(|(_, counts)| policy.is_out_of_attempts(**counts));
+        self.exhausted_end = last.map_or(MessageId(0), |(&id, _)| id + 1);
+        for id in self.pending_within(MessageId(0)..MessageId::MAX) {
+            if policy.is_out_of_attempts(self.pending[&id].history.counts()) {
+                self.resume(id);
+            }
+        }
+    }
+
+    pub(crate) fn ready(&self) -> &Ready {
+        &self.ready
+    }
+
+    pub(crate) fn ready_mut(&mut self) -> &mut Ready {
+        &mut self.ready
+    }
+
+    /// Returns the ID after the last message that earlier dispatchers have left out of attempts, or 0.
+    pub(crate) fn exhausted_end(&self) -> MessageId {
+        self.exhausted_end
+    }
+
+    /// Returns the lowest pending message that should be dead-lettered now.
+    pub(crate) fn next_undeliverable(&mut self) -> Option<MessageId> {
+        loop {
+            let id = *self.undeliverable.first()?;
+            if self.keys.is_first(self.pending[&id].history.key, id) {
+                return Some(id);
+            }
+            // It is added again when the earlier messages of its key are finished.
+            self.undeliverable.remove(&id);
+        }
+    }
+
+    pub(crate) fn has_undeliverable(&self) -> bool {
+        !self.undeliverable.is_empty()
+    }
+
+    /// Records whether a pending message needs a dead letter even if it has attempts left, and ends its delay.
+    pub(crate) fn set_undeliverable(&mut self, id: MessageId, is_undeliverable: bool) {
+        if let Some(mut history) = self.take_pending(id) {
+            history.is_undeliverable = is_undeliverable;
+            self.insert_pending(id, history, 0, false);
+        }
     }
 
     /// Returns the number of messages that clients hold.
@@ -321,7 +377,8 @@ impl Outstanding {
             assert_eq!(ids.end - ids.start, 1, "a message with a key has a run of its own");
             self.keys.update(key, |queue| {
                 queue.delivered.insert(ids.start);
-                queue.owner = (!self.is_one_per_key).then(|| delivered.assignment.owner.clone());
+                queue.owner = (self.policy.key_delivery != KeyDelivery::OneAtATime)
+                    .then(|| delivered.assignment.owner.clone());
             });
             self.refresh(key);
         }
@@ -502,7 +559,7 @@ impl Outstanding {
     /// Records that the message is being pushed to the dead-letter topic, and returns its counts.
     pub(super) fn start_dead_lettering(&mut self, id: MessageId, key: Option<Key>) -> AttemptCounts {
         let mut history = self.take_history(id, key);
-        history.is_dead_lettered = true;
+        (history.is_dead_lettered, history.is_undeliverable) = (true, true);
         let (key, counts) = (history.key, history.counts());
         self.dead_lettering.insert(id, history);
         if let Some(key) = key {
@@ -514,7 +571,8 @@ impl Outstanding {
 
     /// Delays dead-lettering a message, because too many others are in flight.
     pub(crate) fn postpone(&mut self, id: MessageId, key: Option<Key>, not_before_ms: u64) {
-        let history = self.take_history(id, key);
+        let mut history = self.take_history(id, key);
+        history.is_undeliverable = true;
         self.insert_pending(id, history, not_before_ms, true);
         self.postponed.insert(id);
     }
@@ -579,7 +637,10 @@ impl Outstanding {
                 self.keys.update(key, |queue| queue.waiting.insert(id));
                 self.refresh(key);
             }
-            None if !is_delayed => self.ready.add(id),
+            None if !is_delayed => {
+                let rank = self.classify(id);
+                self.ready.add(id, None, rank);
+            }
             None => {}
         }
     }
@@ -590,7 +651,22 @@ impl Outstanding {
             Head::Anyone(id) | Head::Only(_, id) if self.pending[&id].is_delayed => Head::Blocked,
             head => head,
         };
-        self.ready.set_head(key, head);
+        let rank = match head {
+            Head::Anyone(id) | Head::Only(_, id) => self.classify(id),
+            Head::Blocked => None,
+        };
+        self.ready.set_head(key, head, rank);
+    }
+
+    /// Adds a pending message that has become ready to `undeliverable` if it belongs there. Returns its rank if it is failing.
+    fn classify(&mut self, id: MessageId) -> Option<Rank> {
+        let history = &self.pending[&id].history;
+        if history.is_undeliverable || self.policy.is_out_of_attempts(history.counts()) {
+            self.undeliverable.insert(id);
+        }
+        self.policy
+            .is_failing(history.failures())
+            .then(|| Rank::new(id, history.failures(), history.response))
     }
 
     /// Removes a delivered or pending message and returns its history. A new message gets its initial history.
@@ -611,6 +687,7 @@ impl Outstanding {
     fn take_pending(&mut self, id: MessageId) -> Option<DeliveryHistory> {
         let pending = self.pending.remove(&id)?;
         self.postponed.remove(&id);
+        self.undeliverable.remove(&id);
         if pending.is_delayed {
             self.delayed.remove(&(pending.not_before_ms, id));
         }

@@ -3,6 +3,7 @@
 //! | cause | method | redelivered | counts as an attempt |
 //! |---|---|---|---|
 //! | nack | [`Redelivery::nack`] | after the nack's delay or the retry delay | yes |
+//! | rate limit of a webhook's endpoint | [`Redelivery::nack`] | like a nack | not the first ten times |
 //! | release, or clean end of a stream | [`Redelivery::release`] | at once | no |
 //! | missed ack deadline | [`Redelivery::expire`] | after the retry delay | yes |
 //! | missed ack deadline of an unread delivery | see `receipts` | at once | no |
@@ -86,7 +87,9 @@ impl Redelivery {
         }
         let counts = history.counts();
         let delay_ms = delay_ms.filter(|_| !policy.is_out_of_attempts(counts));
-        let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts));
+        // An endpoint can only lengthen the delay.
+        let min_ms = if policy.has_webhook { policy.retry_delay_ms(counts) } else { 0 };
+        let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts)).max(min_ms);
         outstanding.requeue(id, now_ms, delay_ms);
         Some(AttemptCounts { delay: RetryDelay::starting(now_ms, delay_ms), ..counts })
     }

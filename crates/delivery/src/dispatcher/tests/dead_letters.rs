@@ -364,3 +364,30 @@ fn poison_message_spares_multi_pop_batch() {
         assert_eq!((done, harness.dead_letters()), (vec![1, 2, 4, 5], dead), "{attempts} {is_stream}");
     }
 }
+
+#[test]
+fn dead_letter_needs_no_further_pop() {
+    let fails: [fn(&mut Harness, DeliveryToken); 5] = [
+        |harness, token| harness.nack(&[(token, Some(60_000))]).unwrap(),
+        |harness, _| harness.advance(30_000),
+        |harness, _| harness.step(Event::Disconnected { client: Client::Stream("s".into()) }),
+        |harness, _| *harness = self::harness(&[(2, 3)], 2),
+        |harness, token| {
+            harness.set_policy(Policy { attempts_max: Some(9), ..harness.policy() });
+            harness.nack(&[(token, Some(60_000))]).unwrap();
+            harness.set_policy(Policy { attempts_max: Some(3), ..harness.policy() });
+        },
+    ];
+    for (case, fail) in fails.into_iter().enumerate() {
+        let mut harness = harness(&[(2, 2)], 2);
+        harness.pop(named("a"), &[], 1);
+        let last = harness.pop(Client::Stream("s".into()), &[], 1)[0].token;
+        harness.dispatcher.evict();
+        fail(&mut harness, last);
+        harness.step(Event::Time);
+        assert_eq!(harness.dead_letter_ids(), [2], "{case}");
+        harness.pushed(&[], &[2]);
+        harness.advance(500);
+        assert_eq!(harness.dead_letter_ids(), [2], "{case}: the push is repeated");
+    }
+}

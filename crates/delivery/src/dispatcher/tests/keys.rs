@@ -243,3 +243,25 @@ fn redelivery_repeats_the_later_messages_despite_ordered_acks() {
     assert_eq!(ack(&mut harness, &tokens(&again)[..2]), Ok(()));
     assert_eq!(harness.dispatcher.position().0, 2, "the first ack of 3 is forgotten");
 }
+
+#[test]
+fn failing_messages_take_turns_with_each_other_and_with_new_ones() {
+    let mut harness = keyed(&[1, 0, 2], AckMode::Explicit);
+    let next = |harness: &mut Harness| {
+        let token = harness.pop(named("a"), &[], 1)[0].token;
+        if token.first_id().0 <= 3 {
+            harness.nack(&[(token, None)]).unwrap();
+        }
+        token.first_id().0
+    };
+    let failing = Vec::from_iter((0..40).map(|_| next(&mut harness)));
+    assert_eq!(failing[..3], [1, 1, 1]);
+    assert_eq!(BTreeSet::from_iter(&failing[37..]).len(), 3, "{failing:?}");
+
+    // The dispatcher has no read in flight that would return the new messages.
+    harness.dispatcher.evict();
+    harness.keys.insert(4, 1);
+    harness.last = 20;
+    let mixed = Vec::from_iter((0..10).map(|_| next(&mut harness)));
+    assert_eq!(mixed, [5, 6, 7, 8, failing[37], 9, 10, 11, 12, failing[38]]);
+}

@@ -171,6 +171,19 @@ fn retry_delay_does_not_postpone_the_dead_letter() {
     nack(&mut harness, held[0].token, 3_600_000);
     harness.dispatcher.set_commit_time(Some(END));
     harness.advance(1_000);
-    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     assert_eq!(dead_letters(&mut harness), [(1, true)]);
+}
+
+#[test]
+fn expired_messages_are_dead_lettered_in_key_order_without_a_pop() {
+    let mut harness = harness(with_dead_letters(true), 3, &[2, 3]);
+    harness.keys = [(2, 5), (3, 5)].into();
+    harness.step(Event::Time);
+    harness.dispatcher.evict();
+    harness.dispatcher.set_commit_time(Some(END));
+    harness.advance(1_000);
+    assert_eq!(dead_letters(&mut harness), [(2, true)]);
+    harness.step(Event::DeadLettersPushed { moved: vec![MessageId(2)], failed: vec![], retry_ms: 0 });
+    assert_eq!(dead_letters(&mut harness), [(2, true), (3, true)]);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(1, 1)]);
 }

@@ -96,8 +96,10 @@ impl PendingAcks {
                 delay_ms.and_then(|ms| validate::nack_error("nacks.error", &error).map(|text| (ms, text))),
             )
         });
-        let nacks =
-            TokenBatch::new("nacks", nacks, |token, (delay_ms, error)| Nack { token, delay_ms, error })?;
+        let nacks = TokenBatch::new("nacks", nacks, |token, (delay_ms, error)| Nack {
+            error,
+            ..Nack::new(token, delay_ms)
+        })?;
         let releases = request.releases.into_iter().map(|token| (token, Ok(())));
         let releases = TokenBatch::new("releases", releases, |token, ()| token)?;
         let extensions = request.extensions.into_iter().map(|extension| {

@@ -1,6 +1,6 @@
-//! Acquires the subscriptions that have a webhook and no live dispatcher, because no client's call does that for them.
+//! Acquires the subscriptions that have a webhook or dead letters to move, and no live dispatcher. No client may ever call them.
 //!
-//! Every pop server that may send webhooks scans by itself, so none has to be elected. A scan lists the webhooks at the
+//! Every pop server scans by itself, so none has to be elected. A scan lists these subscriptions at the
 //! nearest voters, and pings each of their dispatchers once. If several servers find the same subscription, its fencing
 //! token lets one of them win.
 
@@ -23,9 +23,11 @@ use crate::worker::registry::Lookup;
 
 /// The time between two scans, unless a change requests one.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Replaces [`INTERVAL`] if webhooks are off.
+const DEAD_LETTER_INTERVAL: Duration = Duration::from_secs(10);
 /// The least time between two scans is the sum of these, so that no tenant can keep a server scanning.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_PER_WEBHOOK: Duration = Duration::from_micros(200);
+const PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
 /// Timeout for the listing of a scan, and for its acquisitions.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const ACQUISITIONS_MAX: usize = 64;
@@ -33,44 +35,44 @@ const ACQUISITIONS_MAX: usize = 64;
 /// reach the voters but not each other would otherwise cancel each other's requests at every scan.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 
-/// A subscription with a webhook, as the nearest voter has it.
+/// A subscription with background work, as the nearest voter has it.
 struct Listed {
     key: SubscriptionKey,
     stored: StoredSubscription,
 }
 
 /// Runs one scan at a time.
-pub(crate) struct WebhookScanner {
+pub(crate) struct OrphanScanner {
     router: Arc<DispatchRouter>,
     /// The times at which this server has taken subscriptions from nodes that have not responded since.
     takeovers: BTreeMap<(u64, SubscriptionKey), Instant>,
 }
 
-impl WebhookScanner {
-    /// Starts the task that scans until the server drains, unless webhooks are off.
+impl OrphanScanner {
+    /// Starts the task that scans until the server drains.
     pub(crate) fn start(router: &Arc<DispatchRouter>) {
-        if router.webhooks().is_on() {
-            let scanner = Self { router: router.clone(), takeovers: BTreeMap::new() };
-            router.context.ctx.process.spawn("webhook-scan", scanner.run());
-        }
+        let scanner = Self { router: router.clone(), takeovers: BTreeMap::new() };
+        router.context.ctx.process.spawn("orphan-scan", scanner.run());
     }
 
     async fn run(mut self) {
+        let interval = if self.router.webhooks().is_on() { INTERVAL } else { DEAD_LETTER_INTERVAL };
         while !self.router.context.shutdown.is_draining() {
             let listed = self.list().await;
             let count = u32::try_from(listed.len()).unwrap_or(u32::MAX);
             let orphans = self.find_orphans(listed).await;
             self.acquire_all(orphans).await;
-            sleep(PAUSE_MIN + PAUSE_PER_WEBHOOK * count).await;
+            sleep(PAUSE_MIN + PAUSE_PER_SUBSCRIPTION * count).await;
             // The timeout is the periodic scan.
-            let _ = timeout(INTERVAL, self.router.webhooks().scan_wanted.notified()).await;
+            let _ = timeout(interval, self.router.webhooks().scan_wanted.notified()).await;
         }
     }
 
-    /// Returns the subscriptions that have a webhook, in the groups that have a quorum which this server can reach.
+    /// Returns the subscriptions that have background work, in the groups that have a quorum which this server can reach.
     async fn list(&self) -> Vec<Listed> {
         let (context, until) = (&self.router.context, Instant::now() + STEP_TIMEOUT);
-        let (filter, mut calls) = (ListFilter { webhooks_only: true, ..ListFilter::default() }, Vec::new());
+        let (filter, mut calls) =
+            (ListFilter { with_background_work: true, ..ListFilter::default() }, Vec::new());
         for group in (0..context.ctx.map().position_groups).map(GroupId::position) {
             calls.push(context.positions.list(group, filter, Default::default(), usize::MAX, until));
         }
@@ -82,7 +84,7 @@ impl WebhookScanner {
         listings.flat_map(|listing| listing.subscriptions).filter_map(with_key).collect()
     }
 
-    /// Returns those of `listed` that may be sent, and that no server dispatches.
+    /// Returns those of `listed` whose webhook, if any, may be sent, and that no server dispatches.
     async fn find_orphans(&mut self, mut listed: Vec<Listed>) -> Vec<Listed> {
         let router = &self.router;
         listed.retain(|Listed { key, stored }| match router.context.registry.find(key) {
@@ -131,10 +133,10 @@ impl WebhookScanner {
     }
 
     async fn acquire_all(&mut self, mut orphans: Vec<Listed>) {
-        // The owners take turns, so that one with many webhooks does not delay the others.
+        // The owners take turns, so that one with many subscriptions does not delay the others.
         let mut turns = BTreeMap::<String, usize>::new();
         orphans.sort_by_cached_key(|orphan| {
-            let turn = turns.entry(orphan.stored.webhook_owner.clone()).or_default();
+            let turn = turns.entry(owner(&orphan.stored).to_owned()).or_default();
             *turn += 1;
             *turn
         });
@@ -150,11 +152,16 @@ impl WebhookScanner {
                 }
                 (Ok(_), _) => {}
                 (Err(error), _) => {
-                    tracing::debug!(topic = stored.topic, consumer = stored.consumer, %error, "cannot start a webhook");
+                    tracing::debug!(topic = stored.topic, consumer = stored.consumer, %error, "cannot start a dispatcher");
                 }
             }
         }
     }
+}
+
+/// Returns the name of the principal toward whose shares the dispatcher counts.
+fn owner(stored: &StoredSubscription) -> &str {
+    if stored.webhook_owner.is_empty() { &stored.dead_letter_owner } else { &stored.webhook_owner }
 }
 
 /// Tries to make this server the dispatcher, and returns whether it is.
@@ -171,6 +178,6 @@ async fn acquire(
     if context.topics.resolve(&topic, until).await? != Some(key.topic) {
         return Ok(false);
     }
-    let principal = context.webhooks.access.owner(&stored.webhook_owner).principal_tag();
+    let principal = context.webhooks.access.owner(owner(stored)).principal_tag();
     Ok(router.acquire(key, &topic, stored.fencing_token, principal, until).await?.is_none())
 }
