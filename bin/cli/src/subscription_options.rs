@@ -208,7 +208,7 @@ enum WebhookFormatArg {
     Raw,
     /// The JSON of a push subscription in Google Cloud Pub/Sub
     Pubsub,
-    /// Only the payload, like Google's no_wrapper
+    /// The payload as the body, like Google's no_wrapper
     PubsubUnwrapped,
     /// Like Google's no_wrapper with write_metadata
     PubsubUnwrappedWithMetadata,

@@ -7,6 +7,7 @@ use std::fmt::{self, Debug};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -66,11 +67,13 @@ impl Debug for HttpRequest {
     }
 }
 
-/// The response to a request. Its headers and body are discarded, so that no tenant can read a page through a webhook.
+/// The response to a request. Its other headers and its body are discarded, so that no tenant can read a page through a webhook.
 #[derive(Debug)]
 pub struct HttpResponse {
     /// The HTTP status code.
     pub status: u16,
+    /// The delay that a valid `Retry-After` header asks for. It can be arbitrarily long.
+    pub retry_after: Option<Duration>,
     /// The connection, if it can take another request.
     pub connection: Option<Box<dyn HttpConnection>>,
 }

@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{io, iter};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame};
 use hyper::client::conn::http1::{Builder, SendRequest};
@@ -102,11 +102,12 @@ async fn handshake<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         // The request in flight reports the error.
         let _ = connection.await;
     });
-    Ok(Box::new(Http1Connection { sender, _task: task.abort_on_drop() }))
+    Ok(Box::new(Http1Connection { process, sender, _task: task.abort_on_drop() }))
 }
 
 #[derive(Debug)]
 struct Http1Connection {
+    process: Process,
     sender: SendRequest<RequestBody>,
     /// Owns the socket.
     _task: TaskGuard,
@@ -140,8 +141,25 @@ async fn exchange(mut connection: Box<Http1Connection>, request: HttpRequest) ->
         sender.ready().await.ok()
     };
     let is_reusable = timeout(DRAIN_TIMEOUT, drain).await == Ok(Some(()));
+    let retry_after = retry_after(&head.headers, connection.process.wall_clock_ms());
     let connection: Box<dyn HttpConnection> = connection;
-    Ok(HttpResponse { status: head.status.as_u16(), connection: is_reusable.then_some(connection) })
+    Ok(HttpResponse {
+        status: head.status.as_u16(),
+        retry_after,
+        connection: is_reusable.then_some(connection),
+    })
+}
+
+/// Parses `Retry-After`, which is a number of seconds or a date. A date counts from the response's own `Date` if there is
+/// one, because the endpoint's clock may differ from `now_ms`.
+fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
+    let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?;
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(Duration::from_secs(text.parse().unwrap_or(u64::MAX)));
+    }
+    let date = headers.get(header::DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    let now = date.unwrap_or(UNIX_EPOCH + Duration::from_millis(now_ms));
+    Some(httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default())
 }
 
 struct RequestBody(BoxStream<'static, io::Result<Bytes>>);
@@ -160,4 +178,28 @@ impl Body for RequestBody {
 fn flatten(error: hyper::Error) -> io::Error {
     let causes = iter::successors(error.source(), |cause| (*cause).source());
     io::Error::other(causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_a_number_or_a_date() {
+        let (earlier, later) = ("Thu, 01 Jan 1970 00:00:05 GMT", "Thu, 01 Jan 1970 00:01:00 GMT");
+        for (value, date, seconds) in [
+            ("25", later, Some(25)),
+            ("99999999999999999999999", "", Some(u64::MAX)),
+            (later, "", Some(50)),
+            (later, earlier, Some(55)),
+            (earlier, later, Some(0)),
+            ("-1", "", None),
+            ("", "", None),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static(value));
+            headers.insert(header::DATE, HeaderValue::from_static(date));
+            assert_eq!(retry_after(&headers, 10_000), seconds.map(Duration::from_secs), "{value}");
+        }
+    }
 }

@@ -5,7 +5,8 @@
 
 pub(crate) mod destinations;
 pub(crate) mod endpoint;
-mod request;
+pub(crate) mod pacer;
+pub(crate) mod request;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -205,7 +206,7 @@ impl WebhookMetrics {
     fn record_request(&self, result: &Result<(), Failure>, latency: Duration) {
         let outcome = match result {
             Ok(()) => "delivered",
-            Err(Failure::Status(_)) => "rejected",
+            Err(Failure::Status(..)) => "rejected",
             Err(_) => "failed",
         };
         self.requests.get_or_create(&Outcome { outcome }).inc();

@@ -41,6 +41,7 @@ def test_modify_push_config_switches_between_pull_and_push(pubsub, nyc, receiver
         _, headers, body = receiver.next()
         expected = ("eu", "2") if write_metadata else (None, None)
         assert body == b"bare" and (headers["region"], headers["x-goog-pubsub-message-id"]) == expected
+        assert int(headers["Trunkline-Topic-Id"]) > 0
         wait_until(lambda: nyc.using(consumer=f"@{name}").position() == number)
     with pytest.raises(exceptions.FailedPrecondition):
         pubsub.poll(subscription)

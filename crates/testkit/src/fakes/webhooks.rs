@@ -38,7 +38,7 @@ impl WebhookCall {
     /// Returns the ID of the message.
     ///
     /// # Panics
-    /// If the request does not have the format RAW.
+    /// If the message is not in partition 0.
     pub fn id(&self) -> u64 {
         self.headers["trunkline-message-id"].parse().expect("an ID is a number")
     }
@@ -58,6 +58,7 @@ pub struct FakeWebhooks(Arc<Mutex<State>>);
 struct State {
     names: BTreeMap<String, Vec<IpAddr>>,
     respond: Option<Respond>,
+    retry_after: Option<Duration>,
     calls: Vec<WebhookCall>,
 }
 
@@ -85,6 +86,11 @@ impl FakeWebhooks {
     /// Sets the function that returns the delay and the status of each response.
     pub fn respond(&self, respond: impl Fn(&WebhookCall) -> (Duration, u16) + Send + Sync + 'static) {
         self.state().respond = Some(Arc::new(respond));
+    }
+
+    /// Sets the `Retry-After` of all responses.
+    pub fn set_retry_after(&self, delay: Duration) {
+        self.state().retry_after = Some(delay);
     }
 
     /// Returns all requests, in the order of their arrival.
@@ -165,5 +171,6 @@ async fn serve(connection: Connection, request: HttpRequest) -> io::Result<HttpR
     let (index, delay, status) = connection.endpoints.receive(call);
     sleep(delay).await;
     connection.endpoints.state().calls[index].response = Some((status, Instant::now()));
-    Ok(HttpResponse { status, connection: Some(Box::new(connection)) })
+    let retry_after = connection.endpoints.state().retry_after;
+    Ok(HttpResponse { status, retry_after, connection: Some(Box::new(connection)) })
 }

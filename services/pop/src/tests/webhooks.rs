@@ -158,6 +158,43 @@ async fn failing_endpoint_is_not_called_in_a_tight_loop() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failing_messages_do_not_delay_a_later_one() {
+    // The last two cases time out. A request for a message that has never been tried can then take every connection.
+    for (count, failure, limit_seconds) in [
+        (30, (Duration::ZERO, 503), 1),
+        (3_000, (Duration::ZERO, 500), 2),
+        (30, (TIMEOUT, 200), 1),
+        (3_000, (TIMEOUT, 200), 32),
+    ] {
+        let cluster = subscribed(hook(), defaults()).await;
+        cluster
+            .endpoints
+            .respond(move |call| if call.id() <= count { failure } else { (Duration::ZERO, 200) });
+        cluster.topics.push("t", count);
+        sleep(100 * SECOND).await;
+        assert!(cluster.endpoints.calls().len() < 450, "{count} {failure:?}");
+        cluster.topics.push("t", 1);
+        sleep(limit_seconds * SECOND).await;
+        assert_eq!(cluster.endpoints.accepted(), [count + 1], "{failure:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_delays_only_its_message_within_bounds() {
+    for (status, asked, waited, requests) in [(503, 0, 1, 2), (503, u64::MAX, 3_600, 2), (429, 5, 5, 12)] {
+        let cluster = subscribed(hook(), with_dead_letters()).await;
+        cluster.endpoints.respond(move |call| (Duration::ZERO, if call.id() == 1 { status } else { 200 }));
+        cluster.endpoints.set_retry_after(Duration::from_secs(asked));
+        cluster.topics.push("t", 2);
+        sleep(waited * SECOND).await;
+        wait_for_position(&cluster, 2).await;
+        let mut calls = cluster.endpoints.calls();
+        assert_eq!((calls.remove(1).id(), calls.len()), (2, requests));
+        assert!((calls[1].at - calls[0].at).abs_diff(waited * SECOND) < SECOND / 2, "{asked}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_and_unanswered_messages_become_dead_letters() {
     for (failure, text) in
         [((Duration::ZERO, 422), "HTTP status 422"), ((TIMEOUT, 200), "no response within")]

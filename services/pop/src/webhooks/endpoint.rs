@@ -16,11 +16,11 @@ use trunkline_api::v1;
 use trunkline_api::webhook::WebhookUrl;
 use trunkline_ports::webhooks::{Headers, HttpConnection, HttpRequest, HttpResponse, WebhookPorts};
 use trunkline_rpc::{Caller, Reservation};
-use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, RETRY_DELAY_MAX};
 use trunkline_types::{PartitionedId, TopicName, hash64};
 use trunkline_wire::internal::MessageAddress;
 
-use super::request::{self, Chunks};
+use super::request::{self, Attempt, Chunks};
 use super::{WebhookSettings, Webhooks};
 use crate::calls::access::received_bytes;
 use crate::error::PopError;
@@ -42,8 +42,9 @@ const CAUSE_CHARS_MAX: usize = 200;
 /// reader of the subscription's status and of its dead letters sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Failure {
+    /// Also has the delay of `Retry-After`, up to [`RETRY_DELAY_MAX`].
     #[error("HTTP status {0}")]
-    Status(u16),
+    Status(u16, Option<Duration>),
     #[error("no response within {}", duration::format(*.0))]
     Timeout(Duration),
     /// The text is the same if the name does not exist, so that a tenant cannot explore the operator's DNS.
@@ -71,15 +72,20 @@ impl Failure {
     /// Returns the `error.type` of the request's span.
     pub(crate) fn kind(&self) -> String {
         match self {
-            Self::Status(status) => status.to_string(),
+            Self::Status(status, _) => status.to_string(),
             Self::Timeout(_) | Self::Delayed => "DEADLINE_EXCEEDED".to_owned(),
             Self::NoAddress | Self::Connection(_) | Self::Unreadable => "UNAVAILABLE".to_owned(),
         }
     }
 
-    /// Returns whether the endpoint has probably rejected this message only, and is neither down nor overloaded.
-    pub(crate) fn is_rejection(&self) -> bool {
-        matches!(self, Self::Status(status) if !matches!(*status, 429 | 502..=504))
+    /// Returns the time for which the endpoint does not want the message again.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        if let Self::Status(_, delay) = self { *delay } else { None }
+    }
+
+    /// Returns whether the endpoint has asked for the message at a later time, because of its rate limit.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        matches!(self, Self::Status(429, Some(_)))
     }
 }
 
@@ -151,7 +157,8 @@ impl Endpoint {
     /// Returns the memory that the request for `received` needs. A large payload is sent one chunk at a time.
     pub(crate) fn memory_bytes(received: &v1::ReceivedMessage) -> usize {
         let chunk_bytes = if received.large.is_some() { u64::from(PAYLOAD_CHUNK_BYTES) } else { 0 };
-        usize::try_from(CONNECTION_BYTES + COPIES * (received_bytes(received) + chunk_bytes))
+        let headers = received.message.as_ref().map_or(0, |message| size_of_val(message.headers.as_slice()));
+        usize::try_from(CONNECTION_BYTES + headers as u64 + COPIES * (received_bytes(received) + chunk_bytes))
             .unwrap_or(usize::MAX)
     }
 
@@ -165,18 +172,16 @@ impl Endpoint {
         self.webhooks.memory.reserve(self.share, bytes).await
     }
 
-    /// Sends delivery number `attempt` of a message, and waits up to `limit` for a 2xx status.
+    /// Sends one delivery of a message, and waits up to `limit` for a 2xx status.
     pub(crate) async fn post(
         &self,
         received: &v1::ReceivedMessage,
-        attempt: u32,
+        attempt: Attempt,
         limit: Duration,
     ) -> Result<(), Failure> {
         let (started, faults) = (Instant::now(), Arc::<ServerFaults>::default());
         let result = match timeout(limit, self.exchange(received, attempt, &faults)).await {
-            Ok(Ok(200..=299)) => Ok(()),
-            Ok(Ok(status)) => Err(Failure::Status(status)),
-            Ok(Err(failure)) => Err(failure),
+            Ok(result) => result,
             Err(_) if faults.delay() > limit / 2 => Err(Failure::Delayed),
             Err(_) => Err(Failure::Timeout(limit)),
         };
@@ -198,28 +203,28 @@ impl Endpoint {
         self.idle().retain(|idle| idle.until > until);
     }
 
-    /// Sends one request, and returns its HTTP status.
+    /// Sends one request.
     async fn exchange(
         &self,
         received: &v1::ReceivedMessage,
-        attempt: u32,
+        attempt: Attempt,
         faults: &Arc<ServerFaults>,
-    ) -> Result<u16, Failure> {
+    ) -> Result<(), Failure> {
         let newest = self.idle().pop_back().map(|idle| idle.connection);
         if let Some(connection) = newest {
             let request = self.request(received, attempt, faults)?;
             // The endpoint may have closed the unused connection. That must not cost the message an attempt.
             if let Ok(response) = connection.post(request).await {
-                return Ok(self.finish(response));
+                return self.finish(response);
             }
         }
         let connection = self.connect(faults).await?;
         let request = self.request(received, attempt, faults)?;
-        Ok(self.finish(connection.post(request).await?))
+        self.finish(connection.post(request).await?)
     }
 
-    /// Keeps the connection of `response` if there is room for it, and returns the HTTP status.
-    fn finish(&self, HttpResponse { status, connection }: HttpResponse) -> u16 {
+    /// Keeps the connection of `response` if there is room for it, and checks the HTTP status.
+    fn finish(&self, HttpResponse { status, retry_after, connection }: HttpResponse) -> Result<(), Failure> {
         if let Some(connection) = connection
             && let Some(counted) = self.webhooks.idle_connections.try_reserve(self.share, 1)
         {
@@ -229,7 +234,10 @@ impl Endpoint {
                 _counted: counted,
             });
         }
-        status
+        match status {
+            200..=299 => Ok(()),
+            _ => Err(Failure::Status(status, retry_after.map(|delay| delay.min(RETRY_DELAY_MAX)))),
+        }
     }
 
     /// Connects to the first allowed address of the host that accepts the connection. This is the only place that opens one.
@@ -271,19 +279,20 @@ impl Endpoint {
     fn request(
         &self,
         received: &v1::ReceivedMessage,
-        attempt: u32,
+        attempt: Attempt,
         faults: &Arc<ServerFaults>,
     ) -> io::Result<HttpRequest> {
         let WebhookSettings { webhook, owner, has_dead_letter_policy } = &self.settings;
         let (topic, consumer) = (self.topic.as_str(), self.key.consumer.as_str());
-        let framing = match webhook.format() {
-            v1::WebhookFormat::Unspecified | v1::WebhookFormat::Raw => {
-                request::raw_framing(topic, consumer, received, attempt)
-            }
-            format => {
-                self.ports.pubsub.frame(format, consumer, received, has_dead_letter_policy.then_some(attempt))
-            }
+        let is_raw = matches!(webhook.format(), v1::WebhookFormat::Unspecified | v1::WebhookFormat::Raw);
+        let mut framing = if is_raw {
+            request::raw_framing(received)
+        } else {
+            let number = has_dead_letter_policy.then_some(attempt.number);
+            self.ports.pubsub.frame(webhook.format(), consumer, received, number)
         };
+        let fields = request::fields(topic, self.key.topic, consumer, received, attempt);
+        request::add_fields(&mut framing.headers, fields, is_raw);
         let audience = if webhook.audience.is_empty() { &webhook.url } else { &webhook.audience };
         let principal = Some(owner.as_str()).filter(|name| !name.is_empty());
         // Any tenant can choose the audience. Only the subject shows which subscription has sent the request.

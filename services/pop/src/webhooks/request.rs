@@ -11,40 +11,124 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use trunkline_api::trace::{TRACEPARENT, TRACESTATE};
 use trunkline_api::v1;
 use trunkline_ports::webhooks::{Framing, Headers, HttpRequest};
+use trunkline_types::TopicId;
 
 /// The ASCII characters of a key that are percent-encoded.
 const KEY_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+/// The longest field that is added to Google's formats. Their receivers do not expect it, and many accept only 8 KiB of headers.
+const ADDED_FIELD_BYTES_MAX: usize = 2 << 10;
 
 /// The chunks of a payload or a body.
 pub(super) type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
+/// The headers of every format, without their prefix `trunkline-`. One without a value is not sent.
+type Fields = Vec<(&'static str, Option<String>)>;
+
+/// The counts of one delivery.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Attempt {
+    /// The number of the delivery, from 1.
+    pub(crate) number: u32,
+    pub(crate) nacks: u32,
+}
+
 /// Returns the framing of the format RAW.
-pub(super) fn raw_framing(
+pub(super) fn raw_framing(received: &v1::ReceivedMessage) -> Framing {
+    let mut attributes = received.message.iter().flat_map(|message| &message.attributes);
+    let found =
+        attributes.find(|(name, value)| name.eq_ignore_ascii_case("content-type") && !value.is_empty());
+    let headers = Headers::from_iter(found.map(|(_, value)| ("content-type".to_owned(), value.clone())));
+    Framing { headers, base64_between: None }
+}
+
+/// Returns the subscription's names, and all that a consumer receives with a message apart from the payload.
+pub(super) fn fields(
     topic: &str,
+    topic_id: TopicId,
     consumer: &str,
     received: &v1::ReceivedMessage,
-    attempt: u32,
-) -> Framing {
-    let mut headers = vec![
-        ("trunkline-topic", topic.to_owned()),
-        ("trunkline-consumer", consumer.to_owned()),
-        ("trunkline-message-id", received.partitioned_id().to_string()),
-        ("trunkline-attempt", attempt.to_string()),
+    attempt: Attempt,
+) -> Fields {
+    let empty = v1::Message::default();
+    let message = received.message.as_ref().unwrap_or(&empty);
+    let binary_key = message.binary_key.as_ref().map(|key| STANDARD.encode(key));
+    let key =
+        binary_key.clone().unwrap_or_else(|| utf8_percent_encode(&message.key, KEY_ESCAPES).to_string());
+    vec![
+        ("topic", Some(topic.to_owned())),
+        ("topic-id", Some(topic_id.0.to_string())),
+        ("consumer", Some(consumer.to_owned())),
+        ("partition", Some(received.partition.to_string())),
+        ("message-id", Some(received.partitioned_id().to_string())),
+        ("attempt", Some(attempt.number.to_string())),
+        ("nacks", Some(attempt.nacks.to_string())),
+        ("push-time", received.push_time.map(|time| time.to_string())),
+        ("due-time", received.due_time.map(|time| time.to_string())),
+        ("expire-time", received.expire_time.map(|time| time.to_string())),
+        ("timestamp", message.timestamp.map(|time| time.to_string())),
+        ("key", Some(key).filter(|key| !key.is_empty())),
+        ("binary-key", binary_key),
+        ("null-payload", message.null_payload.then(|| "true".to_owned())),
+        ("attributes", query(message.attributes.iter().map(|(name, value)| (name.as_str(), Some(value))))),
+        (
+            "headers",
+            query(message.headers.iter().map(|header| (header.name.as_str(), header.value.as_ref()))),
+        ),
+        ("large", received.large.map(|large| format!("bytes={}&checksum={}", large.bytes, large.checksum))),
+        ("provenance", received.provenance.as_deref().and_then(provenance)),
+    ]
+}
+
+/// Encodes `source` like a query, with the names and values of the HTTP API.
+fn provenance(source: &v1::Provenance) -> Option<String> {
+    let kind = source.kind().as_str_name().trim_start_matches("PROVENANCE_KIND_");
+    let replaced = source.replaced_attributes.iter().map(|(name, value)| (name.as_str(), Some(value)));
+    let fields = [
+        ("kind", Some(kind.to_ascii_lowercase().replace('_', "-"))),
+        ("origin", Some(source.origin.to_string())),
+        ("topicId", Some(source.topic_id.to_string())),
+        ("partition", Some(source.partition.to_string())),
+        ("consumer", Some(source.consumer.clone())),
+        ("subscriptionInstance", Some(source.subscription_instance.to_string())),
+        ("originalId", Some(source.original_id.to_string())),
+        ("previousId", Some(source.previous_id.to_string())),
+        ("previousExpireTime", source.previous_expire_time.map(|time| time.to_string())),
+        ("previousPublishTime", source.previous_publish_time.map(|time| time.to_string())),
+        ("replacedAttributes", query(replaced)),
     ];
-    headers.extend(received.push_time.map(|time| ("trunkline-push-time", time.to_string())));
-    if let Some(v1::Message { key, binary_key, attributes, .. }) = &received.message {
-        let encoded = form_urlencoded::Serializer::new(String::new()).extend_pairs(attributes).finish();
-        headers.push(("trunkline-attributes", encoded));
-        let key = match binary_key {
-            Some(key) => STANDARD.encode(key),
-            None => utf8_percent_encode(key, KEY_ESCAPES).to_string(),
-        };
-        headers.push(("trunkline-key", key));
-        let content_type = attributes.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
-        headers.extend(content_type.map(|(_, value)| ("content-type", value.clone())));
+    query(fields.into_iter())
+}
+
+/// Encodes `pairs` like a query, unless there are none. A name without a value has no `=`.
+fn query<'a, V: AsRef<[u8]>>(pairs: impl Iterator<Item = (&'a str, Option<V>)>) -> Option<String> {
+    let mut text = String::new();
+    for (name, value) in pairs {
+        text.extend(form_urlencoded::byte_serialize(name.as_bytes()));
+        if let Some(value) = value {
+            text.push('=');
+            text.extend(form_urlencoded::byte_serialize(value.as_ref()));
+        }
+        text.push('&');
     }
-    let present = headers.into_iter().filter(|(_, value)| !value.is_empty());
-    Framing { headers: present.map(|(name, value)| (name.to_owned(), value)).collect(), base64_between: None }
+    text.pop().map(|_| text)
+}
+
+/// Adds `fields` to the `headers` of a framing, and removes the attributes there that would pose as one of them.
+pub(super) fn add_fields(headers: &mut Headers, mut fields: Fields, is_raw: bool) {
+    let mut omitted = Vec::new();
+    for (name, value) in &mut fields {
+        if value.take_if(|value| !is_raw && value.len() > ADDED_FIELD_BYTES_MAX).is_some() {
+            omitted.push(*name);
+        }
+    }
+    fields.push(("omitted", (!omitted.is_empty()).then(|| omitted.join(", "))));
+    headers.retain(|name, _| {
+        // Many servers treat `_` in the name of a header like `-`.
+        let canonical = name.replace('_', "-");
+        fields.iter().all(|(field, _)| canonical.strip_prefix("trunkline-") != Some(*field))
+    });
+    headers
+        .extend(fields.into_iter().filter_map(|(name, value)| Some((format!("trunkline-{name}"), value?))));
 }
 
 /// Returns the request for `received`, whose payload is `payload`. The headers in `own` replace those of the framing.
@@ -106,11 +190,48 @@ fn to_base64(payload: Chunks, mut remaining: u64) -> Chunks {
 mod tests {
     use super::*;
 
+    fn fields_of(message: v1::Message) -> Fields {
+        let received = v1::ReceivedMessage { message: Some(message), ..Default::default() };
+        fields("t", TopicId(7), "c", &received, Attempt::default())
+    }
+
     #[test]
-    fn binary_key_is_sent_in_base64() {
-        let message = Some(v1::Message { binary_key: Some(vec![0xff, 0].into()), ..Default::default() });
-        let framing = raw_framing("t", "c", &v1::ReceivedMessage { message, ..Default::default() }, 1);
-        assert_eq!(framing.headers["trunkline-key"], "/wA=");
+    fn every_field_of_a_delivery_has_a_header() {
+        // The body, and the fields that concern only a push, a client's buffer or an encoded batch.
+        let others = "message payload producer_id producer_sequence ttl delay deliver_at token order records message_ids \
+                      push_times_ms";
+        let pool = prost_reflect::DescriptorPool::decode(trunkline_api::DESCRIPTORS).unwrap();
+        let declared = |name: &str| {
+            Vec::from_iter(pool.get_message_by_name(&format!("trunkline.v1.{name}")).unwrap().fields())
+        };
+        let sent = fields_of(v1::Message::default());
+        for field in ["Delivery", "ReceivedMessage", "Message"].into_iter().flat_map(declared) {
+            let is_sent = sent.iter().any(|(name, _)| name.replace('-', "_") == field.name());
+            assert_ne!(is_sent, others.split(' ').any(|name| name == field.name()), "{}", field.name());
+        }
+        let sent = provenance(&v1::Provenance::default()).unwrap();
+        for field in declared("Provenance") {
+            assert!(sent.split(['&', '=']).any(|name| name == field.json_name()), "{}", field.name());
+        }
+    }
+
+    #[test]
+    fn binary_and_null_values_are_distinct_and_cannot_be_forged() {
+        let (binary, empty) = (Some(Bytes::from_static(&[0xff, 0])), Some(Bytes::new()));
+        let list = [binary.clone(), empty, None].map(|value| v1::Header { name: "h".to_owned(), value });
+        let attributes = [("long".to_owned(), "a".repeat(ADDED_FIELD_BYTES_MAX))].into();
+        let message =
+            v1::Message { binary_key: binary, headers: list.into(), attributes, ..Default::default() };
+        for (null_payload, is_raw) in [(true, true), (true, false), (false, false)] {
+            let mut headers = Headers::from([("trunkline-null-payload".to_owned(), "true".to_owned())]);
+            add_fields(&mut headers, fields_of(v1::Message { null_payload, ..message.clone() }), is_raw);
+            assert_eq!(headers.contains_key("trunkline-null-payload"), null_payload);
+            assert_eq!(headers.contains_key("trunkline-attributes"), is_raw);
+            assert_eq!(headers.contains_key("trunkline-omitted"), !is_raw);
+            let values = ["topic-id", "binary-key", "headers"]
+                .map(|name| headers[&format!("trunkline-{name}")].clone());
+            assert_eq!(values, ["7", "/wA=", "h=%FF%00&h=&h"]);
+        }
     }
 
     #[tokio::test]

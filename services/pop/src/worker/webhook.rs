@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::v1::{self, StallReason};
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack};
@@ -35,6 +35,8 @@ use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 use crate::webhooks::WebhookSettings;
 use crate::webhooks::endpoint::{Endpoint, Failure};
+use crate::webhooks::pacer::{Pacer, Pick, Plan};
+use crate::webhooks::request::Attempt;
 
 /// The name of the sender in the subscription's list of clients.
 const CLIENT_ID: &str = "webhook";
@@ -46,10 +48,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long before its ack deadline a request times out, so that the delivery ends with a nack that has the cause.
 const NACK_MARGIN: Duration = Duration::from_millis(100);
-/// The number of consecutive failures from which the sender pauses between requests. See [`Progress::pause`].
-const FAILURES_BEFORE_PAUSES: u32 = 10;
-const LONG_PAUSE: Duration = Duration::from_millis(250);
-const SHORT_PAUSE: Duration = Duration::from_millis(10);
 /// The number of times per attempt that a [`Failure::Delayed`] does not count. A payload may be too large for any request
 /// to end in time, and must then become a dead letter.
 const UNCOUNTED_TIMEOUTS_MAX: u32 = 5;
@@ -96,6 +94,7 @@ impl WebhookTask {
             origin: Arc::new(origin),
             endpoint,
             concurrency_max: settings.webhook.concurrency_max as usize,
+            pacer: Mutex::new(Pacer::new(settings.webhook.concurrency_max, Instant::now())),
             progress: progress.clone(),
         };
         let task = context.ctx.process.spawn("webhook", sender.run()).abort_on_drop();
@@ -153,8 +152,6 @@ impl WebhookTask {
 /// The recent results of a sender.
 #[derive(Default)]
 struct Progress {
-    /// The number of failures since the last success.
-    failures: u32,
     last_failure: Option<Failure>,
     waits_for: Option<Limit>,
     /// The number of uncounted timeouts, by message ID and attempt.
@@ -168,15 +165,6 @@ enum Limit {
 }
 
 impl Progress {
-    fn record(&mut self, result: &Result<(), Failure>) {
-        match result {
-            Ok(()) => self.failures = 0,
-            Err(failure) => {
-                (self.failures, self.last_failure) = (self.failures.saturating_add(1), Some(failure.clone()))
-            }
-        }
-    }
-
     /// Records a [`Failure::Delayed`], and returns whether it is exempt from counting as attempt number `attempt`.
     fn excuse_timeout(&mut self, message_id: PartitionedId, attempt: u32) -> bool {
         let count = self.uncounted.remove(&(message_id, attempt)).unwrap_or(0);
@@ -189,25 +177,16 @@ impl Progress {
         self.uncounted.insert((message_id, attempt), count + 1);
         true
     }
-
-    /// Returns the pause after the start of a request for delivery number `attempt` of its message.
-    ///
-    /// The retry policy delays each message, but a backlog has many. The pause is short after the redelivery of a rejected
-    /// message, because redeliveries come first, and would otherwise keep new messages from a healthy endpoint.
-    fn pause(&self, attempt: u32) -> Option<Duration> {
-        let failure = self.last_failure.as_ref().filter(|_| self.failures >= FAILURES_BEFORE_PAUSES)?;
-        Some(if attempt > 1 && failure.is_rejection() { SHORT_PAUSE } else { LONG_PAUSE })
-    }
 }
 
-fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
-    progress.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A delivery that may be sent now.
 struct Job {
     received: v1::ReceivedMessage,
-    attempt: u32,
+    attempt: Attempt,
     token: Token,
     /// The subscription's ack deadline.
     timeout: Duration,
@@ -223,6 +202,7 @@ struct Sender {
     origin: Arc<ClientOrigin>,
     endpoint: Endpoint,
     concurrency_max: usize,
+    pacer: Mutex<Pacer>,
     progress: Arc<Mutex<Progress>>,
 }
 
@@ -248,7 +228,7 @@ impl Sender {
 
     /// Returns when the worker has ended.
     async fn send_all(&self) -> Result<(), PopError> {
-        let mut next = pin!(self.next_job(0));
+        let mut next = pin!(self.next_job());
         let mut requests = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -256,9 +236,9 @@ impl Sender {
                 Some(()) = requests.next() => {}
                 () = self.endpoint.close_idle() => {}
                 job = &mut next, if requests.len() < self.concurrency_max => {
-                    let Some((job, memory)) = job else { return Ok(()) };
-                    next.set(self.next_job(job.attempt));
-                    requests.push(self.send(job, memory));
+                    let Some((job, pick, memory)) = job else { return Ok(()) };
+                    next.set(self.next_job());
+                    requests.push(self.send(job, pick, memory));
                 }
             }
         }
@@ -267,17 +247,18 @@ impl Sender {
     /// Waits for a message that the owner's limits admit. Returns `None` if the worker has ended.
     ///
     /// The sender holds no delivery while it waits, so a limit cannot cost a message an attempt or outlast its TTL.
-    async fn next_job(&self, previous_attempt: u32) -> Option<(Job, Reservation)> {
-        let pause = lock(&self.progress).pause(previous_attempt);
-        if let Some(pause) = pause {
-            sleep(pause).await;
+    async fn next_job(&self) -> Option<(Job, Pick, Reservation)> {
+        let paused_until = lock(&self.pacer).paused_until();
+        if let Some(until) = paused_until {
+            sleep_until(until).await;
         }
         let quotas = self.context.webhooks.access.stream_quotas();
         // The memory for which the previous round has waited, and its size.
         let mut reserved: Option<(usize, Reservation)> = None;
         loop {
             self.wait_for(Limit::Rate, quotas.wait(&self.owner)).await;
-            let job = match self.pop().await {
+            let plan = lock(&self.pacer).plan(Instant::now());
+            let job = match self.pop(plan).await {
                 Reply::Response(response) => self.accept(response).await,
                 Reply::Rejected(error) => {
                     tracing::debug!(topic = %self.topic, %error, "a webhook cannot pop; retrying");
@@ -294,7 +275,8 @@ impl Sender {
             let sufficient = reserved.take().filter(|(size, _)| *size >= bytes).map(|(_, memory)| memory);
             if let Some(memory) = sufficient.or_else(|| self.endpoint.try_reserve(bytes)) {
                 quotas.charge(&self.owner, [copied_bytes(&job.received)]);
-                return Some((job, memory));
+                let pick = lock(&self.pacer).start(plan, job.attempt.number, Instant::now());
+                return Some((job, pick, memory));
             }
             let token = job.token;
             drop(job);
@@ -311,16 +293,18 @@ impl Sender {
     }
 
     /// Pops one message. The dispatcher returns the next one of its key only after this one is settled.
-    async fn pop(&self) -> Reply<v1::PopResponse> {
+    async fn pop(&self, plan: Plan) -> Reply<v1::PopResponse> {
         let request = v1::PopRequest {
             client_id: CLIENT_ID.to_owned(),
             max_messages: 1,
-            wait: WAIT.try_into().ok(),
+            wait: plan.skips_retries_for.unwrap_or(WAIT).try_into().ok(),
             ..Default::default()
         };
         let call = validate::pop_call(&request, None, 0, &self.key, Instant::now() + CALL_TIMEOUT);
         let report = ClientReport { origin: Some(self.origin.clone()), ..ClientReport::default() };
-        let call = PopCall { report, is_for_webhook: true, ..call.expect("the request is valid") };
+        let mut call = PopCall { report, is_for_webhook: true, ..call.expect("the request is valid") };
+        call.options.skips_failing = plan.skips_retries_for.is_some();
+        call.options.prefers_newest = plan.prefers_newest;
         self.worker.pop(call, true).await
     }
 
@@ -339,19 +323,22 @@ impl Sender {
         let delivery = response.deliveries.pop()?;
         let mut received = delivery.message?;
         if let Some(message) = &mut received.message {
-            // These share the buffer of a whole batch, which a slow endpoint must not keep in memory. It receives no headers.
+            // These share the buffer of a whole batch, which a slow endpoint must not keep in memory.
             message.payload = Bytes::copy_from_slice(&message.payload);
             message.binary_key = message.binary_key.as_deref().map(Bytes::copy_from_slice);
-            message.headers = Vec::new();
+            for header in &mut message.headers {
+                header.value = header.value.as_deref().map(Bytes::copy_from_slice);
+            }
         }
         let timeout = response.ack_deadline.and_then(to_std).unwrap_or(ACK_DEADLINE_DEFAULT);
-        Some(Job { received, attempt: delivery.attempt, token: decode(&delivery.token), timeout })
+        let attempt = Attempt { number: delivery.attempt, nacks: delivery.nacks };
+        Some(Job { received, attempt, token: decode(&delivery.token), timeout })
     }
 
     /// Sends one message, and settles its delivery.
-    async fn send(&self, Job { received, attempt, token, timeout }: Job, _memory: Reservation) {
+    async fn send(&self, Job { received, attempt, token, timeout }: Job, pick: Pick, _memory: Reservation) {
         self.context.webhooks.access.record_read(&self.owner, &self.topic, [copied_amount(&received)]);
-        let span = self.start_span(&received, attempt);
+        let span = self.start_span(&received, attempt.number);
         let result = self.endpoint.post(&received, attempt, timeout.saturating_sub(NACK_MARGIN)).await;
         if let Some(span) = span {
             span.set_outcome(Ok(()));
@@ -360,9 +347,12 @@ impl Sender {
                 span.set_error(failure.kind());
             }
         }
-        lock(&self.progress).record(&result);
+        lock(&self.pacer).finish(pick, &result);
+        if let Err(failure) = &result {
+            lock(&self.progress).last_failure = Some(failure.clone());
+        }
         let is_excused = result == Err(Failure::Delayed)
-            && lock(&self.progress).excuse_timeout(received.partitioned_id(), attempt);
+            && lock(&self.progress).excuse_timeout(received.partitioned_id(), attempt.number);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
             Err(Failure::Unreadable) => {
@@ -371,10 +361,12 @@ impl Sender {
             }
             // The ack deadline is about to pass, so there is no time for a pause.
             Err(_) if is_excused => AckOp::Release(vec![token]),
-            // The retry policy decides the delay.
-            Err(failure) => {
-                AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
-            }
+            Err(failure) => AckOp::Nack(vec![Nack {
+                token,
+                delay_ms: failure.retry_after().and_then(|delay| u64::try_from(delay.as_millis()).ok()),
+                error: Some(failure.to_string().into()),
+                is_rate_limited: failure.is_rate_limited(),
+            }]),
         };
         self.settle(op).await;
     }
