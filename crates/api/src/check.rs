@@ -22,6 +22,25 @@ use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::{AckLevel, CleanupPolicy, Compression, LargeMessage, Message, TopicOptions};
 
+/// The entry of `TopicOptions.kafka_settings` that has the number of replicas which Kafka's clients see.
+pub const KAFKA_REPLICATION_FACTOR: &str = "replication.factor";
+/// Tools read Kafka's state from these topics, and would take an empty one for a cluster without such state.
+const KAFKA_INTERNAL_TOPICS: [&str; 4] =
+    ["__cluster_metadata", "__consumer_offsets", "__share_group_state", "__transaction_state"];
+
+/// Checks that a topic may be created with this name.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if it is the name of one of Kafka's internal topics.
+pub fn new_topic_name(name: &str) -> Result<(), Status> {
+    if KAFKA_INTERNAL_TOPICS.contains(&name) {
+        let problem =
+            format!("is {name}, an internal topic of Kafka that Trunkline does not have; use another name");
+        return Err(invalid("topic", problem));
+    }
+    Ok(())
+}
+
 /// Checks the number and the total size of the messages in one request.
 ///
 /// # Errors

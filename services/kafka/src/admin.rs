@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
+use trunkline_api::check::{KAFKA_REPLICATION_FACTOR, new_topic_name};
 use trunkline_api::status::{already_exists, invalid, not_found};
 use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
@@ -22,7 +23,7 @@ use trunkline_types::limits::PARTITIONS_MAX;
 use crate::call::Call;
 use crate::error::{Failure, Operation};
 use crate::settings::{Change, Settings};
-use crate::topics::{self, Topics, managed_name, options_to_change};
+use crate::topics::{self, REPLICATION_FACTOR_MAX, Topics, managed_name, options_to_change};
 
 /// Maximum number of topics or other resources that one request changes or describes.
 const RESOURCES_MAX: usize = 1_000;
@@ -110,7 +111,7 @@ pub(crate) async fn for_resources<T, K: Clone + Ord, R, F: Future<Output = Resul
     .await
 }
 
-/// Rejects the names that are valid for native topics, but not in Kafka.
+/// Rejects reserved names, and those that are valid for native topics, but not in Kafka.
 pub(crate) fn check_new_name(name: &str) -> Result<(), Status> {
     if name == "." || name == ".." || name.len() > NAME_BYTES_MAX {
         return Err(invalid(
@@ -118,7 +119,7 @@ pub(crate) fn check_new_name(name: &str) -> Result<(), Status> {
             format!("must have at most {NAME_BYTES_MAX} bytes, and must not be . or .."),
         ));
     }
-    Ok(())
+    new_topic_name(name)
 }
 
 /// Changes the options that `paths` names. It must not be empty.
@@ -161,7 +162,7 @@ async fn create_topic(
     managed_name(call, &new.name)?;
     check_new_name(&new.name)?;
     let exists = || AdminError::from(already_exists(format!("Topic '{}' already exists.", new.name)));
-    let options = new_options(&new, topics.default_partitions);
+    let options = new_options(&new, topics.default_partitions, call.view.default_replication_factor);
     // As in Kafka, this error takes precedence.
     if options.is_err() && options_to_change(call, &new.name).await.is_ok() {
         return Err(exists());
@@ -184,17 +185,23 @@ async fn create_topic(
     if is_new { Ok(()) } else { Err(exists()) }
 }
 
-/// Every datacenter stores every partition, so the replication factor and the brokers of assignments are ignored.
-fn new_options(new: &NewTopic, default_partitions: u32) -> Result<TopicOptions, AdminError> {
+/// Every datacenter stores every partition, so the replication factor is only kept for Metadata.
+fn new_options(
+    new: &NewTopic,
+    default_partitions: u32,
+    default_factor: usize,
+) -> Result<TopicOptions, AdminError> {
     if !new.assignments.is_empty() && (new.num_partitions, new.replication_factor) != (-1, -1) {
         let message = "with assignments, the number of partitions and the replication factor must be -1";
         return reject(ErrorCode::INVALID_REQUEST, message);
     }
-    if new.replication_factor < 1 && new.replication_factor != -1 {
-        return reject(
-            ErrorCode::INVALID_REPLICATION_FACTOR,
-            "the replication factor must be at least 1, or -1",
-        );
+    let factor = match new.replication_factor {
+        -1 => new.assignments.first().map_or(default_factor, |first| first.broker_ids.len()),
+        requested => usize::try_from(requested).unwrap_or(0),
+    };
+    if !(1..=REPLICATION_FACTOR_MAX).contains(&factor) {
+        let message = format!("the replication factor must be from 1 to {REPLICATION_FACTOR_MAX}, or -1");
+        return reject(ErrorCode::INVALID_REPLICATION_FACTOR, message);
     }
     let partitions = match (new.num_partitions, new.assignments.len()) {
         (-1, 0) => default_partitions,
@@ -207,7 +214,9 @@ fn new_options(new: &NewTopic, default_partitions: u32) -> Result<TopicOptions, 
         value.and_then(|value| settings.change(&config.name, Change::Set(value))).map_err(invalid_config)?;
     }
     settings.check().map_err(invalid_config)?;
-    Ok(TopicOptions { partitions, ..settings.options() })
+    let mut options = TopicOptions { partitions, ..settings.options() };
+    options.kafka_settings.insert(KAFKA_REPLICATION_FACTOR.to_owned(), factor.to_string());
+    Ok(options)
 }
 
 /// Converts an error of [`Settings`].

@@ -33,6 +33,12 @@ pub(crate) struct ClusterView {
     pub(crate) cluster_id: String,
     /// One per datacenter, without those that are known not to serve.
     pub(crate) brokers: Vec<Broker>,
+    /// The broker IDs of all datacenters in the cluster, the nearest to the home first.
+    pub(crate) replicas: Vec<i32>,
+    /// The broker IDs of the datacenters that are known not to serve.
+    pub(crate) out_of_sync: Vec<i32>,
+    /// The replication factor of a topic whose creator has chosen none.
+    pub(crate) default_replication_factor: usize,
     /// The one of `brokers` that leads every partition, coordinates every group, and is the controller.
     pub(crate) leader: Broker,
     /// Whether that is this gateway's datacenter. If not, requests for a leader or a coordinator must fail, so that the
@@ -198,6 +204,9 @@ impl Call {
         let view = ClusterView {
             cluster_id: "test".to_owned(),
             brokers: vec![leader.clone()],
+            replicas: vec![0],
+            out_of_sync: Vec::new(),
+            default_replication_factor: 1,
             leader,
             is_leader: true,
             is_serving: true,

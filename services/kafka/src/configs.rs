@@ -103,7 +103,12 @@ fn broker_configs(call: &Call, topics: &Topics) -> Vec<DescribedConfig> {
     let count = Kind::Int(1, i32::MAX);
     let mut configs = vec![
         config("auto.create.topics.enable", Kind::Boolean, &topics.auto_create.to_string(), BROKER_SOURCE),
-        config("default.replication.factor", count, &call.view.brokers.len().to_string(), BROKER_SOURCE),
+        config(
+            "default.replication.factor",
+            count,
+            &call.view.default_replication_factor.to_string(),
+            BROKER_SOURCE,
+        ),
         config("num.partitions", count, &topics.default_partitions.to_string(), BROKER_SOURCE),
     ];
     for (name, setting) in BROKER_DEFAULTS {

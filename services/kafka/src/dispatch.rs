@@ -47,8 +47,9 @@ impl ConnectionHandlers {
             Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
-                let response = self.stray.apply(&call.view, metadata::metadata(call, topics, request).await);
-                A::Metadata(self.fallback.apply(call.view.fallback_id, response))
+                let fallback_id = self.fallback.offer(call.view.fallback_id);
+                let response = metadata::metadata(call, topics, fallback_id, request).await;
+                A::Metadata(self.stray.apply(&call.view, response))
             }
             Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),
             Q::DeleteTopics(request) => A::DeleteTopics(admin::delete_topics(call, topics, request).await),

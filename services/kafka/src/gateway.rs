@@ -70,12 +70,13 @@ impl Gateway {
         let views =
             (0..).zip(brokers.datacenters()).map(|(home, name)| (name.to_string(), locator.view(home)));
         let metrics = Arc::new(Metrics::new(registry, views.collect()));
-        let topics = Arc::new(Topics::new(options.default_partitions, auto_create));
+        let mut topics = Topics::new(options.default_partitions, auto_create);
+        topics.lead_when_cut_off = options.lead_when_cut_off;
         Ok(Self(Arc::new(Shared {
             backend,
             brokers,
             locator,
-            topics,
+            topics: Arc::new(topics),
             slow_producers,
             metrics,
             _pause_checks: pause_checks.abort_on_drop(),

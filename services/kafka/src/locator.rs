@@ -27,7 +27,7 @@ use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
 pub(crate) use self::fallback::Fallback;
-use self::leader::{BrokerState, choose, unavailable};
+use self::leader::{BrokerState, choose, out_of_sync, unavailable};
 pub(crate) use self::stray::StrayRequests;
 use crate::call::ClusterView;
 use crate::options::Brokers;
@@ -38,6 +38,8 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A broker that is cut off rejects all writes for this long, so that the producers move that can.
 const FALLBACK_AFTER: Duration = Duration::from_secs(15);
+/// The default replication factor stops here, so that it does not change when a further datacenter is added.
+const DEFAULT_REPLICATION_FACTOR_MAX: usize = 3;
 
 /// Keeps the [`ClusterView`] of each home current, until it is dropped.
 #[derive(Debug)]
@@ -200,6 +202,7 @@ impl Exchange {
             let mut next = view(&map, &self.brokers, home, leader, self.own);
             let omitted: Vec<i32> = unavailable(&states, self.own).into_iter().map(i32::from).collect();
             next.brokers.retain(|broker| *broker == next.leader || !omitted.contains(&broker.node_id));
+            next.out_of_sync = out_of_sync(&states, self.own);
             let own = states[usize::from(self.own)];
             next.is_serving = own.is_member && !own.serving.is_zero();
             next.fallback_id = (is_isolated && !next.is_leader).then_some(i32::from(self.own));
@@ -219,11 +222,17 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
     let leading = advertised[usize::from(leader)].clone();
     let is_listed =
         |(broker, name): &(Broker, &DatacenterName)| *broker == leading || map.datacenter(name).is_some();
-    let listed = advertised.into_iter().zip(brokers.datacenters()).filter(is_listed);
+    let listed = Vec::from_iter(advertised.into_iter().zip(brokers.datacenters()).filter(is_listed));
+    let home_name = brokers.datacenters().nth(home.into()).expect("a home is a broker");
+    let mut nearest = Vec::from_iter(listed.iter().map(|(broker, name)| (broker.node_id, *name)));
+    nearest.sort_by_key(|&(_, name)| (name != home_name, map.round_trip(home_name, name)));
     ClusterView {
         // Kafka's tools expect 16 bytes in this encoding.
         cluster_id: BASE64_URL_SAFE_NO_PAD.encode(map.cluster.to_string()),
-        brokers: listed.map(|(broker, _)| broker).collect(),
+        brokers: listed.into_iter().map(|(broker, _)| broker).collect(),
+        replicas: nearest.into_iter().map(|(id, _)| id).collect(),
+        out_of_sync: Vec::new(),
+        default_replication_factor: brokers.datacenters().len().min(DEFAULT_REPLICATION_FACTOR_MAX),
         leader: leading,
         is_leader: leader == own,
         is_serving: false,
@@ -244,6 +253,7 @@ mod tests {
         let view = view(&map, &brokers, 2, 0, 2);
         let listed: Vec<_> = view.brokers.iter().map(|broker| (broker.node_id, broker.port)).collect();
         assert_eq!(listed, [(0, 9095), (2, 9092)]);
+        assert_eq!((view.replicas.clone(), view.default_replication_factor), (vec![2, 0], 3));
         assert_eq!((&view.leader, view.is_leader, view.cluster_id.len()), (&view.brokers[0], false, 22));
     }
 }

@@ -12,9 +12,9 @@ use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
 use crate::admin::{check_new_name, run_all};
-use crate::call::Call;
+use crate::call::{Call, ClusterView};
 use crate::error::Operation;
-use crate::topics::{self, LOOKUP_TIMEOUT, Topics};
+use crate::topics::{self, LOOKUP_TIMEOUT, TopicSummary, Topics};
 
 /// The codes of Kafka's ACL operations that each permission allows (KIP-430). All include DESCRIBE (8) and
 /// DESCRIBE_CONFIGS (10).
@@ -25,37 +25,48 @@ const OPERATIONS: [(Permission, &[u8]); 4] = [
     (Permission::Manage, &[5, 6, 7, 8, 10, 11]),
 ];
 
-pub(crate) async fn metadata(call: &Call, topics: &Topics, request: MetadataRequest) -> MetadataResponse {
-    let mut brokers = call.view.brokers.clone();
-    let mut described: Vec<TopicMetadata> = match request
-        .topics
-        .filter(|names| call.version > 0 || !names.is_empty())
-    {
-        Some(names) => {
-            let deadline = Instant::now() + LOOKUP_TIMEOUT;
-            let may_create = request.allow_auto_topic_creation && topics.auto_create;
-            let mut seen = BTreeSet::new();
-            let names = names.into_iter().filter(move |name| seen.insert(name.clone())).collect();
-            let found =
-                run_all(names, |name| count_partitions(call, topics, name, may_create, deadline)).await;
-            // No budget counts the entries of the partitions, so they must not exist while lookups wait.
-            let describe = |(name, partitions): (String, Result<u32, ErrorCode>)| match partitions {
-                Ok(partitions) => existing(call, name, partitions),
-                Err(error_code) => TopicMetadata { error_code, name, ..TopicMetadata::default() },
-            };
-            found.into_iter().map(describe).collect()
-        }
-        None => match topics::list(call).await {
-            Ok(all) => all.into_iter().map(|(name, partitions)| existing(call, name, partitions)).collect(),
-            Err(error) => {
-                // The response has no error code, and an empty list would mean that all topics are deleted. Clients
-                // ignore a response without brokers, and retry.
-                call.fail(&error, Operation::Admin);
-                brokers.clear();
-                Vec::new()
-            }
-        },
+/// `fallback_id` is the ID of this broker, if it is cut off and the client seems to reach no other.
+pub(crate) async fn metadata(
+    call: &Call,
+    topics: &Topics,
+    fallback_id: Option<i32>,
+    request: MetadataRequest,
+) -> MetadataResponse {
+    let existing = |name: String, topic: TopicSummary| {
+        let fallback_id = fallback_id.filter(|_| topic.local_acks || topics.lead_when_cut_off);
+        let first = first_partition(&call.view, topic, fallback_id);
+        let partitions =
+            (0..).take(topic.partitions as usize).map(|index| PartitionMetadata { index, ..first.clone() });
+        TopicMetadata { name, partitions: partitions.collect(), ..TopicMetadata::default() }
     };
+    let mut brokers = call.view.brokers.clone();
+    let mut described: Vec<TopicMetadata> =
+        match request.topics.filter(|names| call.version > 0 || !names.is_empty()) {
+            Some(names) => {
+                let deadline = Instant::now() + LOOKUP_TIMEOUT;
+                let may_create = request.allow_auto_topic_creation && topics.auto_create;
+                let mut seen = BTreeSet::new();
+                let names = names.into_iter().filter(move |name| seen.insert(name.clone())).collect();
+                let found =
+                    run_all(names, |name| find_or_create(call, topics, name, may_create, deadline)).await;
+                // No budget counts the entries of the partitions, so they must not exist while lookups wait.
+                let describe = |(name, topic): (String, Result<TopicSummary, ErrorCode>)| match topic {
+                    Ok(topic) => existing(name, topic),
+                    Err(error_code) => TopicMetadata { error_code, name, ..TopicMetadata::default() },
+                };
+                found.into_iter().map(describe).collect()
+            }
+            None => match topics::list(call).await {
+                Ok(all) => all.into_iter().map(|(name, topic)| existing(name, topic)).collect(),
+                Err(error) => {
+                    // The response has no error code, and an empty list would mean that all topics are deleted. Clients
+                    // ignore a response without brokers, and retry.
+                    call.fail(&error, Operation::Admin);
+                    brokers.clear();
+                    Vec::new()
+                }
+            },
+        };
     if request.include_topic_authorized_operations {
         for topic in &mut described {
             topic.topic_authorized_operations = operations(call, &topic.name);
@@ -71,13 +82,13 @@ pub(crate) async fn metadata(call: &Call, topics: &Topics, request: MetadataRequ
     }
 }
 
-async fn count_partitions(
+async fn find_or_create(
     call: &Call,
     topics: &Topics,
     name: String,
     may_create: bool,
     deadline: Instant,
-) -> (String, Result<u32, ErrorCode>) {
+) -> (String, Result<TopicSummary, ErrorCode>) {
     let mut found = topics.load(call, &name, deadline).await;
     let is_missing = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
     if is_missing && let Err(error) = check_new_name(&name) {
@@ -89,7 +100,7 @@ async fn count_partitions(
         };
     }
     match found {
-        Ok(topic) => (name, Ok(topic.partition_count().get())),
+        Ok(topic) => (name, Ok(TopicSummary::new(&topic))),
         Err(error) => {
             let error_code = match call.fail(&error, Operation::Admin).code {
                 ErrorCode::REQUEST_TIMED_OUT => ErrorCode::LEADER_NOT_AVAILABLE,
@@ -115,19 +126,32 @@ async fn create(call: &Call, name: &str, partitions: u32, deadline: Instant) -> 
     result
 }
 
-/// Every listed broker is an in-sync replica of every partition, and the leader is the first.
-fn existing(call: &Call, name: String, partitions: u32) -> TopicMetadata {
-    let leader_id = call.view.leader.node_id;
-    let mut replicas: Vec<i32> = call.view.brokers.iter().map(|broker| broker.node_id).collect();
-    replicas.sort_by_key(|id| *id != leader_id);
-    let partitions = (0..).take(partitions as usize).map(|index| PartitionMetadata {
-        index,
+/// Describes partition 0 of a topic. The others differ only in their index.
+///
+/// The number of replicas is always the topic's replication factor, because Terraform deletes a topic for which it differs.
+/// Every datacenter stores every partition, so the replicas are simply the nearest brokers, repeated if there are too few.
+fn first_partition(view: &ClusterView, topic: TopicSummary, fallback_id: Option<i32>) -> PartitionMetadata {
+    let leader_id = fallback_id.unwrap_or(view.leader.node_id);
+    let factor = topic.replication_factor.unwrap_or(view.default_replication_factor);
+    let mut replica_nodes = Vec::from_iter(view.replicas.iter().copied().cycle().take(factor));
+    if !replica_nodes.contains(&leader_id) {
+        replica_nodes.pop();
+        replica_nodes.push(leader_id);
+    }
+    let is_in_sync = |id: &i32| *id == leader_id || (fallback_id.is_none() && !view.out_of_sync.contains(id));
+    let is_offline = |id: &i32| view.brokers.iter().all(|broker| broker.node_id != *id);
+    let partition = PartitionMetadata {
         leader_id,
-        replica_nodes: replicas.clone(),
-        isr_nodes: replicas.clone(),
+        isr_nodes: replica_nodes.iter().copied().filter(is_in_sync).collect(),
+        offline_replicas: replica_nodes.iter().copied().filter(is_offline).collect(),
+        replica_nodes,
         ..PartitionMetadata::default()
-    });
-    TopicMetadata { name, partitions: partitions.collect(), ..TopicMetadata::default() }
+    };
+    if topic.is_restoring {
+        // Tools would take an error of the whole topic for its absence.
+        return PartitionMetadata { error_code: ErrorCode::LEADER_NOT_AVAILABLE, leader_id: -1, ..partition };
+    }
+    partition
 }
 
 /// Returns the client's operations on a topic, with one bit for each.

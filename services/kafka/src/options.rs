@@ -22,11 +22,15 @@ pub struct Options {
     pub brokers: String,
     /// The number of partitions of a topic that is created automatically or without a number.
     pub default_partitions: u32,
+    /// Lets a datacenter that is cut off name itself as the leader of all topics, and not only of those with local acks.
+    /// Producers with `acks=0` that reach no other datacenter can then write. Clients that often ask for metadata, such as
+    /// kafka-go, then keep returning to it, and can lose writes with `acks=0`.
+    pub lead_when_cut_off: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { brokers: String::new(), default_partitions: 1 }
+        Self { brokers: String::new(), default_partitions: 1, lead_when_cut_off: false }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lru::LruCache;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
+use trunkline_api::check::KAFKA_REPLICATION_FACTOR;
 use trunkline_api::status::{invalid, not_found, permission_denied, with_metadata};
 use trunkline_api::v1::{
     AckLevel, BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service,
@@ -27,6 +28,8 @@ const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// The timeout of a lookup for which a client's data or metadata waits. It is short, because a missing topic cannot be
 /// confirmed in a datacenter that is cut off.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The highest replication factor. It bounds the size of a partition in Metadata.
+pub(crate) const REPLICATION_FACTOR_MAX: usize = 16;
 
 /// A topic as it was at most a few seconds ago, unless lookups fail.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,6 +62,30 @@ impl KnownTopic {
     }
 }
 
+/// The facts about a topic that Metadata needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TopicSummary {
+    pub(crate) partitions: u32,
+    /// `None` unless the topic was created with CreateTopics.
+    pub(crate) replication_factor: Option<usize>,
+    pub(crate) local_acks: bool,
+    pub(crate) is_restoring: bool,
+}
+
+impl TopicSummary {
+    pub(crate) fn new(topic: &Topic) -> Self {
+        let options = topic.options.as_ref();
+        let factor = options
+            .and_then(|options| options.kafka_settings.get(KAFKA_REPLICATION_FACTOR)?.parse::<usize>().ok());
+        Self {
+            partitions: topic.partition_count().get(),
+            replication_factor: factor.filter(|factor| (1..=REPLICATION_FACTOR_MAX).contains(factor)),
+            local_acks: options.is_some_and(|options| options.kafka_local_acks),
+            is_restoring: topic.is_restoring(),
+        }
+    }
+}
+
 /// The topics of one gateway. The absence of a topic is not cached.
 #[derive(Debug)]
 pub(crate) struct Topics {
@@ -66,6 +93,8 @@ pub(crate) struct Topics {
     pub(crate) default_partitions: u32,
     /// Whether Metadata may create topics.
     pub(crate) auto_create: bool,
+    /// Whether a broker that is cut off may also lead the topics without local acks.
+    pub(crate) lead_when_cut_off: bool,
     /// Each topic with the time at which its last lookup started or ended.
     cache: Mutex<LruCache<String, (Arc<KnownTopic>, Instant)>>,
     /// One lock for each topic whose settings are being changed.
@@ -77,6 +106,7 @@ impl Topics {
         Self {
             default_partitions,
             auto_create,
+            lead_when_cut_off: false,
             cache: Mutex::new(LruCache::sparse(CACHED_MAX)),
             locks: CreationLocks::default(),
         }
@@ -155,8 +185,8 @@ pub(crate) async fn options_to_change(call: &Call, name: &str) -> Result<TopicOp
     Ok(select(page.topics, name)?.options.unwrap_or_default())
 }
 
-/// Returns the names and the numbers of partitions of all topics on which the client has any permission.
-pub(crate) async fn list(call: &Call) -> Result<Vec<(String, u32)>, Status> {
+/// Returns the names and the summaries of all topics on which the client has any permission.
+pub(crate) async fn list(call: &Call) -> Result<Vec<(String, TopicSummary)>, Status> {
     let (mut all, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = ListTopicsRequest { page_token, ..ListTopicsRequest::default() };
@@ -164,7 +194,7 @@ pub(crate) async fn list(call: &Call) -> Result<Vec<(String, u32)>, Status> {
             Err(error) if error.code() == Code::PermissionDenied => return Ok(Vec::new()),
             result => result?,
         };
-        all.extend(page.topics.iter().map(|topic| (topic.name.clone(), topic.partition_count().get())));
+        all.extend(page.topics.iter().map(|topic| (topic.name.clone(), TopicSummary::new(topic))));
         if page.next_page_token.is_empty() {
             return Ok(all);
         }

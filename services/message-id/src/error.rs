@@ -84,7 +84,7 @@ impl From<GroupError> for Status {
 pub(crate) enum TopicError {
     #[error(transparent)]
     Invalid(#[from] InvalidField),
-    /// The options have failed the validation that all services share.
+    /// The name or the options have failed the validation that all services share.
     #[error(transparent)]
     InvalidOptions(Status),
     #[error(transparent)]

@@ -84,6 +84,7 @@ impl Topics {
         partitions: PartitionCount,
         deadline: Instant,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
+        trunkline_api::check::new_topic_name(name).map_err(TopicError::InvalidOptions)?;
         // Returns the result that follows from this voter's state, or `None` if an entry must be committed.
         let without_entry = || {
             member.read(|state| match state.topics().find(name) {

@@ -104,3 +104,13 @@ def test_producer_goes_on_after_a_rejected_record(shared, broker, topic, library
             producer.write(topic, rejected)
         assert producer.write(topic, Record(b"after", b"key")) == [1]
     assert values(broker.read(topic, 2)) == [b"before", b"after"]
+
+
+def test_outage_shrinks_only_the_in_sync_replicas(dev):
+    with connect(dev) as nyc:
+        assert nyc.create("one", replicas=1) == nyc.create("three", replicas=3) == "NONE"
+        assert nyc.replace_settings("one", {"segment.ms": "60000"}) == "NONE"
+        dev.client(topic="one").update_topic(kafka_settings={"flush.ms": "1"})
+        dev.cli("cut", "sea")
+        wait_until(lambda: [(one.isr_nodes, one.offline_replicas) for one in nyc.describe("three").partitions] == [([0, 1], [2])])
+        assert [nyc.describe(topic).partitions[0].replica_nodes for topic in ("one", "three")] == [[0], [0, 1, 2]]

@@ -46,7 +46,7 @@ ALLOWED = {
     "epoch of an offset": Difference("ListOffsets", "epoch", ("*/leader_epoch",), ours_is(-1)),
     "deleted record by time": Difference("ListOffsets", "deleted"),
     "epoch of a leader": Difference("Metadata", "epoch", ("*/leader_epoch",), ours_is(-1)),
-    "replicas": Difference("Metadata", "replica", ("*/replica_nodes", "*/isr_nodes"), ours_is([0, 1, 2])),
+    "replicas": Difference("Metadata", "replica", ("*/replica_nodes", "*/isr_nodes"), ours_is([0], [0, 1, 2])),
     "automatic creation": Difference("Metadata", "automatically created"),
     "replication factor": Difference("CreateTopics", "replication factor"),
     "partition limit": Difference("CreateTopics", "1,024"),

@@ -103,7 +103,7 @@ async fn create(call: &Call, topics: &Topics, new: Vec<NewTopic>, validate_only:
 async fn lookup(call: &Call, topics: &Topics, allow_auto_topic_creation: bool) -> TopicMetadata {
     let names = Some(vec!["t".to_owned(); 2]);
     let request = MetadataRequest { topics: names, allow_auto_topic_creation, ..Default::default() };
-    let [topic] = metadata(call, topics, request).await.topics.try_into().unwrap();
+    let [topic] = metadata(call, topics, None, request).await.topics.try_into().unwrap();
     topic
 }
 
@@ -115,6 +115,11 @@ async fn creation_reports_kafkas_errors() {
         (vec![NewTopic { name: "..".to_owned(), ..new() }], ErrorCode::INVALID_TOPIC_EXCEPTION),
         (vec![NewTopic { num_partitions: 0, ..new() }], ErrorCode::INVALID_PARTITIONS),
         (vec![NewTopic { replication_factor: 0, ..new() }], ErrorCode::INVALID_REPLICATION_FACTOR),
+        (vec![NewTopic { replication_factor: 17, ..new() }], ErrorCode::INVALID_REPLICATION_FACTOR),
+        (
+            vec![NewTopic { name: "__consumer_offsets".to_owned(), ..new() }],
+            ErrorCode::INVALID_TOPIC_EXCEPTION,
+        ),
         (vec![new_topic(&[("unknown", "1")])], ErrorCode::INVALID_CONFIG),
         (vec![new(), new()], ErrorCode::INVALID_REQUEST),
     ] {
@@ -142,7 +147,41 @@ async fn metadata_creates_topics_and_never_guesses_their_absence() {
     );
     cluster.lock().unwrap().is_down = true;
     assert_eq!(lookup(&call, &topics, true).await.error_code, ErrorCode::LEADER_NOT_AVAILABLE);
-    assert!(metadata(&call, &topics, MetadataRequest::default()).await.brokers.is_empty());
+    assert!(metadata(&call, &topics, None, MetadataRequest::default()).await.brokers.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_and_restore_keep_the_replication_factor() {
+    for (replication_factor, replicas, in_sync) in [
+        (1, vec![0], vec![0]),
+        (2, vec![2, 0], vec![0]),
+        (3, vec![2, 0, 1], vec![0, 1]),
+        (5, vec![2, 0, 1, 2, 0], vec![0, 1, 0]),
+    ] {
+        let (mut call, topics, cluster) = start();
+        create(&call, &topics, vec![NewTopic { replication_factor, ..new_topic(&[]) }], false).await;
+        let view = Arc::make_mut(&mut call.view);
+        (view.replicas, view.out_of_sync) = (vec![2, 0, 1], vec![2]);
+        let found = lookup(&call, &topics, false).await.partitions.remove(2);
+        assert_eq!((found.leader_id, &found.replica_nodes, found.isr_nodes), (0, &replicas, in_sync));
+
+        cluster.lock().unwrap().options.as_mut().unwrap().restore = Some(v1::TopicRestore::default());
+        let found = lookup(&call, &topics, false).await.partitions.remove(2);
+        assert_eq!((found.error_code, found.replica_nodes), (ErrorCode::LEADER_NOT_AVAILABLE, replicas));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broker_that_is_cut_off_leads_only_with_local_acks_or_the_setting() {
+    for (local_acks, lead_when_cut_off, leader_id) in
+        [("false", false, 0), ("true", false, 2), ("false", true, 2)]
+    {
+        let (call, mut topics, _) = start();
+        topics.lead_when_cut_off = lead_when_cut_off;
+        create(&call, &topics, vec![new_topic(&[("trunkline.local.acks", local_acks)])], false).await;
+        let response = metadata(&call, &topics, Some(2), MetadataRequest::default()).await;
+        assert_eq!(response.topics[0].partitions[0].leader_id, leader_id);
+    }
 }
 
 #[tokio::test(start_paused = true)]

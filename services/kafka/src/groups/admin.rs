@@ -20,6 +20,7 @@ use super::code_of;
 use crate::admin::{AdminError, for_resources, run_all};
 use crate::call::Call;
 use crate::error::Operation;
+use crate::fetch::not_leader;
 
 /// The bits of Kafka's ACL operations that the `group` permission allows: READ, DELETE and DESCRIBE (KIP-430).
 const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
@@ -27,9 +28,13 @@ const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
 const DESCRIBE: i32 = 1 << 8;
 
 /// Lists the consumer groups that this broker coordinates, which is all or none. Clients ask every broker, and not all of
-/// them remove repeats.
+/// them remove repeats. A broker that cannot serve fails, because the client may reach no other.
 pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {
-    let listed = if call.view.is_leader { list(call, request.states_filter).await } else { Ok(Vec::new()) };
+    let listed = match (call.view.is_leader, call.view.is_serving) {
+        (true, _) => list(call, request.states_filter).await,
+        (false, true) => Ok(Vec::new()),
+        (false, false) => Err(not_leader()),
+    };
     let (error_code, groups) = match listed {
         Ok(groups) => (ErrorCode::NONE, groups),
         Err(error) if error.code() == Code::PermissionDenied => (ErrorCode::NONE, Vec::new()),

@@ -60,12 +60,15 @@ fn commit(generation_id: i32, offset: i64) -> OffsetCommitRequest {
 #[tokio::test]
 async fn follower_names_the_leader_and_coordinates_nothing() {
     let member_calls = script(service::HEARTBEAT_CONSUMER_GROUP, vec![Ok(Default::default())]).0;
-    let call = follower(member_calls);
+    let mut call = follower(member_calls);
     let find = |key_type| find_coordinator(&call, &FindCoordinatorRequest { key: "g".to_owned(), key_type });
     assert_eq!((find(0).error_code, find(0).node_id, find(0).port), (ErrorCode::NONE, 2, 9093));
     assert_eq!((find(1).error_code, find(1).node_id), (ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, -1));
     assert_eq!(heartbeat(&call, HeartbeatRequest::default()).await.error_code, ErrorCode::NOT_COORDINATOR);
     assert_eq!(list_groups(&call, ListGroupsRequest::default()).await.error_code, ErrorCode::NONE);
+    Arc::make_mut(&mut call.view).is_serving = false;
+    let cut_off = list_groups(&call, ListGroupsRequest::default()).await;
+    assert_eq!(cut_off.error_code, ErrorCode::COORDINATOR_NOT_AVAILABLE);
 }
 
 #[tokio::test]

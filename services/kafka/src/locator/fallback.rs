@@ -1,13 +1,13 @@
 //! Lets a producer that reaches only a cut-off datacenter write there at LOCAL (I7).
 //!
 //! Such a broker names another one as the leader, but cannot know whether a client reaches it. A client that does not keeps
-//! asking for metadata, while one that has moved asks only every few minutes.
+//! asking for metadata, while one that has moved asks only every few minutes. Some clients, such as kafka-go, always
+//! keep asking, so by default only topics with local acks use the fallback.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_kafka_wire::messages::MetadataResponse;
 
 /// A client that asks again between these two times has probably failed to reach the leader.
 const RETRY_MIN: Duration = Duration::from_secs(5);
@@ -18,35 +18,30 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Fallback(Mutex<Option<Instant>>);
 
 impl Fallback {
-    /// Makes `fallback_id` the leader of all partitions in `response`, if the client seems to reach no other broker. The
-    /// next response names the other broker again, so that a wrong guess costs the client only one retry.
-    pub(crate) fn apply(&self, fallback_id: Option<i32>, mut response: MetadataResponse) -> MetadataResponse {
+    /// Records a request for metadata. Returns `fallback_id` if the client seems to reach no other broker. The next
+    /// response names the other broker again, so that a wrong guess costs the client only one retry.
+    pub(crate) fn offer(&self, fallback_id: Option<i32>) -> Option<i32> {
         let mut sent_away = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match (fallback_id, sent_away.map(|at| at.elapsed())) {
             (None, _) => *sent_away = None,
             (Some(_), Some(elapsed)) if elapsed < RETRY_MIN => {}
             (Some(id), Some(elapsed)) if elapsed < RETRY_MAX => {
                 *sent_away = None;
-                for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-                    partition.leader_id = id;
-                }
+                return Some(id);
             }
             (Some(_), _) => *sent_away = Some(Instant::now()),
         }
-        response
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use trunkline_kafka_wire::messages::{PartitionMetadata, TopicMetadata};
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_client_that_keeps_asking_gets_the_broker_that_is_cut_off() {
         let fallback = Fallback::default();
-        let topic = TopicMetadata { partitions: vec![PartitionMetadata::default()], ..Default::default() };
         for (case, seconds, fallback_id, leader) in [
             ("first request", 0, Some(2), 0),
             ("burst at the start", 1, Some(2), 0),
@@ -56,9 +51,7 @@ mod tests {
             ("connected again", 10, None, 0),
         ] {
             tokio::time::advance(Duration::from_secs(seconds)).await;
-            let response = MetadataResponse { topics: vec![topic.clone()], ..Default::default() };
-            let response = fallback.apply(fallback_id, response);
-            assert_eq!(response.topics[0].partitions[0].leader_id, leader, "{case}");
+            assert_eq!(fallback.offer(fallback_id).unwrap_or(0), leader, "{case}");
         }
     }
 }

@@ -22,8 +22,8 @@ pub(super) struct BrokerState {
 /// Returns the leader for the clients of `home`, as the broker `own` sees it. `current` is the previous result. All three
 /// are positions in `brokers`.
 ///
-/// The leader is the broker nearest to `home` that serves. A gateway that knows none and reaches no other datacenter is
-/// probably the one that is cut off, so it names the nearest other broker.
+/// The leader is the broker nearest to `home` that serves. A gateway that knows none and reaches no majority of the
+/// datacenters is probably cut off, so it names the nearest broker that it does not reach.
 pub(super) fn choose(brokers: &[BrokerState], home: u16, own: u16, current: u16) -> u16 {
     let mut members: Vec<(u16, &BrokerState)> =
         (0..).zip(brokers).filter(|(_, state)| state.is_member).collect();
@@ -33,8 +33,9 @@ pub(super) fn choose(brokers: &[BrokerState], home: u16, own: u16, current: u16)
     let serving = members
         .iter()
         .find(|(_, state)| if needs_stable { is_stable(state) } else { !state.serving.is_zero() });
-    let is_isolated = members.iter().all(|&(id, state)| id == own || !state.responds);
-    let other = members.iter().find(|(id, _)| is_isolated && *id != own);
+    let reached = members.iter().filter(|(id, state)| *id == own || state.responds).count();
+    let is_isolated = 2 * reached <= members.len();
+    let other = members.iter().find(|(id, state)| is_isolated && *id != own && !state.responds);
     serving.or(other).map_or(own, |(id, _)| *id)
 }
 
@@ -47,6 +48,18 @@ pub(super) fn unavailable(brokers: &[BrokerState], own: u16) -> Vec<u16> {
     let stopped: Vec<u16> = stopped.map(|(id, _)| id).collect();
     let another_serves = brokers.len() - stopped.len() > 1;
     if another_serves && brokers[usize::from(own)].serving >= STABLE_AFTER { stopped } else { Vec::new() }
+}
+
+/// Returns the IDs of the brokers that the broker `own` knows not to serve. While it does not serve itself, it cannot judge
+/// the others, and just after its start they may still be starting.
+pub(super) fn out_of_sync(brokers: &[BrokerState], own: u16) -> Vec<i32> {
+    let serving = brokers[usize::from(own)].serving;
+    if serving.is_zero() {
+        return vec![own.into()];
+    }
+    let is_down =
+        |state: &BrokerState| state.serving.is_zero() && (serving >= STABLE_AFTER || !state.responds);
+    (0..).zip(brokers).filter(|(_, state)| is_down(state)).map(|(id, _)| id).collect()
 }
 
 #[cfg(test)]
@@ -94,6 +107,19 @@ mod tests {
         assert_eq!(choose(&brokers, SEA, SEA, NYC), MCI);
         brokers[1].is_member = false;
         assert_eq!(choose(&brokers, SEA, SEA, MCI), SEA);
+    }
+
+    #[test]
+    fn minority_names_a_broker_outside_of_it() {
+        let mut brokers = states(SEA, [Some(0), None, Some(0)]);
+        brokers.extend([brokers[1]; 2]);
+        assert_eq!(choose(&brokers, SEA, SEA, SEA), MCI);
+    }
+
+    #[test]
+    fn both_sides_of_a_partition_report_the_same_broker_as_out_of_sync() {
+        assert_eq!(out_of_sync(&states(SEA, [Some(9), Some(9), None]), NYC), [2]);
+        assert_eq!(out_of_sync(&states(SEA, [None, None, Some(0)]), SEA), [2]);
     }
 
     #[test]

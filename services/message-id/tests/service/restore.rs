@@ -203,3 +203,11 @@ async fn backup_gauges_follow_status_topic() {
     until("the gauges to show the backup", || gauges()[..2] == [7.0, 60.0]).await;
     assert!((90.0..100.0).contains(&gauges()[2]), "{:?}", gauges());
 }
+
+#[tokio::test(start_paused = true)]
+async fn names_of_kafkas_internal_topics_are_refused() {
+    let cluster = Cluster::new().await;
+    let error = create(&cluster, "__consumer_offsets", TopicOptions::default()).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
+    create(&cluster, "__debezium-heartbeat.db", TopicOptions::default()).await.unwrap();
+}
