@@ -50,6 +50,8 @@ const WRITE_BATCH_MAX: usize = 64;
 /// How long a closing connection waits for a fetch or a join, for any request of a client that must move, and for the
 /// client to close its side.
 const GRACE: Duration = Duration::from_secs(1);
+/// The reasons for which a listener asks a connection to close.
+const CLOSING: &str = "the server is stopping, or the client's certificate is no longer valid";
 
 /// Answers the requests of one connection, except `ApiVersions` and those of SASL.
 pub(crate) trait Handlers: Send + Sync {
@@ -124,7 +126,7 @@ pub(crate) async fn serve(
             tokio::select! {
                 biased;
                 () = session.stopped() => {}
-                _ = closing => session.stop(&status::cancelled()),
+                _ = closing => session.stop(&Status::unavailable(CLOSING)),
                 reason = reader.run(started) => session.stop(&reason),
             }
         };
@@ -181,6 +183,13 @@ impl Session {
         }
         self.stop(&Status::unavailable("another datacenter serves this client now"));
         sleep(GRACE).await;
+    }
+}
+
+impl Drop for Session {
+    /// The listener evicts a connection by dropping it. Any other end has already logged its reason.
+    fn drop(&mut self) {
+        self.stop(&Status::resource_exhausted("the server has too many connections or unread responses"));
     }
 }
 

@@ -17,11 +17,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::ApiKey;
-use trunkline_types::RateLimiter;
+use trunkline_types::{RateLimiter, hash64};
 
 use crate::call::ClusterView;
 
-/// The log of closed connections has one line per second, and may save up for this long.
+/// The reasons for closed connections are spread over this many rate limits, so that a frequent one rarely hides another.
+const LOG_LIMITS: usize = 16;
+/// Each limit allows one line per second, and may save up for this long.
 const LOG_BURST: Duration = Duration::from_secs(20);
 
 type Label = (&'static str, &'static str);
@@ -32,7 +34,7 @@ pub(crate) struct Metrics {
     requests: Family<[Label; 2], Counter>,
     seconds: Family<[Label; 1], Histogram, fn() -> Histogram>,
     connections: Family<[(&'static str, String); 1], Gauge>,
-    log_rate: Mutex<RateLimiter<Instant>>,
+    log_rates: [Mutex<RateLimiter<Instant>>; LOG_LIMITS],
 }
 
 impl Metrics {
@@ -42,7 +44,9 @@ impl Metrics {
             requests: Family::default(),
             seconds: Family::new_with_constructor(histogram),
             connections: Family::default(),
-            log_rate: Mutex::new(RateLimiter::new(1, LOG_BURST, Instant::now()).filled()),
+            log_rates: std::array::from_fn(|_| {
+                Mutex::new(RateLimiter::new(1, LOG_BURST, Instant::now()).filled())
+            }),
         };
         // A family without a series is not exported.
         let produce = ("api", ApiKey::Produce.name());
@@ -77,9 +81,12 @@ impl Metrics {
         OpenConnection(gauge)
     }
 
-    /// Logs why a connection closes, because the protocol cannot tell the client. `CANCELLED` is an ordinary end.
+    /// Logs why a connection closes, because the protocol cannot tell the client. `CANCELLED` means that the client has
+    /// closed it.
     pub(crate) fn log_close(&self, address: Option<SocketAddr>, reason: &Status) {
-        let (mut rate, now) = (self.log_rate.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let limit = usize::from(hash64(reason.message().as_bytes()).to_le_bytes()[0]) % LOG_LIMITS;
+        let (mut rate, now) =
+            (self.log_rates[limit].lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         if reason.code() != Code::Cancelled && rate.wait(now).is_zero() {
             rate.charge(1, now);
             let address = address.map(tracing::field::display);

@@ -114,7 +114,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             match timeout(IDLE_TIMEOUT, self.input.fill_buf()).await {
                 Ok(Ok([_, ..])) => break,
                 Err(_) if !self.session.is_idle() => {}
-                _ => return Err(status::cancelled()),
+                Err(_) => {
+                    let seconds = IDLE_TIMEOUT.as_secs();
+                    return Err(Status::deadline_exceeded(format!(
+                        "the client has been idle for {seconds} s"
+                    )));
+                }
+                Ok(_) => return Err(status::cancelled()),
             }
         }
         self.session.set_state(ConnectionState::Unknown);
