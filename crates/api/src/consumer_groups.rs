@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use trunkline_types::limits::{MEMBER_OVERHEAD_BYTES, OFFSET_OVERHEAD_BYTES};
 
 use crate::v1::{
-    CommittedOffset, ConsumerGroupState, GroupError, Member, MemberIdentity, MemberProtocol, Membership,
-    TopicPartitions,
+    CommittedOffset, ConsumerGroupState, GroupError, Member, MemberIdentity, MemberProperties,
+    MemberProtocol, Membership, TopicPartitions,
 };
 
 /// The protocol type of Kafka's consumers. The metadata and assignments of other types are never decoded.
@@ -64,11 +64,8 @@ impl Membership {
             return None;
         }
         let mut topics = BTreeSet::new();
-        for protocol in self.members.iter().flat_map(Member::protocols) {
-            let mut reader = Reader::after_version(&protocol.metadata)?;
-            for _ in 0..reader.number()? {
-                topics.insert(reader.string()?);
-            }
+        for properties in self.members.iter().filter_map(|member| member.properties.as_ref()) {
+            topics.extend(properties.subscribed_topics()?);
         }
         Some(topics)
     }
@@ -106,6 +103,20 @@ impl Member {
     }
 }
 
+impl MemberProperties {
+    /// Returns the topics to which a consumer subscribes, or `None` if its metadata is malformed.
+    pub fn subscribed_topics(&self) -> Option<BTreeSet<&str>> {
+        let mut topics = BTreeSet::new();
+        for protocol in &self.protocols {
+            let mut reader = Reader::after_version(&protocol.metadata)?;
+            for _ in 0..reader.number()? {
+                topics.insert(reader.string()?);
+            }
+        }
+        Some(topics)
+    }
+}
+
 impl CommittedOffset {
     /// Returns the bytes that count toward the size limits.
     pub fn counted_bytes(&self) -> usize {
@@ -140,7 +151,6 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::MemberProperties;
 
     /// Returns generation 3 of a consumer group with the member `m`, whose instance ID is `i`.
     fn membership(protocol_type: &str, metadata: &'static [u8]) -> Membership {

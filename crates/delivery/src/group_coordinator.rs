@@ -150,6 +150,21 @@ impl GroupCoordinator {
         self.end_join_phase_if_due(now_ms);
     }
 
+    /// Returns the generation, and each subscribed topic with the number of partitions that the assignments cover, if the
+    /// driver must watch for more. The group leader normally does that, but not after a restart (KIP-814).
+    pub fn watched_topics(&self) -> Option<(i32, Vec<(String, u32)>)> {
+        let membership = &self.membership;
+        (membership.leader_restarted && membership.state() == Stable)
+            .then(|| (membership.generation, members::covered_partitions(membership).unwrap_or_default()))
+    }
+
+    /// Reports that one of the [`Self::watched_topics`] of `generation` has more partitions.
+    pub fn partitions_added(&mut self, now_ms: u64, generation: i32) {
+        if generation == self.membership.generation {
+            self.start_rebalance(now_ms);
+        }
+    }
+
     /// Reports that the membership in the last [`Effect::Save`] is committed.
     ///
     /// # Panics
@@ -254,6 +269,7 @@ impl GroupCoordinator {
             self.membership.members.retain(|other| other.member_id != previous.member_id);
             if self.membership.leader_id == previous.member_id {
                 self.membership.leader_id.clone_from(&member.member_id);
+                self.membership.leader_restarted = true;
             }
             self.store(now_ms, member);
             self.outbox.mark_changed();
@@ -376,6 +392,7 @@ impl GroupCoordinator {
     fn start_generation(&mut self, now_ms: u64, leader_id: String) {
         self.membership.generation = self.membership.generation.checked_add(1).unwrap_or(1);
         self.membership.leader_id = leader_id;
+        self.membership.leader_restarted = false;
         self.membership.protocol = members::choose_protocol(&self.membership);
         for member in &mut self.membership.members {
             member.assignment = Vec::new().into();

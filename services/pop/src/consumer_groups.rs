@@ -71,6 +71,7 @@ impl ConsumerGroupServer {
             coordinators: Coordinators::start(
                 ctx.clone(),
                 client.clone(),
+                topics.clone(),
                 memory.clone(),
                 guard.clone(),
                 shutdown.clone(),
@@ -175,11 +176,16 @@ impl ConsumerGroupService for ConsumerGroupServer {
     async fn join_consumer_group(
         &self,
         context: CallContext,
-        request: v1::JoinConsumerGroupRequest,
+        mut request: v1::JoinConsumerGroupRequest,
     ) -> Result<v1::JoinConsumerGroupResponse, PopError> {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::join(&request)?;
+        if let Some(properties) = &mut request.properties {
+            let is_denied = |topic: &str| !self.access.shows_offsets(caller, topic);
+            let has_denied_topics = properties.subscribed_topics().into_iter().flatten().any(is_denied);
+            properties.has_denied_topics = has_denied_topics;
+        }
         self.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
         let response = self.coordinators.join(&name, request, caller, deadline).await?;
         self.guard.charge(caller, Cost::Change, response.encoded_len() as u64);

@@ -18,6 +18,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Status, retry, v1};
 use trunkline_cluster::datacenter::is_in_service;
 use trunkline_cluster::guard::ClientGuard;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::MembershipService;
 use trunkline_rpc::{Authentication, Backoff, Budget, CallContext, Caller, Cost, Guard as _, Router, trace};
@@ -65,13 +66,14 @@ impl Coordinators {
     pub(crate) fn start(
         ctx: NodeContext,
         offsets: OffsetClient,
+        topics: Arc<TopicResolver>,
         memory: Budget,
         guard: Arc<ClientGuard>,
         shutdown: Shutdown,
         registry: &mut Registry,
     ) -> Arc<Self> {
         let context =
-            TaskContext::new(ctx.clone(), offsets.clone(), memory, guard, shutdown.clone(), registry);
+            TaskContext::new(ctx.clone(), offsets.clone(), topics, memory, guard, shutdown.clone(), registry);
         let (tasks, peers) = (TaskRegistry::new(context), PeerMonitor::new(ctx.clone()));
         ctx.process.spawn("consumer-group-scan", Scanner::new(tasks.clone(), peers.clone()).run());
         Arc::new(Self { ctx, offsets, shutdown, tasks, peers, routes: RouteCache::default() })

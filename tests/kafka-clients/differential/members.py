@@ -62,7 +62,9 @@ class Members:
         self.probe()
         leader, *followers = self.ids
         # An assignment without partitions, whose user data names the member.
-        assignments = [{"member_id": self.ids[name], "assignment": struct.pack(">hii", 0, 0, len(name)) + name.encode()} for name in self.ids]
+        # With a partition beyond the assigned ones, Trunkline would rebalance after the leader's restart.
+        last = struct.pack(">hih", 0, 1, len(self.topic)) + self.topic.encode() + struct.pack(">ii", 1, 1023)
+        assignments = [{"member_id": self.ids[name], "assignment": last + struct.pack(">i", len(name)) + name.encode()} for name in self.ids]
         self.sync(leader, assignments)
         for name in followers:
             self.sync(name)

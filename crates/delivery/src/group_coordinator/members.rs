@@ -33,6 +33,24 @@ pub(super) fn rebalance_timeout_ms(membership: &Membership) -> u64 {
     properties.map(|properties| u64::from(properties.rebalance_timeout_ms)).max().unwrap_or(0)
 }
 
+/// Returns each subscribed topic, with the number that follows its highest assigned partition. Returns `None` if the members
+/// are not consumers. Omits the topics of a member that lacks a permission, because a rebalance would reveal their sizes.
+pub(super) fn covered_partitions(membership: &Membership) -> Option<Vec<(String, u32)>> {
+    let mut covered = BTreeMap::<&str, u32>::new();
+    let all = membership.members.iter().filter_map(|member| member.properties.as_ref());
+    for properties in all.filter(|properties| !properties.has_denied_topics) {
+        covered.extend(properties.subscribed_topics()?.into_iter().map(|topic| (topic, 0)));
+    }
+    for member in membership.members.iter().filter(|member| !member.assignment.is_empty()) {
+        for assigned in membership.assigned_partitions(member)? {
+            if let Some(count) = covered.get_mut(assigned.topic.as_str()) {
+                *count = assigned.partitions.iter().map(|partition| partition + 1).fold(*count, u32::max);
+            }
+        }
+    }
+    Some(covered.into_iter().map(|(topic, count)| (topic.to_owned(), count)).collect())
+}
+
 /// Checks the session timeout and the protocols of a join.
 pub(super) fn check_join(
     membership: &Membership,

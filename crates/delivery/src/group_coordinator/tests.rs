@@ -336,6 +336,31 @@ fn static_member_restarts_without_a_rebalance_and_fences_its_predecessor() {
 }
 
 #[test]
+fn topics_are_watched_from_a_restart_of_the_leader_until_the_next_generation() {
+    let mut driver = Driver::stable();
+    assert_eq!(driver.machine.watched_topics(), None);
+    driver.call(|machine, now_ms, call| machine.join(now_ms, call, first_static("a"), 1));
+    driver.settle();
+    let mut stored = driver.stored;
+    for (member, topic) in stored.members.iter_mut().zip(*b"tu") {
+        let properties = member.properties.as_mut().unwrap();
+        properties.protocols[0].metadata = vec![0, 0, 0, 0, 0, 1, 0, 1, topic].into();
+        properties.has_denied_topics = topic == b'u';
+        member.assignment = vec![0, 0, 0, 0, 0, 1, 0, 1, topic, 0, 0, 0, 1, 0, 0, 0, 4].into();
+    }
+    let mut successor = Driver::load(stored);
+    assert_eq!(successor.machine.watched_topics(), Some((1, vec![("t".to_owned(), 5)])));
+    for (generation, expected) in [(0, Unspecified), (1, RebalanceInProgress)] {
+        successor.machine.partitions_added(0, generation);
+        assert_eq!(successor.heartbeat("b"), expected);
+    }
+    successor.join(first_static("a"));
+    successor.join(again("b"));
+    successor.settle();
+    assert_eq!((successor.stored.generation, successor.stored.leader_restarted), (2, false));
+}
+
+#[test]
 fn last_member_leaves_an_empty_generation() {
     let mut driver = Driver::load(Membership { generation: i32::MAX, ..Driver::stable().stored });
     driver.advance_alive(10, &["a"]);

@@ -56,6 +56,7 @@ fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupR
         session_timeout_ms,
         rebalance_timeout_ms,
         protocols: protocols.collect(),
+        has_denied_topics: false,
     };
     v1::JoinConsumerGroupRequest {
         consumer_group: request.group_id,

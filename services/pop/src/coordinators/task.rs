@@ -10,16 +10,17 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::{Code, Message as _};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::guard::ClientGuard;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Budget, Caller, Cost, Guard as _, Reservation};
 use trunkline_runtime::Shutdown;
-use trunkline_types::ConsumerGroupName;
 use trunkline_types::limits::CLOCK_JUMP_MAX;
+use trunkline_types::{ConsumerGroupName, TopicName};
 use trunkline_wire::internal::forward_member_call_request::Call;
 
 use super::calls::{Growth, MemberCall, ReplySender, Unanswered, WaitingCalls};
@@ -33,6 +34,10 @@ const CONFIRM_AFTER: Duration = Duration::from_secs(2);
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 /// The bytes that a task counts in addition to the name and the membership.
 const TASK_OVERHEAD_BYTES: usize = 16 * 1_024;
+/// The pause before each check for added partitions, and the timeout of its lookups.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of topics that one such check looks up because they are not cached.
+const GROWTH_LOOKUPS_MAX: usize = 16;
 
 pub(super) type Command = (MemberCall, ReplySender);
 
@@ -44,6 +49,7 @@ pub(super) struct TaskContext {
     pub(super) guard: Arc<ClientGuard>,
     pub(super) shutdown: Shutdown,
     pub(super) running: Gauge,
+    topics: Arc<TopicResolver>,
     rebalances: Counter,
     expired_members: Counter,
 }
@@ -52,13 +58,15 @@ impl TaskContext {
     pub(super) fn new(
         ctx: NodeContext,
         offsets: OffsetClient,
+        topics: Arc<TopicResolver>,
         memory: Budget,
         guard: Arc<ClientGuard>,
         shutdown: Shutdown,
         registry: &mut Registry,
     ) -> Self {
         let (running, rebalances, expired_members) = Default::default();
-        let context = Self { ctx, offsets, memory, guard, shutdown, running, rebalances, expired_members };
+        let context =
+            Self { ctx, offsets, memory, guard, shutdown, running, topics, rebalances, expired_members };
         let to = registry.sub_registry_with_prefix("pop");
         to.register(
             "coordinated_consumer_groups",
@@ -76,6 +84,30 @@ impl TaskContext {
             context.expired_members.clone(),
         );
         context
+    }
+
+    /// Pauses, and then returns whether one of the `watched` topics has more than the given number of partitions.
+    async fn has_grown(&self, mut watched: Vec<(String, u32)>) -> bool {
+        sleep(GROWTH_CHECK_INTERVAL).await;
+        // The start is random, so that missing topics cannot use up the lookups of every check.
+        let start = usize::try_from(self.ctx.process.random()).unwrap_or(0) % watched.len().max(1);
+        watched.rotate_left(start);
+        let (deadline, mut lookups) = (Instant::now() + GROWTH_CHECK_INTERVAL, 0);
+        for (name, covered) in watched {
+            let Ok(name) = TopicName::new(name) else { continue };
+            let mut id = self.topics.cached(&name).await;
+            if id.is_none() && lookups < GROWTH_LOOKUPS_MAX {
+                lookups += 1;
+                id = self.topics.find_unconfirmed(&name, deadline).await;
+            }
+            if let Some(id) = id
+                && let Ok(Some(count)) = self.topics.partition_count(&name, id, deadline).await
+                && count.get() > covered
+            {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -115,6 +147,8 @@ struct Task<'a> {
     confirmed_at: Instant,
     /// At most one save and one confirmation.
     requests: FuturesUnordered<BoxFuture<'a, Result<Completed, Unanswered>>>,
+    /// At most one check for added partitions. If there are any, its result is the generation that lacks them.
+    growth_check: FuturesUnordered<BoxFuture<'a, Option<i32>>>,
     /// The responses that wait for a confirmation.
     responses: Vec<(CallId, Response)>,
     memory: Option<Reservation>,
@@ -139,6 +173,7 @@ impl<'a> Task<'a> {
             payer: Caller::UNRESTRICTED,
             confirmed_at,
             requests: FuturesUnordered::new(),
+            growth_check: FuturesUnordered::new(),
             responses: Vec::new(),
             memory: None,
         })
@@ -152,9 +187,14 @@ impl<'a> Task<'a> {
         let mut commands = Vec::new();
         loop {
             let (slept_at, wake_at) = (Instant::now(), self.wake_at(calls));
+            let mut outdated_generation = None;
             let completed = tokio::select! {
                 biased;
                 Some(result) = self.requests.next() => Some(result.map_err(|reason| self.stop(reason, calls))?),
+                Some(generation) = self.growth_check.next() => {
+                    outdated_generation = generation;
+                    None
+                }
                 _ = inbox.recv_many(&mut commands, INBOX_MAX) => None,
                 () = sleep_until(wake_at) => None,
             };
@@ -181,7 +221,11 @@ impl<'a> Task<'a> {
                     calls.record_growth(call, growth);
                 }
             }
+            if let Some(generation) = outdated_generation {
+                self.machine.partitions_added(now_ms, generation);
+            }
             self.machine.tick(now_ms);
+            self.start_growth_check();
             for call in calls.take_due() {
                 self.machine.time_out(now_ms, call);
             }
@@ -192,6 +236,16 @@ impl<'a> Task<'a> {
             if self.machine.is_idle() && calls.is_empty() {
                 return Ok(());
             }
+        }
+    }
+
+    fn start_growth_check(&self) {
+        if self.growth_check.is_empty()
+            && let Some((generation, watched)) = self.machine.watched_topics()
+        {
+            let context = self.context;
+            self.growth_check
+                .push(async move { context.has_grown(watched).await.then_some(generation) }.boxed());
         }
     }
 

@@ -81,6 +81,43 @@ async fn member_in_sea() -> (TestCluster, v1::MemberIdentity) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn added_partition_starts_a_rebalance_after_the_static_leader_has_restarted() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.create("t");
+    // The assignment of partition 0 of "t" starts like the subscription to it.
+    let encoded = b"\0\0\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0".as_slice();
+    let properties = v1::MemberProperties {
+        instance_id: Some("i".to_owned()),
+        session_timeout_ms: 30_000,
+        rebalance_timeout_ms: 300_000,
+        protocols: vec![v1::MemberProtocol { name: "range".to_owned(), metadata: encoded.into() }],
+        ..Default::default()
+    };
+    let request = v1::JoinConsumerGroupRequest {
+        consumer_group: "g".to_owned(),
+        protocol_type: "consumer".to_owned(),
+        properties: Some(properties),
+        ..Default::default()
+    };
+    let mut member = v1::MemberIdentity { generation: 1, ..Default::default() };
+    for _start in 0..2 {
+        let joined = cluster.call("sea", service::JOIN_CONSUMER_GROUP, &request, TIMEOUT).await.unwrap();
+        member.member_id.clone_from(&joined.member_id);
+        let sync = v1::SyncConsumerGroupRequest {
+            consumer_group: "g".to_owned(),
+            member: Some(member.clone()),
+            assignments: [(joined.member_id, encoded.into())].into(),
+        };
+        cluster.call("sea", service::SYNC_CONSUMER_GROUP, &sync, TIMEOUT).await.unwrap();
+    }
+    for (partitions, expected) in [(1, GroupError::Unspecified), (2, GroupError::RebalanceInProgress)] {
+        cluster.topics.grow("t", partitions);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(heartbeat(&cluster, "sea", &member).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_in_three_datacenters_share_a_generation() {
     let (cluster, first) = member_in_sea().await;
     let rejoin = async {
