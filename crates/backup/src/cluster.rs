@@ -20,6 +20,9 @@ pub trait Cluster {
     /// be missing.
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status>;
 
+    /// Deletes a topic, if it exists.
+    async fn delete_topic(&self, name: &str) -> Result<(), Status>;
+
     /// Returns the current access policy, from a linearizable read.
     async fn policy(&self) -> Result<AccessPolicy, Status>;
 

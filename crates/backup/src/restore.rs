@@ -63,8 +63,9 @@ pub struct RestoreReport {
 ///
 /// # Errors
 /// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::AmbiguousTopic`],
-///   [`Error::OlderCluster`], [`Error::Damaged`], [`Error::TopicExists`], [`Error::TopicsExist`] and [`Error::TopicChanged`]. These are checked
+///   [`Error::OlderCluster`], [`Error::TopicExists`], [`Error::TopicsExist`] and [`Error::TopicChanged`]. These are checked
 ///   before the cluster is changed.
+/// - [`Error::Damaged`]. The topics that this call has created are deleted again, and no client has used them.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`]. Unfinished topics stay hidden from clients.
 pub async fn restore(
     cluster: &impl Cluster,
@@ -85,14 +86,19 @@ pub async fn restore(
         selection.skip(&skipped_topics);
     }
     let Selection { backup, topics, .. } = &selection;
-    // The names come first, because verification can take hours.
-    check_names(cluster, topics, options).await?;
-    let damaged = verify_topics(location, topics, progress).await?;
-    if !damaged.is_empty() {
-        return Err(Error::Damaged(damaged));
-    }
     let existing = check_names(cluster, topics, options).await?;
     check_repetition(cluster, location, topics, &existing).await?;
+    // Verification can take hours. Meanwhile, clients must neither find the topics absent nor create them.
+    if !options.dry_run {
+        reserve(cluster, location, &selection).await?;
+    }
+    let damaged = verify_topics(location, topics, progress).await?;
+    if !damaged.is_empty() {
+        if !options.dry_run {
+            release(cluster, topics, &existing).await?;
+        }
+        return Err(Error::Damaged(damaged));
+    }
 
     let mut report = RestoreReport {
         backup: backup.number,
@@ -111,21 +117,9 @@ pub async fn restore(
         return Ok(report);
     }
 
-    // All topics are created first, so that no client takes a name by automatic creation.
-    let (cluster_id, messages) = (backup.cluster_id, topics.iter().map(TopicEntry::message_count).sum());
+    let messages = topics.iter().map(TopicEntry::message_count).sum();
     let transfer = &Transfer::start(Stage::Restore, messages, options.rate, progress);
-    let begins = stream::iter(topics).map(|entry| async move {
-        let options = location.decode::<TopicIndex>(&entry.index).await?.topic.options.unwrap_or_default();
-        let source = Source {
-            restore_id: restore_id(entry),
-            cluster_id,
-            topic_id: entry.topic_id,
-            partitions: entry.ranges(),
-        };
-        let writer = TopicWriter::begin(cluster, transfer, &entry.name, options, &source).await?;
-        Ok::<_, Error>((entry, writer))
-    });
-    let writers: Vec<_> = begins.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
+    let writers = begin_all(cluster, location, transfer, &selection).await?;
     if let Some(policy) = &options.policy {
         cluster.add_policy(policy).await?;
     }
@@ -134,6 +128,72 @@ pub async fn restore(
     report.topics = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     report.topics.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(report)
+}
+
+/// Creates the selected topics as incomplete ones, unless they exist, and returns their writers.
+async fn begin_all<'a, C: Cluster>(
+    cluster: &'a C,
+    location: &Location,
+    transfer: &'a Transfer<'a>,
+    selection: &'a Selection,
+) -> Result<Vec<(&'a TopicEntry, TopicWriter<'a, C>)>, Error> {
+    // All indexes are read first, so that a damaged one leaves no topic behind.
+    let reads = stream::iter(&selection.topics).map(|entry| async move {
+        let index = location.decode::<TopicIndex>(&entry.index).await?;
+        Ok::<_, Error>((entry, index.topic.options.unwrap_or_default()))
+    });
+    let saved: Vec<(&TopicEntry, v1::TopicOptions)> = reads.buffered(CONCURRENT_TOPICS).try_collect().await?;
+    let begins = stream::iter(saved).map(|(entry, options)| async move {
+        let source = Source {
+            restore_id: restore_id(entry),
+            cluster_id: selection.backup.cluster_id,
+            topic_id: entry.topic_id,
+            partitions: entry.ranges(),
+        };
+        let writer = TopicWriter::begin(cluster, transfer, &entry.name, options, &source).await?;
+        Ok::<_, Error>((entry, writer))
+    });
+    begins.buffer_unordered(CONCURRENT_TOPICS).try_collect().await
+}
+
+/// Creates the selected topics with their subscriptions and offsets, so that clients find all of them unavailable.
+async fn reserve(cluster: &impl Cluster, location: &Location, selection: &Selection) -> Result<(), Error> {
+    let unreported = Transfer::start(Stage::Restore, 0, None, &|_| {});
+    let writers = begin_all(cluster, location, &unreported, selection).await?;
+    let additions = stream::iter(writers).map(|(entry, writer)| async move {
+        let index = index_to_restore(location, entry).await?;
+        writer.add_subscriptions(index.subscriptions).await?;
+        // A copy under another name must not make the consumer groups of the original unavailable.
+        if index.topic.name == entry.name {
+            writer.add_offsets(index.offsets).await?;
+        }
+        Ok::<_, Error>(())
+    });
+    additions.buffer_unordered(CONCURRENT_TOPICS).try_collect().await
+}
+
+/// Deletes the topics that [`reserve`] has added to those that existed `before`.
+async fn release(cluster: &impl Cluster, topics: &[TopicEntry], before: &Existing) -> Result<(), Error> {
+    let current = existing_topics(cluster).await?;
+    for entry in topics.iter().filter(|entry| !before.contains_key(&entry.name)) {
+        let restore = current.get(&entry.name).and_then(v1::Topic::restore);
+        if restore.is_some_and(|restore| !restore.complete && restore.restore_id == restore_id(entry)) {
+            cluster.delete_topic(&entry.name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the index of a topic. A copy under another name loses its webhooks, because it must not send old messages to the
+/// endpoints of the original.
+async fn index_to_restore(location: &Location, entry: &TopicEntry) -> Result<TopicIndex, Error> {
+    let mut index = location.decode::<TopicIndex>(&entry.index).await?;
+    if index.topic.name != entry.name {
+        for options in index.subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
+            options.webhook = None;
+        }
+    }
+    Ok(index)
 }
 
 /// The topics of a cluster, by name.
@@ -279,21 +339,12 @@ async fn fill<C: Cluster>(
     entry: &TopicEntry,
     writer: TopicWriter<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let TopicIndex { topic, mut subscriptions, offsets, .. } =
-        location.decode::<TopicIndex>(&entry.index).await?;
-    if topic.name != entry.name {
-        // A copy under another name must not send old messages to the endpoints of the original.
-        for options in subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
-            options.webhook = None;
-        }
-    }
-    writer.add_subscriptions(subscriptions.clone()).await?;
+    let TopicIndex { subscriptions, offsets, .. } = index_to_restore(location, entry).await?;
     let fills = stream::iter(entry.partitions())
         .map(|(partition, entry)| fill_partition(location, transfer, slots, &writer, partition, entry));
     let have_delayed: Vec<bool> = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
     let (saved, skipped_consumers) = (subscriptions.len(), writer.add_subscriptions(subscriptions).await?);
-    // The offsets come last, because a read of all offsets of a consumer group fails while one is in a hidden topic.
     let (consumer_groups, skipped_consumer_groups) = (offsets.len(), writer.add_offsets(offsets).await?);
     Ok(RestoredTopic {
         subscriptions: (saved - skipped_consumers.len()) as u64,

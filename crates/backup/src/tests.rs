@@ -300,12 +300,12 @@ async fn damage_stops_restore_before_any_change() {
                 Some(content) => drop(store.objects.put(&name, content.into()).await.unwrap()),
                 None => store.objects.delete(&name).await.unwrap(),
             }
-            target.before_calls(|_, method| panic!("{method} was called"));
             match restore(&target, &store.location(), &RestoreOptions::default(), QUIET).await {
                 Err(Error::Damaged(damaged)) => assert_eq!(damaged[0].object, name.as_ref()),
                 Err(Error::NoBackup) => assert_eq!(name.extension(), Some("json")),
                 other => panic!("{name}: {other:?}"),
             }
+            assert!(target.contents().is_empty(), "{name}");
             assert!(
                 !verify(&store.location(), None, QUIET).await.is_ok_and(|report| report.damaged.is_empty())
             );

@@ -120,7 +120,7 @@ impl Client {
         from: StartAt,
         until: StartAt,
     ) -> Result<Range<u64>, Status> {
-        let (_, retained) = self.own_partition(&self.topic(topic).await?)?;
+        let (_, retained) = self.own_partition(&self.readable_topic(topic).await?)?;
         let [from, until] = self.bounds(from, until);
         let from = self.resolve(topic, &retained, from).await?;
         Ok(within(&retained, from, self.resolve(topic, &retained, until).await?))
@@ -136,7 +136,7 @@ impl Client {
         from: StartAt,
         until: StartAt,
     ) -> Result<Vec<Range<u64>>, Status> {
-        let found = self.topic(topic).await?;
+        let found = self.readable_topic(topic).await?;
         let [from, until] = self.bounds(from, until);
         let starts = self.resolve_in_partitions(topic, &found, from).await?;
         let ends = self.resolve_in_partitions(topic, &found, until).await?;

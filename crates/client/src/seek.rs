@@ -279,7 +279,7 @@ impl Client {
     pub async fn message_id_at(&self, topic: &str, position: StartPosition) -> Result<u64, Status> {
         let retained = match position.at {
             Some(At::MessageId(_) | At::Time(_)) => Range::default(),
-            _ => self.own_partition(&self.topic(topic).await?)?.1,
+            _ => self.own_partition(&self.readable_topic(topic).await?)?.1,
         };
         self.resolve(topic, &retained, position).await
     }

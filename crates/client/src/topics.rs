@@ -109,6 +109,15 @@ impl Client {
         Ok(self.topic(topic).await.unwrap_or(found))
     }
 
+    /// Like [`Self::current_topic`], for a caller that relies on the message IDs. Fails while a restore is adding to them.
+    pub(crate) async fn readable_topic(&self, topic: &str) -> Result<GetTopicResponse, Status> {
+        let found = self.current_topic(topic).await?;
+        if found.topic.as_ref().is_some_and(Topic::is_restoring) {
+            return Err(trunkline_api::status::topic_restoring(topic));
+        }
+        Ok(found)
+    }
+
     /// Returns the number of a topic's partitions.
     ///
     /// # Errors

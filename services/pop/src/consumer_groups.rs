@@ -282,7 +282,13 @@ impl ConsumerGroupService for ConsumerGroupServer {
         request: v1::GetConsumerGroupRequest,
     ) -> Result<v1::GetConsumerGroupResponse, PopError> {
         let name = self.authorize_reading(&context.caller, &request.consumer_group)?;
-        self.listings.get(name, deadline(&context)).await
+        let deadline = deadline(&context);
+        let found = self.listings.get(name.clone(), deadline).await?;
+        if found.membership.as_ref().is_none_or(|membership| membership.members.is_empty()) {
+            // A consumer group that is being restored must not look unused. The read of its offsets fails then.
+            self.offsets.get(&context.caller, &name, v1::GetOffsetsRequest::default(), deadline).await?;
+        }
+        Ok(found)
     }
 
     async fn list_consumer_groups(

@@ -490,6 +490,9 @@ impl SubscriptionHandler {
                 );
             }
         }
+        if all.is_empty() && patterns.iter().any(|pattern| pattern.matches(topic)) {
+            self.check_ready(topic, deadline).await?;
+        }
         all.sort_by(|a, b| (&a.topic, &a.consumer, a.topic_id).cmp(&(&b.topic, &b.consumer, b.topic_id)));
         let mut next_page_token = String::new();
         if all.len() > size {
@@ -508,6 +511,17 @@ impl SubscriptionHandler {
             all.truncate(end);
         }
         Ok(v1::ListSubscriptionsResponse { next_page_token, ..self.page(all, with_status, deadline).await })
+    }
+
+    /// Fails if `topic` names a topic that may have subscriptions which this datacenter does not know yet.
+    async fn check_ready(&self, topic: &str, deadline: Instant) -> Result<(), PopError> {
+        let Ok(name) = TopicName::new(topic) else { return Ok(()) };
+        if self.topics.client().is_cut_off(&name) {
+            return Err(PopError::CutOff);
+        }
+        // The lookup fails while the topic is being restored.
+        self.topics.resolve(&name, deadline).await?;
+        Ok(())
     }
 
     /// Returns the subscriptions with the most lag or the most severe problems, and their statuses. A scan of all

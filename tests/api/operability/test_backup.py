@@ -365,6 +365,7 @@ def test_export_and_import_round_trip(cluster_of_client, client, tmp_path):
     assert cluster.cli("import", copy.topic, *endpoints, input=header + lines[0], check=False).returncode == 1
     with fails("UNAVAILABLE", "TOPIC_RESTORING"):
         copy.Read(from_=1)
+    assert "being restored" in cluster.cli("tail", copy.topic, "--until", "latest", *endpoints, check=False).stderr
     cluster.cli("import", copy.topic, "--from", file, *endpoints)
     assert copy.read(4) == client.read(4)
     assert fetch(copy, 3) == large

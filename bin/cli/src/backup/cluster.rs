@@ -151,6 +151,10 @@ impl Cluster for RemoteCluster {
         }
     }
 
+    async fn delete_topic(&self, name: &str) -> Result<(), Status> {
+        self.client.delete_topic(name).await.map(drop)
+    }
+
     async fn policy(&self) -> Result<AccessPolicy, Status> {
         for _ in 0..ATTEMPTS {
             let grants = self

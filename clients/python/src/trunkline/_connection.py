@@ -186,6 +186,10 @@ class Connection:
             response = await attempt.invoke("GetTopic", request)
             if response.cut_off:
                 attempt.endpoint.record_failure(TrunklineError(grpc.StatusCode.UNAVAILABLE, "cut off", "CUT_OFF"))
+            if response.topic.options.HasField("restore") and not response.topic.options.restore.complete:
+                # Its newest IDs are not the end of the topic.
+                message = f"topic {topic} is being restored; retry when the restore is complete"
+                raise TrunklineError(grpc.StatusCode.UNAVAILABLE, message, "TOPIC_RESTORING")
             return response
 
         found = await self.retry(run)

@@ -304,6 +304,11 @@ impl Cluster for FakeCluster {
             .collect())
     }
 
+    async fn delete_topic(&self, name: &str) -> Result<(), Status> {
+        self.topics.borrow_mut().retain(|partition, _| partition.split(':').next() != Some(name));
+        Ok(())
+    }
+
     async fn policy(&self) -> Result<AccessPolicy, Status> {
         Ok(self.policy.borrow().clone())
     }

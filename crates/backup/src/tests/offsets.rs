@@ -38,3 +38,20 @@ async fn size_limit_of_a_consumer_group_does_not_stop_a_restore() {
     assert_eq!(report.topics[1].skipped_consumer_groups, ["full"]);
     assert_eq!(target.topic("orders").content.offsets, [saved("other", 3)]);
 }
+
+#[tokio::test]
+async fn topics_and_their_consumers_exist_before_the_verification() {
+    let (cluster, location, target) = (source(), Store::default().location(), FakeCluster::new(2));
+    cluster.topic("orders").content.offsets = vec![saved("g", 3)];
+    back_up(&cluster, &location).await.unwrap();
+    let at_start = Cell::new(BTreeMap::<String, Content>::new());
+    let progress = |progress: Progress| {
+        if matches!(progress, Progress::Stage { stage: crate::Stage::Verify, .. }) {
+            at_start.set(target.contents());
+        }
+    };
+    restore(&target, &location, &RestoreOptions::default(), &progress).await.unwrap();
+    let orders = at_start.take().remove("orders").unwrap();
+    assert!(orders.messages.is_empty() && !orders.subscriptions.is_empty());
+    assert_eq!(orders.offsets, [saved("g", 3)]);
+}

@@ -102,6 +102,7 @@ pub(crate) fn on_input(
         };
         let found = TopicDescription {
             watermark: topic.watermark().0,
+            restoring: topic.options().is_restoring(),
             indexed: topic.next_id().0 - 1,
             earliest: topic.first_unexpired().0,
             compacted_below: topic.compaction.map_or(0, |compaction| compaction.below.0),

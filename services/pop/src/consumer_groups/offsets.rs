@@ -92,11 +92,13 @@ impl OffsetHandler {
         deadline: Instant,
     ) -> Result<v1::GetOffsetsResponse, PopError> {
         let wanted = BTreeSet::from_iter(request.topics);
-        let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
-        let stored = self.client.find(name, query, deadline).await?.unwrap_or_default().offsets;
         // One check per topic, so that a concurrent revocation cannot make an offset seem absent.
         let (allowed, denied): (BTreeSet<String>, BTreeSet<String>) =
             wanted.into_iter().partition(|topic| self.access.shows_offsets(caller, topic));
+        // This comes first, because a restore could write its offsets and finish between the two reads.
+        topics::reject_restoring(&self.topics, &allowed, deadline).await?;
+        let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
+        let stored = self.client.find(name, query, deadline).await?.unwrap_or_default().offsets;
         let wants_all = allowed.is_empty() && denied.is_empty();
         let mut offsets: Vec<TopicOffset> = stored
             .into_iter()

@@ -12,7 +12,7 @@ use trunkline_types::{PartitionCount, TopicId, TopicName};
 
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::reading::partitions::try_all;
+use crate::reading::partitions::{CONCURRENCY_MAX, try_all};
 
 /// An offset, and the ID of its topic.
 pub(super) type TopicOffset = (TopicId, CommittedOffset);
@@ -63,6 +63,23 @@ async fn find(
         Some(topic) if topic.is_restoring() => Err(status::topic_restoring(name.as_str()).into()),
         found => Ok(found.map(|topic| (TopicId(topic.topic_id), topic.partition_count()))),
     }
+}
+
+/// Fails if one of the topics is being restored, because its offsets may still be missing.
+pub(super) async fn reject_restoring(
+    topics: &TopicResolver,
+    names: &BTreeSet<String>,
+    deadline: Instant,
+) -> Result<(), PopError> {
+    let names = Vec::from_iter(names.iter().filter_map(|name| TopicName::new(name.as_str()).ok()));
+    for round in names.chunks(CONCURRENCY_MAX) {
+        let mut lookups = Vec::new();
+        for name in round {
+            lookups.push(topics.resolve(name, deadline));
+        }
+        try_all(lookups).await?;
+    }
+    Ok(())
 }
 
 /// Removes the offsets of deleted topics, which a position group keeps for a while.

@@ -85,11 +85,13 @@ impl ReadHandler {
             join(first, client.find_with_partitions(name, request.consistent, deadline)).await;
 
         let OrderFindTopicResponse { topic: found, partitions: ranges, commit_time_ms, .. } = found?;
-        let found = found.filter(|found| !found.is_restoring());
         if found.as_ref().is_none_or(|found| found.topic_id != topic.0) {
             self.topics.evict(name);
         }
         let found = found.ok_or_else(|| PopError::NoTopic(name.clone()))?;
+        if found.is_restoring() {
+            return Err(trunkline_api::status::topic_restoring(name.as_str()).into());
+        }
         if !found.options.as_ref().is_some_and(v1::TopicOptions::is_compacted) {
             return Err(PopError::NotCompacted(name.clone()));
         }

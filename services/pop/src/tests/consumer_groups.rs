@@ -123,6 +123,29 @@ async fn commit_is_not_rejected_after_an_attempt_with_an_unknown_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn offsets_and_subscriptions_are_unavailable_during_a_restore() {
+    let cluster = with_topics().await;
+    commit(&cluster, "nyc", "g", &[offset("u", 0, 1)]).await.unwrap();
+    let restore = Some(v1::TopicRestore { first_id: 1, ..Default::default() });
+    cluster.topics.set_options(v1::TopicOptions { restore, ..Default::default() });
+    // A fake store would return the topics without their options.
+    for store in ["t", "u"].into_iter().flat_map(|topic| cluster.stores("sea", topic)) {
+        cluster.store(&store).forget_topics();
+    }
+    let group = v1::GetConsumerGroupRequest { consumer_group: "g".to_owned() };
+    let listing = v1::ListSubscriptionsRequest { topic: "t".to_owned(), ..Default::default() };
+    for error in [
+        get(&cluster, &["t"]).await.unwrap_err(),
+        get(&cluster, &[]).await.unwrap_err(),
+        cluster.call("sea", service::GET_CONSUMER_GROUP, &group, TIMEOUT).await.unwrap_err(),
+        cluster.call("sea", pop_service::LIST_SUBSCRIPTIONS, &listing, TIMEOUT).await.unwrap_err(),
+    ] {
+        assert_eq!(reason_of(&error), (Code::Unavailable, reason::TOPIC_RESTORING.to_owned()));
+    }
+    assert!(get(&cluster, &["absent"]).await.unwrap().offsets.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn offsets_end_with_their_topic_or_a_deletion() {
     let cluster = with_topics().await;
     commit(&cluster, "nyc", "g", &[offset("t", 0, 1), offset("t", 1, 0), offset("u", 0, 2)]).await.unwrap();

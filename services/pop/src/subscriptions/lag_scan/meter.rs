@@ -57,8 +57,8 @@ impl LagMeter {
         entries.retain_mut(|Measured { partitions, is_current, .. }| {
             for partition in partitions {
                 match described.get(&partition.id) {
-                    Some(Some(found)) => partition.set_bounds((*found).into()),
-                    Some(None) => *is_current = false,
+                    Some(Some(found)) if !found.restoring => partition.set_bounds((*found).into()),
+                    Some(_) => *is_current = false,
                     None => return false,
                 }
             }

@@ -37,6 +37,10 @@ impl Cluster for SimulatedCluster<'_> {
         Ok(topics)
     }
 
+    async fn delete_topic(&self, name: &str) -> Result<(), Status> {
+        Err(Status::internal(format!("the backup of topic {name} is damaged")))
+    }
+
     async fn policy(&self) -> Result<AccessPolicy, Status> {
         Ok(AccessPolicy::default())
     }
