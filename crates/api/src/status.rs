@@ -70,8 +70,8 @@ pub mod reason {
     /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects the
     /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
     pub const NO_QUORUM: &str = "NO_QUORUM";
-    /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so a call that waits for new messages would
-    /// wait in vain. Use another datacenter. This one still returns the messages that it has.
+    /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so an empty result could be
+    /// wrong. Use another datacenter. This one still returns the messages that it has.
     pub const CUT_OFF: &str = "CUT_OFF";
     /// `UNAVAILABLE`: A push to a compacted topic was discarded, because one through another store came first. Retry in the same
     /// datacenter.

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use tokio::time::Instant;
-use trunkline_api::status::{invalid, not_found, permission_denied};
+use trunkline_api::status::{invalid, not_found, permission_denied, reason, unavailable};
 use trunkline_api::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
     GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, TopicOptions, TrimPartitionRequest,
@@ -128,6 +128,16 @@ impl TopicService for TopicHandlers {
             return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
         }
         let mut page = merge(parts, size);
+        // As in `GetTopic`, a search that finds nothing proves no absence here.
+        if page.topics.is_empty()
+            && after.is_empty()
+            && TopicName::new(request.prefix.as_str())
+                .is_ok_and(|name| self.0.topics.client().is_cut_off(&name))
+        {
+            let message =
+                "this datacenter is cut off from the others, and may lack new topics; use another datacenter";
+            return Err(unavailable(reason::CUT_OFF, message));
+        }
         if request.with_stats {
             limit_partitions(&mut page);
             page.stats = stores::stats(self.0.topics.client(), &page.topics, until).await;

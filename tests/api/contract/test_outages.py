@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from client import TIMEOUT, ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
+from client import TIMEOUT, ApiError, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
@@ -47,7 +47,10 @@ def test_only_the_readers_in_a_cut_off_datacenter_are_told(dev):
             stream.wait_for_end()
     assert [ApiError.from_rpc(call.exception()).reason for call in waiting] == ["CUT_OFF"] * 2
     assert payloads(sea.Read(wait=seconds(5)).messages) == [b"before"]
-    assert not sea.Read(from_=2).messages
+    wait_until(lambda: outcome(lambda: sea.ListTopics(prefix="new")) != "OK")
+    for finds_nothing in (lambda: sea.Read(from_=2), lambda: sea.ListTopics(prefix="new"), lambda: sea.ListSubscriptions(consumer="new")):
+        with fails("UNAVAILABLE", "CUT_OFF"):
+            finds_nothing()
     nyc.push(b"during")
     assert payloads(elsewhere.result().messages) == [b"during"]
 

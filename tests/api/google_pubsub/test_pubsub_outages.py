@@ -84,4 +84,5 @@ def test_waiting_pulls_fail_in_a_cut_off_datacenter(dev):
         sea.subscriber.pull(subscription=subscription, max_messages=1, retry=None, timeout=TIMEOUT)
     code, page = Rest(dev.endpoints["sea"]).call("POST", f"subscriptions/{subscription.split('/')[-1]}:pull", {"maxMessages": 1})
     assert code == 503 and "cut off" in page["error"]["message"]
-    assert sea.poll(subscription) == []
+    with pytest.raises(exceptions.ServiceUnavailable, match="cut off"):
+        sea.subscriber.pull({"subscription": subscription, "max_messages": 1, "return_immediately": True}, retry=None, timeout=TIMEOUT)

@@ -180,7 +180,8 @@ def test_reads_leave_a_cut_off_datacenter(dev, caplog):
         with trunkline.connect(endpoints) as counter, trunkline.connect(endpoints) as reader:
             assert (counter.newest_id("t"), local.newest_id("t")) == (2, 1)
             assert [message.payload for message in reader.tail("t", "earliest", follow=False)] == [b"before", b"during"]
-        assert local.pop("t", "local", wait=0) is None
+        with pytest.raises(trunkline.TrunklineError, match="cut off"):
+            local.pop("t", "local", wait=0)
     assert f"{endpoints[0]} is cut off" in caplog.text
 
 

@@ -226,16 +226,12 @@ class Connection:
         def remaining() -> float:
             return min(max(deadline - time.monotonic(), 0), POLL_WAIT_MAX)
 
-        waits = remaining() > 0
-
         async def run(attempt: Attempt) -> Any:
-            # Only a call that waits learns that its datacenter is cut off.
-            wait_min = 0.001 if waits or self._has_healthy_endpoint(other_than=attempt.endpoint) else 0
-            request.wait.FromMicroseconds(round(max(remaining(), wait_min) * 1e6))
+            request.wait.FromMicroseconds(round(remaining() * 1e6))
             return await attempt.invoke(method, request)
 
         def may_retry(error: TrunklineError) -> bool:
-            return error.reason != "CUT_OFF" or not waits or remaining() > 0 or self._has_healthy_endpoint()
+            return error.reason != "CUT_OFF" or remaining() > 0 or self._has_healthy_endpoint()
 
         return await self.retry(run, remaining(), may_retry)
 
@@ -303,9 +299,9 @@ class Connection:
         """Waits, and returns whether the connection has been closed meanwhile."""
         return await self._closing.wait_for(lambda: self._is_closed, seconds)
 
-    def _has_healthy_endpoint(self, other_than: Endpoint | None = None) -> bool:
+    def _has_healthy_endpoint(self) -> bool:
         """Returns whether an endpoint has not failed and is not cut off."""
-        return any(not (one is other_than or one.failed_at or one.is_cut_off) for one in self._endpoints)
+        return any(not (one.failed_at or one.is_cut_off) for one in self._endpoints)
 
     def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
         with self._lock:

@@ -1,4 +1,4 @@
-//! Ends the calls that wait for new messages in a datacenter that is cut off. Every API waits through this module.
+//! Fails the calls that find no message in a datacenter that is cut off. Every API waits through this module.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -13,8 +13,7 @@ use crate::error::PopError;
 /// Runs `call`, which waits up to `wait` for a message of `topic`. `is_empty` returns whether a response has none.
 ///
 /// If the datacenter is cut off, the result is [`PopError::CutOff`] instead of an empty response or a long wait. The call
-/// first gets most of the failure timeout to return the messages that the datacenter has. A call that does not wait is
-/// not affected.
+/// first gets most of the failure timeout to return the messages that the datacenter has.
 pub(crate) async fn unless_cut_off<R>(
     topics: &TopicClient,
     topic: &TopicName,
@@ -37,7 +36,7 @@ pub(crate) async fn unless_cut_off<R>(
         result = call => result?,
         () = cut_off, if !wait.is_zero() => return Err(PopError::CutOff),
     };
-    if !wait.is_zero() && is_empty(&response) && topics.is_cut_off(topic) {
+    if is_empty(&response) && topics.is_cut_off(topic) {
         return Err(PopError::CutOff);
     }
     Ok(response)

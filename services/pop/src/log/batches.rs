@@ -71,6 +71,10 @@ impl BatchReader<'_> {
         self.confirm_starts(&mut response).await;
         if !response.is_complete() && Instant::now() < until {
             self.wait_unless_cut_off(&mut response, wait, until).await?;
+        } else if response.is_idle()
+            && response.first_topic().is_some_and(|name| self.topics.client().is_cut_off(&name))
+        {
+            return Err(PopError::CutOff);
         }
         response.check_all(|target| {
             check(&target.name).map_err(PopError::from)?;

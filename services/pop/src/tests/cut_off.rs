@@ -22,7 +22,7 @@ fn assert_cut_off(error: &Status) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_calls_that_wait_in_vain_fail() {
+async fn only_calls_that_find_nothing_fail() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.topics.push("t", 2);
@@ -33,8 +33,7 @@ async fn only_calls_that_wait_in_vain_fail() {
     assert_eq!(read(&cluster, 1, 9_000).await.unwrap(), 2);
     let second = cluster.pop("nyc", "a", tokens(&first), 1, 9_000).await.unwrap();
     assert_eq!(ids(&second), [2]);
-    assert_eq!(read(&cluster, 3, 0).await.unwrap(), 0);
-    for wait_ms in [1, 9_000] {
+    for wait_ms in [0, 1, 9_000] {
         let began = Instant::now();
         assert_cut_off(&read(&cluster, 3, wait_ms).await.unwrap_err());
         assert!(began.elapsed() < DEFAULT_FAILURE_TIMEOUT, "{:?}", began.elapsed());

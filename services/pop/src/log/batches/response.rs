@@ -141,6 +141,11 @@ impl Response {
         self.missing_bytes == 0 || self.has_closed || self.is_full()
     }
 
+    /// Returns whether every partition has been read to its end without a batch or an error.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_empty() && !self.has_closed
+    }
+
     fn is_full(&self) -> bool {
         let Room { bytes, uncompressed_bytes, messages } = self.room;
         !self.is_empty()
