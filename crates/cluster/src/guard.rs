@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Caller, Cost, Guard};
+use trunkline_rpc::{Caller, Cost, Guard, PauseDetector};
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, TopicName};
 
@@ -30,6 +30,7 @@ pub struct ClientGuard {
     lookups: QuotaTracker,
     changes: QuotaTracker,
     quota_rejections: Counter,
+    pauses: Arc<PauseDetector>,
 }
 
 impl ClientGuard {
@@ -39,6 +40,7 @@ impl ClientGuard {
         map: watch::Receiver<Arc<ClusterMap>>,
         datacenter: DatacenterName,
         quota_rejections: Counter,
+        pauses: Arc<PauseDetector>,
     ) -> Arc<Self> {
         let (lookups, changes) = (QuotaTracker::new(map.clone()), QuotaTracker::new(map.clone()));
         Arc::new(Self {
@@ -48,6 +50,7 @@ impl ClientGuard {
             lookups,
             changes,
             quota_rejections,
+            pauses,
         })
     }
 
@@ -110,6 +113,10 @@ impl Guard for ClientGuard {
     fn is_rate_limited(&self, caller: &Caller) -> bool {
         let quota = caller.principal().map(|principal| self.map.borrow().policy.quota_of(principal));
         quota.is_some_and(|quota| quota.bytes_per_second.or(quota.messages_per_second).is_some())
+    }
+
+    fn pauses(&self) -> Option<Arc<PauseDetector>> {
+        Some(self.pauses.clone())
     }
 
     fn charge(&self, caller: &Caller, cost: Cost, bytes: u64) {

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_types::Role;
 use trunkline_types::access::{IssuedCredential, Principal};
@@ -34,6 +35,8 @@ pub struct Caller {
     pub is_connection: bool,
     /// Set by a gateway whose calls outlive the client's connection.
     pub connection: Option<watch::Receiver<ConnectionState>>,
+    /// When the client's request reached this process, if it came through a listener.
+    pub received_at: Option<Instant>,
     /// The audit record of the call. `None` unless every call of its method gets one.
     pub record: Option<Arc<dyn AuditRecord>>,
     /// The trace of the call.
@@ -85,6 +88,7 @@ impl Caller {
             is_admitted: false,
             is_connection: false,
             connection: None,
+            received_at: None,
             record: None,
             trace: CallTrace::NONE,
         }

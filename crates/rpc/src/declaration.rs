@@ -5,6 +5,7 @@
 //! that has the needed permission on no topic at all.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -15,6 +16,7 @@ use trunkline_types::access::Permission;
 use trunkline_types::limits::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
 
 use crate::caller::Caller;
+use crate::pauses::PauseDetector;
 
 /// The longest value that [`target`] keeps. No valid name is longer, even with the path that a gateway puts before it.
 const VALUE_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
@@ -26,6 +28,7 @@ pub struct Declaration<Q> {
     pub(crate) needs: Needs<Q>,
     pub(crate) audit: Audit<Q>,
     pub(crate) cost: Option<Cost>,
+    pub(crate) overwrites: bool,
 }
 
 impl<Q> Declaration<Q> {
@@ -43,12 +46,20 @@ impl<Q> Declaration<Q> {
             (_, CallClass::Other, _) => Some(Cost::Change),
             _ => None,
         };
-        Self { limits, needs, audit, cost }
+        Self { limits, needs, audit, cost, overwrites: matches!(cost, Some(Cost::Change)) }
     }
 
     /// Creates a declaration without a [`Cost`], for a method that completes work which has already been counted.
     pub const fn without_cost(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
-        Self { limits, needs, audit, cost: None }
+        Self { limits, needs, audit, cost: None, overwrites: false }
+    }
+
+    /// Marks a unary method whose late call could undo a newer one. The router stops such a call when its client may have
+    /// [given up](PauseDetector::unless_abandoned). A method with [`Cost::Change`] is marked already.
+    #[must_use]
+    pub const fn overwriting(mut self) -> Self {
+        self.overwrites = true;
+        self
     }
 }
 
@@ -212,6 +223,11 @@ pub trait Guard: Debug + Send + Sync {
     /// Returns whether a quota limits the bytes or the messages per second of `caller`.
     fn is_rate_limited(&self, _caller: &Caller) -> bool {
         false
+    }
+
+    /// Returns the detector for the [overwriting](Declaration::overwriting) methods. By default, there is none.
+    fn pauses(&self) -> Option<Arc<PauseDetector>> {
+        None
     }
 
     /// Counts further bytes of a call that was admitted.

@@ -20,6 +20,7 @@ pub mod data_access;
 pub mod declaration;
 pub mod http_api;
 pub mod network;
+mod pauses;
 pub mod peer_timer;
 pub mod process;
 mod responder;
@@ -36,6 +37,7 @@ pub use declaration::{Audit, Backpressure, CallClass, Cost, Declaration, Guard, 
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
 };
+pub use pauses::PauseDetector;
 pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};

@@ -22,6 +22,7 @@ use crate::budget::{Reservation, ResponseMeter};
 use crate::caller::Caller;
 use crate::declaration::{Audit, Backpressure, Cost, Declaration, Guard, Limits, Needs};
 use crate::network::{CallOptions, Receiver};
+use crate::pauses::PauseDetector;
 use crate::process::Process;
 use crate::responder::{Responder, Sink};
 use crate::trace;
@@ -161,7 +162,7 @@ impl Router {
         F: Fn(CallContext, Q) -> R + Send + Sync + 'static,
         R: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let Declaration { limits, needs, audit, cost } = declaration;
+        let Declaration { limits, needs, audit, cost, overwrites } = declaration;
         let permissions = needs.permissions();
         let check = self.checker(method.path(), needs);
         let target = match audit {
@@ -182,6 +183,10 @@ impl Router {
         let typed = match self.guard.clone().zip(cost) {
             Some((guard, cost)) => counted(guard, cost, typed),
             None => typed,
+        };
+        let typed = match self.guard.as_ref().and_then(|guard| guard.pauses()) {
+            Some(pauses) if overwrites => unless_abandoned(pauses, typed),
+            _ => typed,
         };
         let handler = typed.clone();
         let handler = Handler::Unary(Arc::new(move |context, bytes| {
@@ -429,6 +434,18 @@ fn counted<Q: Message + 'static, A: Message + 'static>(
             guard.charge(&caller, cost, (response.encoded_len() as u64).saturating_sub(bytes));
             Ok::<A, Status>(response)
         })
+    })
+}
+
+/// Returns a method that stops when its client may have given up.
+fn unless_abandoned<Q: 'static, A: Send + 'static>(
+    pauses: Arc<PauseDetector>,
+    method: TypedUnary<Q, A>,
+) -> TypedUnary<Q, A> {
+    Arc::new(move |context: CallContext, request: Q| -> BoxFuture<'static, Result<A, Status>> {
+        let (pauses, caller) = (pauses.clone(), context.caller.clone());
+        let change = method(context, request);
+        Box::pin(async move { pauses.unless_abandoned(&caller, change).await? })
     })
 }
 

@@ -145,6 +145,9 @@ pub const STREAM_QUEUE_MAX: usize = 64;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the state that a Kafka gateway has reported stays valid. Clients leave a silent datacenter after this time.
 pub const GATEWAY_STATE_LIFETIME: Duration = Duration::from_secs(3);
+/// After a pause of this length, a server rejects the changes that may have waited in it. Our clients wait at least twice as long
+/// before they repeat a call elsewhere.
+pub const SERVER_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 /// The heartbeat interval of a stream between voters that is on standby: it carries nothing now, but is kept open so
 /// that a failover does not wait for a connection.
 pub const STANDBY_INTERVAL: Duration = Duration::from_secs(8);

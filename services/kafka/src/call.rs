@@ -10,11 +10,10 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::Broker;
-use trunkline_rpc::{CallContext, Process, Router};
+use trunkline_rpc::{CallContext, PauseDetector, Process, Router};
 use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
-use crate::pauses::PauseDetector;
 use crate::read_ahead::ReadAhead;
 
 /// The nodes in whose process the gateway runs.
@@ -23,7 +22,7 @@ pub(crate) struct Backend {
     /// The public methods of the push node and of the pop node.
     pub(crate) router: Router,
     pub(crate) process: Process,
-    pub(crate) pauses: PauseDetector,
+    pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) read_ahead: ReadAhead,
 }
 
@@ -218,8 +217,8 @@ impl Call {
             meter: None,
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
-        let backend =
-            Backend { router, process, pauses: PauseDetector::new(), read_ahead: ReadAhead::default() };
+        let pauses = PauseDetector::new(trunkline_types::limits::GATEWAY_STATE_LIFETIME);
+        let backend = Backend { router, process, pauses, read_ahead: ReadAhead::default() };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())
     }
 }

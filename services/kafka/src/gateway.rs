@@ -6,10 +6,10 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use trunkline_ports::NodeContext;
-use trunkline_rpc::Router;
-use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{PauseDetector, Router};
 use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
+use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use crate::call::Backend;
 use crate::connection::{self, Service};
@@ -17,7 +17,6 @@ use crate::dispatch::ConnectionHandlers;
 use crate::locator::Locator;
 use crate::metrics::Metrics;
 use crate::options::{Brokers, Options};
-use crate::pauses::PauseDetector;
 use crate::produce::SlowProducers;
 use crate::read_ahead::ReadAhead;
 use crate::topics::Topics;
@@ -33,7 +32,6 @@ struct Shared {
     topics: Arc<Topics>,
     slow_producers: Arc<SlowProducers>,
     metrics: Arc<Metrics>,
-    _pause_checks: TaskGuard,
 }
 
 impl Gateway {
@@ -57,14 +55,13 @@ impl Gateway {
         if brokers.position(&ctx.identity.datacenter).is_none() {
             return Err(format!("kafka.brokers: must name this datacenter, {}", ctx.identity.datacenter));
         }
+        let pauses = PauseDetector::start(&ctx.process, GATEWAY_STATE_LIFETIME);
         let backend = Arc::new(Backend {
             router: public,
             process: ctx.process.clone(),
-            pauses: PauseDetector::new(),
+            pauses,
             read_ahead: ReadAhead::default(),
         });
-        let checked = backend.clone();
-        let pause_checks = ctx.process.spawn("kafka pauses", async move { checked.pauses.run().await });
         let slow_producers = Arc::new(SlowProducers::default());
         let locator = Locator::start(ctx, brokers.clone(), is_ready, slow_producers.clone());
         let views =
@@ -79,7 +76,6 @@ impl Gateway {
             topics: Arc::new(topics),
             slow_producers,
             metrics,
-            _pause_checks: pause_checks.abort_on_drop(),
         })))
     }
 

@@ -18,7 +18,6 @@ mod metadata;
 mod metrics;
 mod offsets;
 mod options;
-mod pauses;
 mod produce;
 mod read_ahead;
 mod settings;

@@ -9,7 +9,7 @@ use trunkline_api::Status;
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{MapService, OrderService};
-use trunkline_rpc::{CallContext, Receiver, Responder};
+use trunkline_rpc::{CallContext, PauseDetector, Receiver, Responder};
 use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
@@ -41,6 +41,8 @@ use crate::topics::Topics;
 /// The components that serve requests. Only the handlers in this file use the fields.
 pub(crate) struct Server {
     pub(crate) ctx: NodeContext,
+    /// For the changes that name no version of the state.
+    pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) sessions: SessionServer,
     pub(crate) forwards: ForwardServer,
     pub(crate) topics: Topics,
@@ -88,7 +90,8 @@ impl OrderService for Server {
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.topics.create(response_deadline(&context), request).await?)
+        let change = self.topics.create(response_deadline(&context), request);
+        Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
     async fn update_topic(
@@ -197,7 +200,8 @@ impl OrderService for Server {
         request: CancelDelayedRequest,
     ) -> Result<CancelDelayedResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.releases.cancel(response_deadline(&context), request).await?)
+        let change = self.releases.cancel(response_deadline(&context), request);
+        Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
     async fn compact(

@@ -154,15 +154,16 @@ impl ConsumerGroupService for ConsumerGroupServer {
     type Error = PopError;
 
     const JOIN_CONSUMER_GROUP: Declaration<v1::JoinConsumerGroupRequest> =
-        group(Limits::POLL, Audit::Denials);
+        group(Limits::POLL, Audit::Denials).overwriting();
     const SYNC_CONSUMER_GROUP: Declaration<v1::SyncConsumerGroupRequest> =
         group(Limits::POLL, Audit::Denials);
     // A quota that delayed these two would cause rebalances, or prolong them.
     const HEARTBEAT_CONSUMER_GROUP: Declaration<v1::HeartbeatConsumerGroupRequest> =
         Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
     const LEAVE_CONSUMER_GROUP: Declaration<v1::LeaveConsumerGroupRequest> =
-        Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
-    const COMMIT_OFFSETS: Declaration<v1::CommitOffsetsRequest> = group(Limits::SHORT, Audit::Denials);
+        Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials).overwriting();
+    const COMMIT_OFFSETS: Declaration<v1::CommitOffsetsRequest> =
+        group(Limits::SHORT, Audit::Denials).overwriting();
     const GET_OFFSETS: Declaration<v1::GetOffsetsRequest> = reading();
     const RESET_OFFSETS: Declaration<v1::ResetOffsetsRequest> =
         group(Limits::SHORT, Audit::Target(reset_target));

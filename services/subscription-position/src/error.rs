@@ -39,6 +39,9 @@ pub(crate) enum PositionError {
     /// The caller belongs to another cluster, was replaced, or has an outdated cluster map.
     #[error(transparent)]
     Envelope(Status),
+    /// The request may have waited during a pause of this process.
+    #[error(transparent)]
+    Paused(Status),
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// A repeated field is too long.
@@ -103,7 +106,7 @@ impl From<PositionError> for Status {
     fn from(error: PositionError) -> Self {
         let message = error.to_string();
         match error {
-            PositionError::Envelope(status) => status,
+            PositionError::Envelope(status) | PositionError::Paused(status) => status,
             PositionError::Malformed(malformed) => malformed.into(),
             PositionError::TooMany { field, count, max } => {
                 status::invalid(field, format!("are {count}, at most {max}"))

@@ -11,8 +11,10 @@ use trunkline_delivery::position::{
 use trunkline_delivery::token::TokenKey;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::PositionService;
-use trunkline_rpc::CallContext;
-use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
+use trunkline_rpc::{CallContext, PauseDetector};
+use trunkline_types::limits::{
+    COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX, SERVER_PAUSE_MIN,
+};
 use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, Partition, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
@@ -37,6 +39,8 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 pub(crate) struct PositionServer {
     ctx: NodeContext,
     groups: Arc<PositionGroups>,
+    /// For creations, which name no version of the state.
+    pauses: Arc<PauseDetector>,
 }
 
 impl PositionService for PositionServer {
@@ -60,7 +64,13 @@ impl PositionService for PositionServer {
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
         });
         let (index, result) = loop {
-            match self.groups.propose_indexed(member, "create", &entry, until).await? {
+            let proposal = self.groups.propose_indexed(member, "create", &entry, until);
+            match self
+                .pauses
+                .unless_abandoned(&context.caller, proposal)
+                .await
+                .map_err(PositionError::Paused)??
+            {
                 (_, ApplyResult::NameTaken(holder)) => {
                     self.free_name(member, &consumer, holder, until).await?
                 }
@@ -320,7 +330,7 @@ impl PositionService for PositionServer {
 
 impl PositionServer {
     pub(crate) fn new(ctx: NodeContext, groups: Arc<PositionGroups>) -> Self {
-        Self { ctx, groups }
+        Self { pauses: PauseDetector::start(&ctx.process, SERVER_PAUSE_MIN), ctx, groups }
     }
 
     fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {

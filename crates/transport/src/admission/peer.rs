@@ -221,6 +221,7 @@ impl Peer {
             credential: credential.and_then(Credential::issued).map(|(_, issued)| *issued),
             address: self.address,
             forwarded_for,
+            received_at: Some(Instant::now()),
             ..Caller::new(authentication)
         }
     }

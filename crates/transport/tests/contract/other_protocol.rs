@@ -17,10 +17,12 @@ use trunkline_api::v1::{DeleteTopicRequest, DeleteTopicResponse};
 use trunkline_auth::issue::{LEAF_TTL, Validity};
 use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::guard::ClientGuard;
+use trunkline_rpc::PauseDetector;
 use trunkline_rpc::declaration::target;
 use trunkline_transport::admission::{CallHead, Connection, Credential, InFlight, Presented};
 use trunkline_transport::{Audience, Policies, Socket};
 use trunkline_types::access::{Grant, Permission};
+use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_types::{ClusterMap, Datacenter, Role, TopicName};
 
 use super::protection::Authority;
@@ -48,14 +50,11 @@ fn public(map: Map) -> Router {
     let needs =
         Needs::Topic(Permission::Manage, |r: &DeleteTopicRequest| Ok(TopicName::new(&*r.topic).unwrap()));
     let declaration = Declaration::new(Limits::SHORT, needs, Audit::Denials);
-    Router::guarded(ClientGuard::new(map, "nyc".into(), Default::default())).declare_unary(
-        DELETE_TOPIC,
-        declaration,
-        move |context, _| {
-            let admitted = quotas.admit(&context.caller, [0; 1_000]).map_err(Status::from);
-            std::future::ready(admitted.map(|()| DeleteTopicResponse { deleted: true }))
-        },
-    )
+    let guard = ClientGuard::new(map, "nyc".into(), Default::default(), PauseDetector::new(SERVER_PAUSE_MIN));
+    Router::guarded(guard).declare_unary(DELETE_TOPIC, declaration, move |context, _| {
+        let admitted = quotas.admit(&context.caller, [0; 1_000]).map_err(Status::from);
+        std::future::ready(admitted.map(|()| DeleteTopicResponse { deleted: true }))
+    })
 }
 
 async fn serve(public: Router, connection: Arc<Connection>, mut socket: Lines) {

@@ -37,11 +37,18 @@ pub(super) struct Reader<R> {
     session: Arc<Session>,
     sasl: Sasl,
     input: BufReader<R>,
+    /// When the input last stopped being empty. Any request that is read may have waited since then.
+    received_at: Instant,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) fn new(session: Arc<Session>, sasl: Sasl, input: R) -> Self {
-        Self { session, sasl, input: BufReader::with_capacity(BUFFER_BYTES, input) }
+        Self {
+            session,
+            sasl,
+            input: BufReader::with_capacity(BUFFER_BYTES, input),
+            received_at: Instant::now(),
+        }
     }
 
     /// Sends each request to `started`, and returns the reason to stop.
@@ -101,13 +108,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if api == ApiKey::Produce && service.handlers.must_close() && service.view.borrow().accepts_writes() {
             return Err(write_failed());
         }
-        let request = AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead };
+        let received_at = self.received_at;
+        let request =
+            AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead, received_at };
         Ok(Box::pin(request.run(self.session.clone())))
     }
 
     /// Waits for the first byte of a request, and then for the end of the throttle time.
     async fn wait_for_request(&mut self) -> Result<(), Status> {
-        if poll_immediate(self.input.fill_buf()).await.is_none() {
+        let was_empty = poll_immediate(self.input.fill_buf()).await.is_none();
+        if was_empty {
             self.session.set_state(ConnectionState::Open);
         }
         loop {
@@ -122,6 +132,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 }
                 Ok(_) => return Err(status::cancelled()),
             }
+        }
+        if was_empty {
+            self.received_at = Instant::now();
         }
         self.session.set_state(ConnectionState::Unknown);
         let until = *self.session.throttled_until();

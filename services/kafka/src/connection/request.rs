@@ -41,16 +41,19 @@ pub(super) struct AdmittedRequest {
     pub(super) permit: OwnedSemaphorePermit,
     /// See [`Call::with_read_ahead`].
     pub(super) read_ahead: Option<OwnedSemaphorePermit>,
+    pub(super) received_at: Instant,
 }
 
 impl AdmittedRequest {
     /// Runs the handler. The first poll must reach it, because handlers rely on starting in request order.
     pub(super) async fn run(self, session: Arc<Session>) -> Reply {
-        let Self { api, head, decoded, in_flight, memory, permit, read_ahead } = self;
+        let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
         let (service, started) = (&session.service, Instant::now());
         let view = service.view.borrow().clone();
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
-        context.caller.connection = (api == ApiKey::Produce).then(|| session.state.subscribe());
+        context.caller.connection =
+            (!outlives_connection(&decoded.request)).then(|| session.state.subscribe());
+        context.caller.received_at = Some(received_at);
         let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
             .with_read_ahead(read_ahead);
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
@@ -91,6 +94,15 @@ impl AdmittedRequest {
         let _memory = meter.reserve(chunks.iter().flatten().map(Bytes::len).sum());
         drop(memory);
         Reply { chunks, _permit: permit, _call: Some(in_flight), _memory }
+    }
+}
+
+/// Returns whether a client may close its connection after `request` without having given up. A late leave with member IDs
+/// removes no later member, because those are never reused.
+fn outlives_connection(request: &AnyRequest) -> bool {
+    match request {
+        AnyRequest::LeaveGroup(leave) => leave.members.iter().all(|member| !member.member_id.is_empty()),
+        other => matches!(other, AnyRequest::Metadata(_)),
     }
 }
 
