@@ -48,9 +48,9 @@ pub(crate) fn find_coordinator(call: &Call, request: &FindCoordinatorRequest) ->
     FindCoordinatorResponse { error_code: code, error_message: Some(message), ..Default::default() }
 }
 
-/// Makes the call of a member, or a commit. Fails unless this broker is the client's coordinator.
+/// Makes the call of a member. Fails unless this broker is the client's coordinator.
 ///
-/// A rate quota can delay or reject a commit or a join. It sets no throttle time, because the connection must go on reading
+/// A rate quota can delay or reject the call. It sets no throttle time, because the connection must go on reading
 /// heartbeats.
 async fn call_as_member<Q: 'static, A: 'static>(
     call: &Call,

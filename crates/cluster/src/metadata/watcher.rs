@@ -229,10 +229,12 @@ impl Watcher {
     /// Returns 0, which lets any voter answer, if no up-to-date voter is reachable. Listing thus works in a
     /// partitioned datacenter, but the list may be stale.
     pub fn listing_index(&self, group: GroupId) -> u64 {
-        self.view(group, |view| {
-            let is_connected = view.current_until.values().any(|until| *until > Instant::now());
-            if is_connected { view.seen } else { 0 }
-        })
+        if self.is_current(group) { self.view(group, |view| view.seen) } else { 0 }
+    }
+
+    /// Returns whether this server follows a voter of `group` that is up to date.
+    pub(crate) fn is_current(&self, group: GroupId) -> bool {
+        self.view(group, |view| view.current_until.values().any(|until| *until > Instant::now()))
     }
 
     /// Waits until every push or pop server of this datacenter sees the topic or subscription change that `group`

@@ -188,6 +188,11 @@ impl TopicClient {
         self.changes.is_cut_off(self.group(name))
     }
 
+    /// Returns whether this server receives the changes of the topic from a voter that is up to date. Makes no call.
+    pub fn is_current(&self, name: &TopicName) -> bool {
+        self.changes.is_current(self.group(name))
+    }
+
     /// Waits until [`Self::is_cut_off`] is true. Cancel safe.
     pub async fn wait_until_cut_off(&self, name: &TopicName) {
         self.changes.wait_until_cut_off(self.group(name)).await;

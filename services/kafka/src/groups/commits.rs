@@ -2,9 +2,14 @@
 //!
 //! A call takes a round trip between datacenters, and clients can commit more often than that. Their heartbeats would wait
 //! behind a growing queue, because responses are in order. So consecutive commits of one member share the next call.
+//!
+//! The commits of a connection have one commit epoch, with which the position group rejects them once their member has committed
+//! on a newer connection (I12). A failure starts a new epoch, but only for the requests that arrive afterward.
 
+use std::collections::BTreeMap;
 use std::iter::repeat;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
@@ -13,11 +18,15 @@ use trunkline_api::v1::{CommitOffsetsRequest, CommittedOffset, MemberIdentity};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use trunkline_types::hash64;
 use trunkline_types::limits::OFFSETS_BYTES_MAX;
 
-use super::{call_as_member, code_of, fail_with_limit, partition_results};
+use super::{code_of, fail_with_limit, partition_results};
 use crate::call::Call;
-use crate::fetch::native_partition;
+use crate::fetch::{native_partition, not_leader};
+
+/// Maximum number of consumer groups for which a connection keeps a commit epoch.
+const EPOCHS_MAX: usize = 256;
 
 /// The number of a `GroupError` for each offset, or the error of the whole call.
 type CommitResult = Result<Vec<i32>, Status>;
@@ -26,6 +35,8 @@ type CommitResult = Result<Vec<i32>, Status>;
 #[derive(Debug, Default)]
 pub(crate) struct CommitQueue {
     latest: Mutex<Option<Arc<MergedCommit>>>,
+    /// The commit epochs, by the hash of the consumer group's name. Each is 0 until its first commit is confirmed.
+    epochs: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
 }
 
 /// One native call. The first of its requests makes it, after the previous call has ended.
@@ -57,7 +68,8 @@ impl CommitQueue {
             instance_id: request.group_instance_id,
             generation: request.generation_id,
         });
-        let request = CommitOffsetsRequest { consumer_group: request.group_id, member, offsets };
+        let request =
+            CommitOffsetsRequest { consumer_group: request.group_id, member, offsets, commit_epoch: 0 };
         let topics = match self.commit(call, request).await {
             Ok(errors) => partition_results(call, topics, errors.into_iter().map(code_of)),
             Err(error) => {
@@ -85,6 +97,8 @@ impl CommitQueue {
             previous.ended().await;
             return previous.result_of(start..start + count);
         }
+        let group = hash64(request.consumer_group.as_bytes());
+        let epoch = self.epoch(group);
         let (sender, result) = watch::channel(None);
         let own = Arc::new(MergedCommit { waiting: Mutex::new(Some((request, bytes))), result });
         *lock(&self.latest) = Some(own.clone());
@@ -93,9 +107,20 @@ impl CommitQueue {
             previous.ended().await;
         }
         let (request, _) = lock(&own.waiting).take().expect("only the first request starts the call");
-        let response = call_as_member(call, call.context.deadline, COMMIT_OFFSETS, request).await;
-        sender.send_replace(Some(response.map(|response| response.errors)));
+        let result = send(call, request, &epoch).await;
+        if result.is_err() {
+            lock(&self.epochs).remove(&group);
+        }
+        sender.send_replace(Some(result));
         own.result_of(0..count)
+    }
+
+    fn epoch(&self, group: u64) -> Arc<AtomicU64> {
+        let mut epochs = lock(&self.epochs);
+        if epochs.len() >= EPOCHS_MAX && !epochs.contains_key(&group) {
+            epochs.pop_first();
+        }
+        epochs.entry(group).or_default().clone()
     }
 
     fn latest(&self) -> Option<Arc<MergedCommit>> {
@@ -132,6 +157,22 @@ impl MergedCommit {
             None => Err(status::cancelled()),
         }
     }
+}
+
+/// Makes the native call in `epoch`. Like [`super::call_as_member`], it needs the client's coordinator and sets no throttle time.
+async fn send(call: &Call, mut request: CommitOffsetsRequest, epoch: &AtomicU64) -> CommitResult {
+    if !call.view.is_leader {
+        return Err(not_leader());
+    }
+    request.commit_epoch = epoch.load(Ordering::Relaxed);
+    let mut context = call.context.clone();
+    if request.commit_epoch != 0 && request.member.as_ref().is_some_and(|member| member.generation >= 0) {
+        // The epoch decides, so a member need not wait for the response to its last commit.
+        context.caller.connection = None;
+    }
+    let response = call.backend.router.call(COMMIT_OFFSETS, &context, request).await?;
+    epoch.store(response.commit_epoch, Ordering::Relaxed);
+    Ok(response.errors)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -178,7 +178,7 @@ async fn commits_share_the_next_call_and_only_heartbeats_pass_them() {
         shared.lock().unwrap().push(offsets);
         async move {
             sleep(LATENCY).await;
-            Ok::<_, Status>(v1::CommitOffsetsResponse { errors })
+            Ok::<_, Status>(v1::CommitOffsetsResponse { errors, commit_epoch: 1 })
         }
     };
     let router = Router::new().unary(service::COMMIT_OFFSETS, commits);

@@ -64,7 +64,7 @@ impl OffsetCopier {
             let committed = Some(to_restored(offset, found.name.as_str(), &ranges)?);
             offsets.push(StoredOffset { topic_id: found.id.0, committed, active: false });
         }
-        let change = Change::Restore(WriteOffsets { member: None, offsets });
+        let change = Change::Restore(WriteOffsets { member: None, offsets, commit_epoch: 0 });
         match self.client.change(&name, saved.owner, change, deadline).await?.outcome() {
             ConsumerGroupOutcome::Done => Ok(v1::RestoreOffsetsResponse {}),
             // Only a size can be the reason for a rejection. The code differs from that of a commit, so that clients do not retry.

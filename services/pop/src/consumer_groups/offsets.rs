@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures::future::join;
 use tokio::time::Instant;
 use trunkline_api::Message as _;
+use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{self, GroupError};
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::topics::TopicResolver;
@@ -43,6 +45,8 @@ pub(super) struct OffsetHandler {
 }
 
 impl OffsetHandler {
+    /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Only the first commit
+    /// of an epoch checks that with a linearizable read, which takes longer than the commit itself.
     pub(super) async fn commit(
         &self,
         caller: &Caller,
@@ -50,9 +54,40 @@ impl OffsetHandler {
         request: v1::CommitOffsetsRequest,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
-        let encoded_bytes = request.encoded_len() as u64;
-        let mut resolved =
-            topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        let cached = topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        let unconfirmed = if request.commit_epoch == 0 { &request.offsets[..] } else { &[] };
+        let (written, confirmed) = join(
+            self.write(caller, name, request.clone(), cached.clone(), deadline),
+            topics::confirm(&self.topics, &cached, unconfirmed, deadline),
+        )
+        .await;
+        let mut response = written?;
+        confirmed?;
+        let current = topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        let replaced =
+            Vec::from_iter((0..cached.len()).filter(|&at| current[at].is_ok() && current[at] != cached[at]));
+        if !replaced.is_empty() {
+            let offsets = replaced.iter().map(|&at| request.offsets[at].clone()).collect();
+            let ids = replaced.iter().map(|&at| current[at]).collect();
+            let again = v1::CommitOffsetsRequest { offsets, commit_epoch: response.commit_epoch, ..request };
+            let errors = self.write(caller, name, again, ids, deadline).await?.errors;
+            for (at, error) in replaced.into_iter().zip(errors) {
+                response.errors[at] = error;
+            }
+        }
+        Ok(response)
+    }
+
+    /// Commits each offset under its topic ID in `resolved`.
+    async fn write(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        request: v1::CommitOffsetsRequest,
+        mut resolved: Vec<Result<TopicId, GroupError>>,
+        deadline: Instant,
+    ) -> Result<v1::CommitOffsetsResponse, PopError> {
+        let (encoded_bytes, mut commit_epoch) = (request.encoded_len() as u64, request.commit_epoch);
         for (result, offset) in resolved.iter_mut().zip(&request.offsets) {
             if result.is_ok() && offset.metadata.len() > OFFSET_METADATA_BYTES_MAX {
                 *result = Err(GroupError::OffsetMetadataTooLarge);
@@ -69,8 +104,11 @@ impl OffsetHandler {
         } else if bytes > OFFSETS_BYTES_MAX {
             GroupError::InvalidCommitOffsetSize
         } else {
-            let change = Change::Commit(WriteOffsets { member: request.member, offsets });
+            let change = Change::Commit(WriteOffsets { member: request.member, offsets, commit_epoch });
             let response = self.change(caller, name, change, deadline).await?;
+            if commit_epoch == 0 && response.outcome() == ConsumerGroupOutcome::Done {
+                commit_epoch = response.index;
+            }
             if response.proposed {
                 // Only now is it known that the call was more than a lookup, so it is counted and cannot be rejected.
                 // It counts as much as the lookup, whose quota thus bounds this debt.
@@ -81,7 +119,7 @@ impl OffsetHandler {
             response.error()
         };
         let errors = resolved.into_iter().map(|result| i32::from(result.err().unwrap_or(rejection)));
-        Ok(v1::CommitOffsetsResponse { errors: errors.collect() })
+        Ok(v1::CommitOffsetsResponse { errors: errors.collect(), commit_epoch })
     }
 
     pub(super) async fn get(
@@ -160,7 +198,7 @@ impl OffsetHandler {
             if has_members { GroupError::NonEmptyGroup } else { GroupError::Unspecified }
         } else {
             let offsets = offsets.iter().map(|offset| to_stored(id, offset.clone())).collect();
-            let change = Change::Commit(WriteOffsets { member: None, offsets });
+            let change = Change::Commit(WriteOffsets { member: None, offsets, commit_epoch: 0 });
             match self.change(caller, name, change, deadline).await?.error() {
                 GroupError::UnknownMemberId => GroupError::NonEmptyGroup,
                 other => other,
@@ -188,6 +226,8 @@ impl OffsetHandler {
                 ..Default::default()
             }));
         }
+        let cached = topics::resolve(&self.topics, &self.access, caller, &offsets, deadline).await?;
+        topics::confirm(&self.topics, &cached, &offsets, deadline).await?;
         let resolved = topics::resolve(&self.topics, &self.access, caller, &offsets, deadline).await?;
         let change = Change::DeleteOffsets(RemoveOffsets { offsets: distinct(&resolved, offsets) });
         let response = self.change(caller, name, change, deadline).await?;
@@ -234,6 +274,10 @@ impl OffsetHandler {
             ConsumerGroupOutcome::Rejected if response.error() != GroupError::Unspecified => {
                 record_rejection(caller, name);
                 Ok(response)
+            }
+            ConsumerGroupOutcome::Fenced => {
+                let message = "the member has since committed in a later epoch; retry with commit_epoch 0";
+                Err(status::unavailable(reason::STALE, message).into())
             }
             ConsumerGroupOutcome::NotFound => Err(PopError::NoConsumerGroup(name.clone())),
             ConsumerGroupOutcome::Full => Err(PopError::ConsumerGroupsFull),

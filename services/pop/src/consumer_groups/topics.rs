@@ -45,7 +45,33 @@ pub(super) async fn resolve(
     Ok(resolved.collect())
 }
 
-/// Looks up a topic. The read is linearizable unless this datacenter knows `partition`.
+/// Checks the `resolved` topic IDs of `offsets` with linearizable reads, so that [`resolve`] no longer returns a deleted one.
+/// It makes only one round of reads, to limit the delay. For further topics, that gives the change feed time to catch up.
+pub(super) async fn confirm(
+    topics: &TopicResolver,
+    resolved: &[Result<TopicId, GroupError>],
+    offsets: &[CommittedOffset],
+    deadline: Instant,
+) -> Result<(), PopError> {
+    let (mut seen, mut checks) = (BTreeSet::new(), Vec::new());
+    for (result, offset) in resolved.iter().zip(offsets) {
+        if let Ok(id) = *result
+            && seen.insert(id)
+            && let Ok(name) = TopicName::new(offset.topic.as_str())
+        {
+            checks.push(async move {
+                if topics.confirm(&name, deadline).await? != Some(id) {
+                    topics.mark_deleted(&name, id);
+                }
+                Ok::<(), PopError>(())
+            });
+        }
+    }
+    checks.truncate(CONCURRENCY_MAX);
+    try_all(checks).await.map(drop)
+}
+
+/// Looks up a topic. The read is linearizable unless this server is current and knows `partition`.
 async fn find(
     topics: &TopicResolver,
     name: &str,
@@ -56,6 +82,7 @@ async fn find(
     let Some(id) = topics.resolve(&name, deadline).await? else { return Ok(None) };
     if let Some(count) = topics.partition_count(&name, id, deadline).await?
         && partition < count.get()
+        && topics.client().is_current(&name)
     {
         return Ok(Some((id, count)));
     }
@@ -101,7 +128,7 @@ pub(super) async fn remove_deleted(
     Ok(())
 }
 
-/// Returns the ID of the topic `name`. The read is linearizable unless this datacenter knows the only one of the `stored` IDs.
+/// Returns the ID of the topic `name`. The read is linearizable unless this server is current and knows the only one of the `stored` IDs.
 async fn current_id(
     topics: &TopicResolver,
     name: String,
@@ -110,7 +137,9 @@ async fn current_id(
 ) -> Result<Option<TopicId>, PopError> {
     let name = TopicName::new(name).map_err(|_| PopError::MalformedResponse("topic"))?;
     match topics.resolve(&name, deadline).await? {
-        Some(id) if stored != BTreeSet::from([id]) => Ok(topics.confirm(&name, deadline).await?),
+        Some(id) if stored != BTreeSet::from([id]) || !topics.client().is_current(&name) => {
+            Ok(topics.confirm(&name, deadline).await?)
+        }
         found => Ok(found),
     }
 }

@@ -26,8 +26,12 @@ async fn commit(
     name: &str,
     offsets: &[v1::CommittedOffset],
 ) -> Result<Vec<GroupError>, Status> {
-    let request =
-        v1::CommitOffsetsRequest { consumer_group: name.to_owned(), member: None, offsets: offsets.to_vec() };
+    let request = v1::CommitOffsetsRequest {
+        consumer_group: name.to_owned(),
+        commit_epoch: 0,
+        member: None,
+        offsets: offsets.to_vec(),
+    };
     Ok(cluster.call(at, service::COMMIT_OFFSETS, &request, TIMEOUT).await?.errors().collect())
 }
 
@@ -95,8 +99,12 @@ async fn valid_entries_of_a_commit_are_read_in_another_datacenter() {
     assert_eq!(get(&cluster, &["t"]).await.unwrap().offsets, [offset("t", 0, 1)]);
 
     let member = Some(v1::MemberIdentity { member_id: "m".to_owned(), instance_id: None, generation: 1 });
-    let request =
-        v1::CommitOffsetsRequest { consumer_group: "new".to_owned(), member, offsets: entries[..2].to_vec() };
+    let request = v1::CommitOffsetsRequest {
+        consumer_group: "new".to_owned(),
+        commit_epoch: 0,
+        member,
+        offsets: entries[..2].to_vec(),
+    };
     let rejected = cluster.call("nyc", service::COMMIT_OFFSETS, &request, TIMEOUT).await.unwrap();
     assert_eq!(Vec::from_iter(rejected.errors()), [IllegalGeneration, UnknownTopicOrPartition]);
 
@@ -113,8 +121,12 @@ async fn commit_is_not_rejected_after_an_attempt_with_an_unknown_outcome() {
     let voter = voters.find(|node| node.datacenter == "nyc".into()).unwrap();
     cluster.network.cut_one_way(&Side::node(voter.name.clone()), &Side::node("nyc-pop-1"));
     let member = Some(v1::MemberIdentity { member_id: "m".to_owned(), instance_id: None, generation: 1 });
-    let request =
-        v1::CommitOffsetsRequest { consumer_group: "g".to_owned(), member, offsets: vec![offset("t", 0, 1)] };
+    let request = v1::CommitOffsetsRequest {
+        consumer_group: "g".to_owned(),
+        commit_epoch: 0,
+        member,
+        offsets: vec![offset("t", 0, 1)],
+    };
     let unknown = cluster.call("nyc", service::COMMIT_OFFSETS, &request, TIMEOUT).await.unwrap_err();
     assert_eq!(unknown.code(), Code::Unavailable);
     // The server now avoids that voter.
@@ -159,6 +171,17 @@ async fn offsets_end_with_their_topic_or_a_deletion() {
     assert_eq!(delete(&cluster).await.unwrap(), Unspecified);
     assert!(get(&cluster, &[]).await.unwrap().offsets.is_empty());
     assert_eq!(delete(&cluster).await.unwrap_err().code(), Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_reaches_a_recreated_topic_although_the_cache_has_the_deleted_one() {
+    let cluster = with_topics().await;
+    commit(&cluster, "nyc", "g", &[offset("u", 0, 3)]).await.unwrap();
+    cluster.topics.delete_unreported("u");
+    cluster.topics.create("u");
+    let entries = [offset("t", 0, 2), offset("u", 0, 1)];
+    assert_eq!(commit(&cluster, "nyc", "g", &entries).await.unwrap(), [Unspecified; 2]);
+    assert_eq!(get(&cluster, &[]).await.unwrap().offsets, entries);
 }
 
 #[tokio::test(start_paused = true)]

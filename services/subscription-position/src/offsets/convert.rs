@@ -45,7 +45,7 @@ pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, Posi
             let member =
                 commit.member.unwrap_or(MemberIdentity { generation: -1, ..MemberIdentity::default() });
             check_strings("member", member.instance_id.iter().chain([&member.member_id]))?;
-            Action::Commit { member, offsets: offsets(commit.offsets)? }
+            Action::Commit { member, epoch: commit.commit_epoch, offsets: offsets(commit.offsets)? }
         }
         Requested::Restore(restore) => Action::Restore(offsets(restore.offsets)?),
         Requested::DeleteOffsets(delete) => Action::DeleteOffsets(partitions(delete.offsets)?),

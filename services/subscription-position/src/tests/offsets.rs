@@ -51,7 +51,7 @@ fn offset(topic_id: u64, offset: i64) -> StoredOffset {
 }
 
 fn commit(offsets: Vec<StoredOffset>) -> Change {
-    Change::Commit(WriteOffsets { member: None, offsets })
+    Change::Commit(WriteOffsets { member: None, offsets, commit_epoch: 1 })
 }
 
 fn acquire() -> Change {
@@ -136,7 +136,8 @@ fn largest_membership_and_commit_fit_in_a_raft_entry() {
         .collect();
     let member =
         v1::MemberIdentity { member_id: long.clone(), instance_id: Some(long.clone()), generation: -1 };
-    for change in [Change::Save(save), Change::Commit(WriteOffsets { member: Some(member), offsets })] {
+    let commit = WriteOffsets { member: Some(member), offsets, commit_epoch: u64::MAX };
+    for change in [Change::Save(save), Change::Commit(commit)] {
         let request = ChangeConsumerGroupRequest {
             consumer_group: long.clone(),
             change: Some(change),

@@ -100,7 +100,12 @@ impl Backup {
         client.subscribe(SOURCE, CONSUMER).await?;
         let offsets =
             vec![v1::CommittedOffset { topic: SOURCE.to_owned(), offset: OFFSET, ..Default::default() }];
-        let commit = v1::CommitOffsetsRequest { consumer_group: CONSUMER.to_owned(), member: None, offsets };
+        let commit = v1::CommitOffsetsRequest {
+            consumer_group: CONSUMER.to_owned(),
+            commit_epoch: 0,
+            member: None,
+            offsets,
+        };
         client.call(consumer_group_service::COMMIT_OFFSETS, &commit).await?;
         push(client, SOURCE, AckLevel::Ordered, self.new_messages(5)).await?;
         let chunk_bytes = limits.chunk_bytes.as_u64();

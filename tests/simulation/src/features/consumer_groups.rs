@@ -177,6 +177,7 @@ impl ConsumerGroup {
         let offset = index.try_into().expect("a run is short");
         let request = v1::CommitOffsetsRequest {
             consumer_group: NAME.to_owned(),
+            commit_epoch: 0,
             member: Some(identity),
             offsets: vec![v1::CommittedOffset { topic: TOPIC.to_owned(), offset, ..Default::default() }],
         };

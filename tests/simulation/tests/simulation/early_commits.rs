@@ -60,6 +60,7 @@ impl Write {
             Self::OffsetCommit => {
                 let request = v1::CommitOffsetsRequest {
                     consumer_group: CONSUMER.to_owned(),
+                    commit_epoch: 0,
                     member: None,
                     offsets: vec![v1::CommittedOffset { topic, offset: OFFSET, ..Default::default() }],
                 };

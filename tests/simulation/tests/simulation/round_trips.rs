@@ -112,15 +112,17 @@ async fn commit_offset(
     topic: &str,
     consumer_group: &str,
     offset: i64,
-) -> Result<(), Status> {
+    commit_epoch: u64,
+) -> Result<u64, Status> {
     let request = v1::CommitOffsetsRequest {
         consumer_group: consumer_group.to_owned(),
         member: None,
+        commit_epoch,
         offsets: vec![v1::CommittedOffset { topic: topic.to_owned(), offset, ..Default::default() }],
     };
     let response = client.call(consumer_group_service::COMMIT_OFFSETS, &request).await?;
     assert_eq!(response.errors().collect::<Vec<_>>(), [v1::GroupError::Unspecified]);
-    Ok(())
+    Ok(response.commit_epoch)
 }
 
 /// Creates `topic` and times the calls that need no subscription. Returns the topic's ID.
@@ -241,8 +243,8 @@ async fn time_calls(world: World, voters: u16, commit: u32) {
                 let name = find_name(&topic, |name| {
                     map.position_group_of(&ConsumerGroupName::new(name).unwrap()) == group
                 });
-                commit_offset(near, &topic, &name, 1).await.unwrap();
-                timings.time("CommitOffsets", commit, commit_offset(near, &topic, &name, 2)).await;
+                let epoch = commit_offset(near, &topic, &name, 1, 0).await.unwrap();
+                timings.time("CommitOffsets", commit, commit_offset(near, &topic, &name, 2, epoch)).await;
             }
             let delete = v1::DeleteTopicRequest { topic: topic.clone() };
             timings.time("DeleteTopic", commit, near.call(topic_service::DELETE_TOPIC, &delete)).await;

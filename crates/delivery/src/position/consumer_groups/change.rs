@@ -56,6 +56,9 @@ pub enum Action {
         /// The sender. A client that is no member has a negative generation, and creates the consumer group if necessary.
         #[serde(with = "IdentityFields")]
         member: MemberIdentity,
+        /// The Raft index of the first commit on the sender's connection, or 0 if this is the first. A member cannot replace
+        /// an offset that it has committed in a later epoch.
+        epoch: u64,
         /// The new offsets.
         offsets: Offsets,
     },
@@ -125,7 +128,7 @@ pub enum Outcome {
     Rejected(#[serde(serialize_with = "serialize_error", deserialize_with = "deserialize_error")] GroupError),
     /// The state has changed since the sender saw it.
     Conflict,
-    /// The fencing token is outdated. Holds the current state.
+    /// The fencing token or the epoch of a commit is outdated. Holds the current state.
     Fenced(Box<Header>),
     /// The consumer group does not exist.
     NotFound,

@@ -10,7 +10,7 @@ use trunkline_types::limits::{
     CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS,
     OFFSETS_BYTES_MAX,
 };
-use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId};
+use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, hash64};
 
 use super::change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
 
@@ -48,6 +48,27 @@ struct StoredOffset {
     used_hour: u64,
     /// The hour in which a client that is no member committed this value, if one did.
     outside_hour: Option<u64>,
+    /// `None` for a restored offset.
+    committer: Option<Committer>,
+}
+
+/// The sender of an [`Action::Commit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Committer {
+    /// The hash of the member ID. `None` for a client that is no member, because it has no identity.
+    member: Option<u64>,
+    epoch: u64,
+}
+
+impl Committer {
+    fn new(member: &MemberIdentity, epoch: u64) -> Self {
+        Self { member: (member.generation >= 0).then(|| hash64(member.member_id.as_bytes())), epoch }
+    }
+
+    /// Returns whether `other` is the same member in a later epoch.
+    fn precedes(self, other: Self) -> bool {
+        self.member.is_some() && self.member == other.member && (1..other.epoch).contains(&self.epoch)
+    }
 }
 
 impl ConsumerGroup {
@@ -118,11 +139,19 @@ impl ConsumerGroup {
             Action::Save { membership, .. } => {
                 Decision::Write { added_bytes: membership.size().saturating_sub(saved.size()) }
             }
-            Action::Commit { member, offsets } => match self.check_committer(member) {
-                Ok(()) => self.decide_offsets(offsets, change.index_seen, hour),
-                Err(error) => rejected(error),
-            },
-            Action::Restore(offsets) => self.decide_offsets(offsets, change.index_seen, hour),
+            Action::Commit { member, epoch, offsets } => {
+                let committer = Committer::new(member, *epoch);
+                let is_outdated = offsets
+                    .keys()
+                    .filter_map(|key| self.offsets.get(key)?.committer)
+                    .any(|last| committer.precedes(last));
+                match self.check_committer(member) {
+                    Ok(()) if is_outdated => fenced(),
+                    Ok(()) => self.decide_offsets(offsets, Some(committer), change.index_seen, hour),
+                    Err(error) => rejected(error),
+                }
+            }
+            Action::Restore(offsets) => self.decide_offsets(offsets, None, change.index_seen, hour),
             Action::DeleteOffsets(topics) => self.decide_deletion(topics, change.index_seen),
             Action::Delete if self.has_members() => rejected(GroupError::NonEmptyGroup),
             Action::Delete if self.written_index > change.index_seen => Decision::Answer(Outcome::Conflict),
@@ -141,12 +170,21 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    fn decide_offsets(&self, offsets: &Offsets, index_seen: u64, hour: u64) -> Decision {
+    /// An unchanged offset is written if it has a new committer, so that a delayed commit of the previous one cannot replace it.
+    fn decide_offsets(
+        &self,
+        offsets: &Offsets,
+        committer: Option<Committer>,
+        index_seen: u64,
+        hour: u64,
+    ) -> Decision {
         let (mut has_effect, mut written_index, mut bytes) = (false, 0, self.offsets_bytes);
         for (key, offset) in offsets {
             let stored = self.offsets.get(key);
             has_effect |= stored.is_none_or(|stored| {
-                stored.value != *offset || hour.saturating_sub(stored.used_hour) >= OFFSET_RENEWAL_HOURS
+                stored.value != *offset
+                    || stored.committer != committer
+                    || hour.saturating_sub(stored.used_hour) >= OFFSET_RENEWAL_HOURS
             });
             written_index =
                 written_index.max(stored.map_or(self.deletion_index, |stored| stored.written_index));
@@ -208,8 +246,11 @@ impl ConsumerGroup {
             Action::Save { number, membership, .. } => {
                 (self.header.membership, self.save_number) = (membership, number);
             }
-            Action::Commit { member, offsets } => self.store(offsets, member.generation < 0, by_offset),
-            Action::Restore(offsets) => self.store(offsets, false, by_offset),
+            Action::Commit { member, epoch, offsets } => {
+                let epoch = if (1..index).contains(&epoch) { epoch } else { index };
+                self.store(offsets, Some(Committer::new(&member, epoch)), by_offset);
+            }
+            Action::Restore(offsets) => self.store(offsets, None, by_offset),
             Action::DeleteOffsets(topics) => {
                 let (keys, kept) = self.deletable(&topics);
                 self.delete(index, keys, by_offset);
@@ -252,12 +293,14 @@ impl ConsumerGroup {
     }
 
     /// Stores the offsets of the change that is being written.
-    fn store(&mut self, offsets: Offsets, is_outside: bool, by_offset: &mut OffsetIndex) {
+    fn store(&mut self, offsets: Offsets, committer: Option<Committer>, by_offset: &mut OffsetIndex) {
+        let is_outside = committer.is_some_and(|committer| committer.member.is_none());
         let (written_index, hour) = (self.written_index, self.written_hour);
         for (key, value) in offsets {
             let unchanged = self.remove(key, by_offset).filter(|previous| previous.value == value);
             let outside_hour = unchanged.map_or(is_outside.then_some(hour), |previous| previous.outside_hour);
-            self.insert(key, StoredOffset { value, written_index, used_hour: hour, outside_hour }, by_offset);
+            let stored = StoredOffset { value, written_index, used_hour: hour, outside_hour, committer };
+            self.insert(key, stored, by_offset);
         }
     }
 

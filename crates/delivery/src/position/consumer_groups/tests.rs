@@ -121,7 +121,7 @@ fn identity(member_id: &str, generation: i32) -> MemberIdentity {
 
 /// Returns the commit of a client that is no member.
 fn commit(topic: TopicId, offset: i64) -> Action {
-    Action::Commit { member: identity("", -1), offsets: offsets(topic, offset, "") }
+    Action::Commit { member: identity("", -1), epoch: 1, offsets: offsets(topic, offset, "") }
 }
 
 fn delete_offsets(topics: &[TopicId]) -> Action {
@@ -146,7 +146,8 @@ fn only_current_members_commit_while_there_are_members() {
         (Some(CompletingRebalance), identity("m", 3), Some(GroupError::RebalanceInProgress)),
     ] {
         let mut log = state.map_or_else(Log::new, |state| Log::with(membership(state)));
-        let outcome = log.run(Action::Commit { member: member.clone(), offsets: offsets(A, 5, "") });
+        let outcome =
+            log.run(Action::Commit { member: member.clone(), epoch: 0, offsets: offsets(A, 5, "") });
         assert_eq!(outcome, error.map_or(Outcome::Done, Outcome::Rejected), "{state:?} {member:?}");
         assert_eq!(log.positions.lowest_position(A, Partition::FIRST).is_some(), error.is_none());
     }
@@ -172,6 +173,27 @@ fn delayed_copy_cannot_undo_a_later_change() {
         log.send(copy.clone());
         log.run(commit(A, 9));
         assert_eq!((log.send(copy), log.offsets()), (Outcome::Conflict, vec![(9, true)]));
+    }
+}
+
+#[test]
+fn member_cannot_undo_its_commit_of_a_later_epoch() {
+    let by = |id: &str, epoch, offset| Action::Commit {
+        member: identity(id, 3),
+        epoch,
+        offsets: offsets(A, offset, ""),
+    };
+    let mut two = membership(Stable);
+    two.members.push(Member { member_id: "n".into(), ..Default::default() });
+    for later in [1, 5, 1_000] {
+        let mut log = Log::with(two.clone());
+        log.run(by("m", 0, 5));
+        let (old, new) = (log.index, log.index + 1);
+        log.run(by("m", 0, later));
+        assert!(matches!(log.run(by("m", old, 10)), Outcome::Fenced(_)), "{later}");
+        for rewind in [by("m", new, 4), by("m", 0, 3), by("n", old, 2)] {
+            assert_eq!(log.run(rewind), Outcome::Done);
+        }
     }
 }
 
