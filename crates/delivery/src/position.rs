@@ -298,7 +298,7 @@ impl Positions {
         };
         subscription.record_activity();
         let is_same = subscription.instance == seek.instance;
-        if is_same && seek.seek_id != 0 && subscription.last_seek == seek.seek_id {
+        if is_same && seek.seek_id != 0 && subscription.recent_seeks.contains(&seek.seek_id) {
             return ApplyResult::SeekApplied {
                 subscription: Box::new(subscription.clone()),
                 previous_dispatcher: None,
@@ -319,7 +319,8 @@ impl Positions {
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return ApplyResult::NotFound };
         subscription.record_activity();
         let has_options = subscription.options == update.options;
-        let is_expected = has_options || subscription.options == update.options_seen;
+        let is_expected = has_options
+            || (subscription.options == update.options_seen && subscription.revision <= update.revision_seen);
         if subscription.instance != update.instance || !is_expected {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
@@ -327,7 +328,8 @@ impl Positions {
         let weight = subscription.weight();
         let changes_filter = !from.is_empty() && subscription.change_filter(filter, from);
         self.weight += subscription.weight() - weight;
-        if has_options && !changes_filter {
+        // An update that only confirms the options also gets a revision, so that a delayed one cannot follow it.
+        if has_options && !changes_filter && subscription.revision != update.revision_seen {
             return ApplyResult::Updated(Box::new(subscription.clone()));
         }
         subscription.options = update.options;

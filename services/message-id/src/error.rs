@@ -102,6 +102,8 @@ pub(crate) enum TopicError {
     TooManyCancelled,
     #[error("topic {0:?} is being changed concurrently; try again")]
     Conflict(String),
+    #[error("topic {0:?} has changed since the request was sent")]
+    Outdated(String),
     #[error("below is {below}, but the partition's next ID is {next_id}")]
     BeyondEnd { below: u64, next_id: u64 },
     #[error("topic {0} is being restored")]
@@ -142,6 +144,7 @@ impl From<TopicError> for Status {
             | TopicError::CompactedMessagesMissing { .. }
             | TopicError::KeysWouldMove(_)
             | TopicError::TooManyCancelled => status::failed_precondition(reason::REFUSED, message),
+            TopicError::Outdated(_) => Self::aborted(message),
             TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
         }
     }

@@ -41,7 +41,7 @@ use crate::topics::Topics;
 /// The components that serve requests. Only the handlers in this file use the fields.
 pub(crate) struct Server {
     pub(crate) ctx: NodeContext,
-    /// For the changes that name no version of the state.
+    /// For the changes whose age the committed state does not reveal.
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) sessions: SessionServer,
     pub(crate) forwards: ForwardServer,
@@ -100,7 +100,9 @@ impl OrderService for Server {
         request: OrderUpdateTopicRequest,
     ) -> Result<OrderUpdateTopicResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.topics.update(response_deadline(&context), request).await?)
+        // `index_seen` does not reveal a later update that has only confirmed the options.
+        let change = self.topics.update(response_deadline(&context), request);
+        Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
     async fn delete_topic(

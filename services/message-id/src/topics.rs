@@ -155,6 +155,7 @@ impl Topics {
             if current.is_restoring() {
                 return Err(TopicError::Restoring(request.name));
             }
+            check_seen(&request.name, config_index, request.index_seen)?;
             let (before, was_compacted) = (current.partition_count(), current.is_compacted());
             let merged = update::merge(current, &requested, &request.update_mask)?;
             check_options(&merged)?;
@@ -204,7 +205,10 @@ impl Topics {
     ) -> Result<OrderDeleteTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
         let group = member.id().to_u32();
-        let find = || member.read(|state| state.topics().find(&request.name).map(|topic| topic.id));
+        let find = || {
+            member
+                .read(|state| state.topics().find(&request.name).map(|topic| (topic.id, topic.config_index)))
+        };
         for _ in 0..DELETE_ATTEMPTS {
             let mut found = find();
             if found.is_none() {
@@ -214,7 +218,8 @@ impl Topics {
                     return Ok(OrderDeleteTopicResponse { deleted: false, group, index });
                 }
             }
-            let Some(topic) = found else { continue };
+            let Some((topic, config_index)) = found else { continue };
+            check_seen(&request.name, config_index, request.index_seen)?;
             let (index, result) = member.commit(&Entry::DeleteTopic { topic }, deadline).await?;
             if result == ApplyResult::Deleted(true) {
                 return Ok(OrderDeleteTopicResponse { deleted: true, group, index });
@@ -402,6 +407,14 @@ fn check_options(options: &v1::TopicOptions) -> Result<(), TopicError> {
     // The check accepts 0 partitions as the unknown number of an update. Here it means 1.
     let options = v1::TopicOptions { partitions: options.partitions.max(1), ..options.clone() };
     trunkline_api::check::topic_options(&options).map_err(TopicError::InvalidOptions)
+}
+
+/// Fails if the topic was created or updated after the Raft index that the sender of a change has seen.
+fn check_seen(name: &str, config_index: u64, index_seen: Option<u64>) -> Result<(), TopicError> {
+    if index_seen.is_some_and(|seen| seen < config_index) {
+        return Err(TopicError::Outdated(name.to_owned()));
+    }
+    Ok(())
 }
 
 /// Checks that compaction can be turned on. A delayed message gets its ID when it is due, and would then replace the newer

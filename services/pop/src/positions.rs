@@ -351,6 +351,7 @@ impl PositionClient {
             consumer: key.consumer.as_str().to_owned(),
             instance: seen.instance,
             seen: seen.options.clone(),
+            revision_seen: seen.revision,
             options: Some(options),
             dead_letter_owner_seen: seen.dead_letter_owner.clone(),
             dead_letter_owner: owners.dead_letter,

@@ -222,7 +222,7 @@ fn with_partitions(
         delivery_counts: Vec::new(),
         dead_letter_keys: Vec::new(),
         revision: subscription.revision,
-        last_seek: subscription.last_seek,
+        last_seek: subscription.recent_seeks.first().copied().unwrap_or(0),
         token_key_0: subscription.token_key.0,
         token_key_1: subscription.token_key.1,
         dead_letter_owner: dead_letter_owner.map(String::from).unwrap_or_default(),

@@ -203,6 +203,7 @@ impl PositionService for PositionServer {
             )?,
             options: convert::options(request.options, &request.dead_letter_owner, &request.webhook_owner)?,
             filter_from: convert::filter_from(&request.filter_from)?,
+            revision_seen: request.revision_seen,
         });
         let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
         let (updated, subscription) = match result {

@@ -297,7 +297,8 @@ class Target:
             "PositionService/CommitAll": {"commits": [commit | {"acknowledged": [{"from": 1, "to": 2}]}]},
             "PositionService/SeekSubscription": instance
             | {"generation_seen": stored.generation, "seek_id": 1, "partitions": [{"start_id": 2}]},
-            "PositionService/UpdateSubscription": instance | {"seen": stored.options, "options": changed_options},
+            "PositionService/UpdateSubscription": instance
+            | {"seen": stored.options, "revision_seen": stored.revision, "options": changed_options},
             "PositionService/DeleteSubscription": instance,
             "PopPeerService/ForwardPop": {"target": dispatcher, "pop": public["PopService/Pop"], "datacenter": "nyc", "timeout_ms": 9000},
             "PopPeerService/ForwardAck": {"target": dispatcher, "ack": public["PopService/Ack"], "timeout_ms": 9000},

@@ -650,7 +650,42 @@ impl TopicClient {
             options,
             update_mask,
             confirm_moved_keys,
+            index_seen: Some(self.index_seen(self.group(name))),
         };
+        loop {
+            match self.try_update(name, request.clone(), deadline).await {
+                Err(error) => request.index_seen = Some(self.index_for_retry(name, error, deadline).await?),
+                updated => return updated,
+            }
+        }
+    }
+
+    /// Returns the Raft index of the latest change to a topic of `group` that this server knows.
+    fn index_seen(&self, group: GroupId) -> u64 {
+        self.last_written.get(group).max(self.changes.listing_index(group))
+    }
+
+    /// Returns the current Raft index if a change has failed because its `index_seen` was too low, and otherwise `error`. A
+    /// voter must not retry by itself, because it cannot know whether the client is still waiting.
+    async fn index_for_retry(
+        &self,
+        name: &TopicName,
+        error: Status,
+        deadline: Instant,
+    ) -> Result<u64, Status> {
+        if error.code() != Code::Aborted {
+            return Err(error);
+        }
+        let found = self.find_confirmed(name, deadline).await;
+        Ok(found.map_err(|error| status::maybe_stored(&error))?.index)
+    }
+
+    async fn try_update(
+        &self,
+        name: &TopicName,
+        mut request: OrderUpdateTopicRequest,
+        deadline: Instant,
+    ) -> Result<OrderUpdateTopicResponse, Status> {
         let limits = TopicLimits::new(&self.ctx().map().policy, name);
         if !limits.is_empty() {
             let topic = self.find_confirmed(name, deadline).await?.topic;
@@ -677,9 +712,15 @@ impl TopicClient {
         name: &TopicName,
         deadline: Instant,
     ) -> Result<OrderDeleteTopicResponse, Status> {
-        let request =
-            OrderDeleteTopicRequest { envelope: Some(self.ctx().envelope()), name: name.as_str().to_owned() };
-        let response = self.peers.call_voters(self.group(name), DELETE_TOPIC, &request, deadline).await?;
+        let (group, envelope) = (self.group(name), Some(self.ctx().envelope()));
+        let index_seen = Some(self.index_seen(group));
+        let mut request = OrderDeleteTopicRequest { envelope, name: name.as_str().to_owned(), index_seen };
+        let response = loop {
+            match self.peers.call_voters(group, DELETE_TOPIC, &request, deadline).await {
+                Ok(response) => break response,
+                Err(error) => request.index_seen = Some(self.index_for_retry(name, error, deadline).await?),
+            }
+        };
         self.last_written.record(response.group, response.index);
         Ok(response)
     }
@@ -794,7 +835,7 @@ impl TopicClient {
             prefix: prefix.to_owned(),
             after: after.to_owned(),
             limit,
-            at_least: self.last_written.get(group).max(self.changes.listing_index(group)),
+            at_least: self.index_seen(group),
             confirmed,
         };
         self.peers.call_voters(group, LIST_TOPICS, &request, deadline).await

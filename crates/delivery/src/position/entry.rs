@@ -85,7 +85,7 @@ impl Create {
             fencing_token: FencingToken(0),
             counts: BTreeMap::new(),
             revision: 0,
-            last_seek: 0,
+            recent_seeks: Vec::new(),
             token_key: self.token_key,
             dead_letter_keys: DeadLetterDedupKeys::new(),
             activity: 0,
@@ -176,6 +176,8 @@ pub struct Update {
     /// By partition, the first ID to which the filter in `options` applies. It applies to all messages of further
     /// partitions. Empty if the update does not concern the filter.
     pub filter_from: Vec<MessageId>,
+    /// The revision that the proposer read. The options alone would not reveal a change that was reverted.
+    pub revision_seen: u64,
 }
 
 /// A Raft command that deletes a subscription. If the subscription has meanwhile been deleted and created again

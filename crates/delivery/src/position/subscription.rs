@@ -18,6 +18,9 @@ use super::progress::Progress;
 use super::redrives::Redrives;
 use crate::token::TokenKey;
 
+/// The number of seeks whose IDs a subscription remembers.
+const RECENT_SEEKS_MAX: usize = 8;
+
 /// The time for which a message is held back after a failed delivery.
 ///
 /// A dispatcher states its end on its own monotonic clock. The position group stores it as a commit time of the
@@ -125,10 +128,10 @@ pub struct Subscription {
     pub fencing_token: FencingToken,
     /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
-    /// The number of changes to the options so far.
+    /// The number of updates so far.
     pub revision: u64,
-    /// The ID of the latest seek, or 0. Used to recognize a retry of that seek.
-    pub last_seek: u64,
+    /// The IDs of the latest seeks, newest first. Used to recognize a retry, or an attempt that has waited in a server.
+    pub recent_seeks: Vec<u64>,
     /// Signs the subscription's ack tokens.
     pub token_key: TokenKey,
     /// The deduplication keys of the messages in `counts` that are being dead-lettered.
@@ -198,7 +201,9 @@ impl Subscription {
         seek: u64,
     ) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
-        (self.last_seek, self.holds_messages) = (seek, false);
+        self.holds_messages = false;
+        self.recent_seeks.truncate(RECENT_SEEKS_MAX - 1);
+        self.recent_seeks.insert(0, seek);
         let limits = self.extend(length_for(&moved));
         for (partition, replayed) in moved {
             self.partitions[partition.index()].seek(replayed, limits);

@@ -330,7 +330,7 @@ fn encoding_is_stable_and_versioned() {
         (administration::seek(9, 3, 77, 300), "0b0385801c016309034d0100ac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "0b0485801c016309040a020a000000040a021200000000",
+            "0b0485801c016309040a020a000000040a02120000000063",
         ),
         (administration::delete(9), "0b0585801c016309"),
     ] {

@@ -49,8 +49,11 @@ async fn find(
 }
 
 async fn delete(cluster: &Cluster, datacenter: &str, name: &str) -> Result<OrderDeleteTopicResponse, Status> {
-    let request =
-        OrderDeleteTopicRequest { envelope: Some(cluster.caller.ctx.envelope()), name: name.to_owned() };
+    let request = OrderDeleteTopicRequest {
+        envelope: Some(cluster.caller.ctx.envelope()),
+        name: name.to_owned(),
+        index_seen: None,
+    };
     cluster.call(datacenter, order_service::DELETE_TOPIC, request).await
 }
 
@@ -64,6 +67,27 @@ async fn trim_ends_at_the_next_id() {
         let result = cluster.call("sea", order_service::TRIM_PARTITION, request).await;
         assert_eq!(result.map(|response| response.below).map_err(|error| error.code()), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_copy_neither_updates_nor_deletes_a_newer_topic() {
+    let cluster = Cluster::new().await;
+    create(&cluster, None, false).await.unwrap();
+    let index_seen = Some(find(&cluster, "sea", "orders", 0).await.unwrap().index);
+    let (envelope, name) = (|| Some(cluster.caller.ctx.envelope()), || "orders".to_owned());
+    let options = Some(labeled("a"));
+    let update = OrderUpdateTopicRequest {
+        envelope: envelope(),
+        name: name(),
+        options,
+        index_seen,
+        ..Default::default()
+    };
+    cluster.call("sea", order_service::UPDATE_TOPIC, update.clone()).await.unwrap();
+    let updated = cluster.call("sea", order_service::UPDATE_TOPIC, update).await;
+    let delete = OrderDeleteTopicRequest { envelope: envelope(), name: name(), index_seen };
+    let deleted = cluster.call("sea", order_service::DELETE_TOPIC, delete).await;
+    assert_eq!([updated.unwrap_err().code(), deleted.unwrap_err().code()], [Code::Aborted; 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,6 +150,7 @@ async fn feed_reports_updates_and_deletions() {
         }),
         update_mask: ["message_bytes_max", "default_ttl", "compression"].map(str::to_owned).into(),
         confirm_moved_keys: false,
+        index_seen: None,
     };
     let updated = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap().index;
     let deleted = delete(&cluster, "mci", "orders").await.unwrap().index;
@@ -271,6 +296,7 @@ async fn compacted_topic_grows_only_with_confirmation() {
         options: Some(options),
         update_mask: Vec::new(),
         confirm_moved_keys: true,
+        index_seen: None,
     };
     cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap();
 }
@@ -285,6 +311,7 @@ async fn update(cluster: &Cluster, options: v1::TopicOptions, mask: &str) -> Res
         options,
         update_mask,
         confirm_moved_keys: false,
+        index_seen: None,
     };
     let response = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await;
     Ok(response.map_err(|error| error.code())?.topic.unwrap().options.unwrap().partitions)
@@ -373,7 +400,8 @@ async fn invalid_topic_requests_are_rejected() {
     assert_eq!(error.message(), "options.message_bytes_max is 100000001, at most 100000000 is allowed");
     let mut envelope = cluster.caller.ctx.envelope();
     envelope.cluster += 1;
-    let request = OrderDeleteTopicRequest { envelope: Some(envelope), name: "orders".to_owned() };
+    let request =
+        OrderDeleteTopicRequest { envelope: Some(envelope), name: "orders".to_owned(), index_seen: None };
     let error = cluster.call("nyc", order_service::DELETE_TOPIC, request).await.unwrap_err();
     assert_eq!(reason_of(&error).as_deref(), Some(reason::STALE));
 }

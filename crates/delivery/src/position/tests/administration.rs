@@ -25,6 +25,7 @@ pub(super) fn update(instance: u64, seen: Options, options: Options) -> Entry {
         options_seen: seen,
         options,
         filter_from: Vec::new(),
+        revision_seen: 99,
     })
 }
 
@@ -89,10 +90,13 @@ fn repeated_and_delayed_seeks_are_ignored() {
     let ApplyResult::Conflict(current) = positions.apply(16, seek(9, 0, 78, 1)) else {
         panic!("a delayed seek was applied")
     };
-    assert_eq!((current.generation, current.last_seek), (Generation(1), 77));
+    assert_eq!((current.generation, current.recent_seeks[0]), (Generation(1), 77));
     assert!(matches!(positions.apply(17, seek(9, 1, 78, 1)), ApplyResult::SeekApplied { .. }));
-    let late = positions.apply(18, seek(9, 0, 77, 3));
-    assert!(matches!(late, ApplyResult::Conflict(_)), "a retry of the first seek after the second: {late:?}");
+    let late = positions.apply(18, seek(9, 2, 77, 3));
+    assert!(
+        matches!(late, ApplyResult::SeekApplied { .. }),
+        "a retry of the first seek after the second: {late:?}"
+    );
     assert_eq!((found(&positions).generation, progress(&positions).position().0), (Generation(2), 0));
     let other = positions.apply(19, seek(8, 2, 79, 9));
     assert!(matches!(other, ApplyResult::Conflict(_)), "a seek of a deleted instance: {other:?}");
@@ -133,6 +137,17 @@ fn update_compares_options_and_keeps_dispatcher() {
     assert!(matches!(positions.apply(15, update(8, second.clone(), third)), ApplyResult::Conflict(_)));
     assert_eq!(positions.apply(16, commit(9, 0, 1, &[7..8])), ApplyResult::Committed);
     assert!(matches!(positions.apply(17, create("c", LATEST, 1)), ApplyResult::OptionsDiffer(_)));
+}
+
+#[test]
+fn delayed_update_conflicts_although_the_options_are_the_same_again() {
+    let from_start = |new: Options| {
+        let Entry::Update(update) = update(9, options(LATEST), new) else { unreachable!() };
+        Entry::Update(Update { revision_seen: 0, ..update })
+    };
+    let mut positions = at_six();
+    positions.apply(12, from_start(options(LATEST)));
+    assert!(matches!(positions.apply(13, from_start(with_deadline(1_000))), ApplyResult::Conflict(_)));
 }
 
 #[test]
