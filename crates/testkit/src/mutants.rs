@@ -285,6 +285,8 @@ crate::named_enum! {
         ConfirmedCommitDropped = "consumer groups: confirm a commit that is not stored",
         /// Offsets come from the nearest voter, which may lag.
         OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
+        /// Every commit starts a new epoch, so one that has waited in a gateway replaces a later one.
+        CommitEpochIgnored = "consumer groups: accept a commit of an earlier epoch",
         /// Reports omit the IDs that a coordinator had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
         /// A store accepts a fenced batch that was sent before the last write of another store.

@@ -29,7 +29,8 @@
 //! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
 //! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
 //! exact timing between Raft nodes. [`upgrade`] needs nodes with different binaries, and [`lost_payload`] a fault
-//! in the middle of a transfer. [`overload`] needs a CPU, disks and links that take time.
+//! in the middle of a transfer. [`overload`] needs a CPU, disks and links that take time, and [`paused_gateway`] an offset
+//! that is not committed again.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -52,6 +53,7 @@ pub mod log_capture;
 pub mod lost_payload;
 pub mod oracle;
 pub mod overload;
+pub mod paused_gateway;
 pub mod pipes;
 pub mod plan;
 pub mod raft;

@@ -47,6 +47,13 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
                 }
             })
         }
+        Mutant::CommitEpochIgnored => {
+            edits_unary_requests(change, |request: &mut ChangeConsumerGroupRequest| {
+                if let Some(Change::Commit(commit)) = &mut request.change {
+                    commit.commit_epoch = 0;
+                }
+            })
+        }
         Mutant::OffsetsReadUnconfirmed => edits_unary_requests(
             offset_service::FIND_CONSUMER_GROUP.path(),
             |find: &mut FindConsumerGroupRequest| {

@@ -80,6 +80,7 @@ async fn delayed_copy_neither_updates_nor_deletes_a_newer_topic() {
         envelope: envelope(),
         name: name(),
         options,
+        update_mask: vec!["labels".to_owned()],
         index_seen,
         ..Default::default()
     };

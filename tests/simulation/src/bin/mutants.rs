@@ -18,8 +18,9 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, buffering_clients, check, cut_off, lost_payload, replaced_dispatcher,
-    revoked_credentials, revoked_owner, run, slow_clients, upgrade, webhooks, wrong_clocks,
+    Simulation, World, bit_rot, buffering_clients, check, cut_off, lost_payload, paused_gateway,
+    replaced_dispatcher, revoked_credentials, revoked_owner, run, slow_clients, upgrade, webhooks,
+    wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -62,6 +63,7 @@ enum Scenario {
     EarlyCommits(Script),
     LostPayload,
     Overload(overload::Script),
+    PausedGateway,
     RevokedCredentials,
     RevokedOwner,
     StrandedWrites(Stranded),
@@ -124,6 +126,7 @@ impl Scenario {
             | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::StrandedWriteOrdered => Self::StrandedWrites(Stranded::InStore),
             Mutant::WriteInTransitAccepted => Self::StrandedWrites(Stranded::InTransit),
+            Mutant::CommitEpochIgnored => Self::PausedGateway,
             Mutant::EmptyLogsUnreported => Self::LostPayload,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Self::Upgrade,
@@ -192,6 +195,7 @@ impl Scenario {
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
             Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
+            Self::PausedGateway => Box::pin(paused_gateway::explore_with(world, hooks)).await,
             Self::Upgrade => Box::pin(upgrade::explore_with(world, hooks)).await,
             Self::LostPayload => Box::pin(lost_payload::explore_with(world, hooks)).await,
             Self::Overload(script) => Box::pin(overload::explore_with(world, script, hooks)).await,

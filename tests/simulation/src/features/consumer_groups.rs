@@ -177,7 +177,8 @@ impl ConsumerGroup {
         let offset = index.try_into().expect("a run is short");
         let request = v1::CommitOffsetsRequest {
             consumer_group: NAME.to_owned(),
-            commit_epoch: 0,
+            // The first commit of an epoch responds later, when all voters have caught up.
+            commit_epoch: 1,
             member: Some(identity),
             offsets: vec![v1::CommittedOffset { topic: TOPIC.to_owned(), offset, ..Default::default() }],
         };

@@ -60,7 +60,8 @@ impl Write {
             Self::OffsetCommit => {
                 let request = v1::CommitOffsetsRequest {
                     consumer_group: CONSUMER.to_owned(),
-                    commit_epoch: 0,
+                    // The first commit of an epoch responds later, when all voters have caught up.
+                    commit_epoch: 1,
                     member: None,
                     offsets: vec![v1::CommittedOffset { topic, offset: OFFSET, ..Default::default() }],
                 };
