@@ -120,7 +120,8 @@ impl OrderService for Server {
         request: OrderTrimPartitionRequest,
     ) -> Result<OrderTrimPartitionResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.topics.request_trim(response_deadline(&context), request).await?)
+        let change = self.topics.request_trim(response_deadline(&context), request);
+        Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
     async fn find_topic(
@@ -295,7 +296,8 @@ impl MapService for Server {
         context: CallContext,
         request: ChangePolicyRequest,
     ) -> Result<ChangePolicyResponse, Status> {
-        Ok(policy::change(self.map_group()?, &self.clocks, &request, response_deadline(&context)).await?)
+        let change = policy::change(self.map_group()?, &self.clocks, &request, response_deadline(&context));
+        Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
     async fn get_policy(

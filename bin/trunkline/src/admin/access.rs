@@ -257,8 +257,8 @@ async fn submit(
     // Each voter gets half of the remaining time, so that one without a quorum leaves time for the others.
     let options = || CallOptions::until(deadline - deadline.saturating_duration_since(Instant::now()) / 2);
     let is_final = |error: &Status| !is_retryable_elsewhere(error);
-    let committed =
-        map_voters::call_any(&state.network, &map, CHANGE_POLICY, &request, options, is_final).await?;
+    let commit = map_voters::call_any(&state.network, &map, CHANGE_POLICY, &request, options, is_final);
+    let committed = state.pauses.unless_abandoned(caller, commit).await??;
     let until = deadline.min(Instant::now() + CONFIRMATION_WAIT);
     Ok(AccessChangeResponse {
         policy_version: committed.policy_version,

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::status::failed_precondition;
-use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network};
+use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network, PauseDetector};
 use trunkline_transport::Wan;
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
@@ -28,6 +28,7 @@ pub(crate) trait NodeControls: Send + Sync + 'static {
 #[derive(Clone)]
 pub(crate) struct AdminState {
     pub(crate) network: Network,
+    pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
     /// Nodes of this process. Status reports include them even if the cluster map does not list them.
     pub(crate) nodes: Arc<[NodeInfo]>,
