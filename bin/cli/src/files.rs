@@ -102,7 +102,8 @@ async fn read_inline(client: &Client, topic: &str, id: u64) -> Result<Bytes, Fai
     let found = page.messages.into_iter().find(|received| received.message_id == id);
     let found =
         found.ok_or_else(|| Failure::Failed(format!("message {id} is not readable in this datacenter")))?;
-    Ok(found.message.unwrap_or_default().payload)
+    let payload = found.message.filter(|message| !message.null_payload).map(|message| message.payload);
+    payload.ok_or_else(|| Failure::Failed(format!("message {id} has a null payload")))
 }
 
 /// A file that is written under a temporary name, and removed unless it is finished. Only its owner can read it.

@@ -244,8 +244,11 @@ pub(crate) async fn with_whole_payload(
     Ok(whole)
 }
 
-/// Prints the payload and a newline.
+/// Prints the payload and a newline. Warns of a null payload, which looks like an empty one.
 pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io::Result<()> {
+    if content(received).null_payload {
+        context.note(&format!("warning: message {} has a null payload", received.partitioned_id()));
+    }
     let out = context.out.raw();
     out.write_all(&content(received).payload)?;
     writeln!(out)

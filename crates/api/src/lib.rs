@@ -39,6 +39,7 @@ mod retention;
 pub mod retry;
 pub mod status;
 pub mod subscription_options;
+pub mod tombstones;
 pub mod trace;
 pub mod v1;
 pub mod webhook;

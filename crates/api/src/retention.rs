@@ -51,12 +51,8 @@ impl TopicOptions {
     }
 
     /// Returns the minimum time for which a compacted topic keeps a tombstone, which may be the default.
-    ///
-    /// Returns `None` if compaction never removes tombstones, because partitions were added. A key that has moved can have
-    /// an old value in its earlier partition, and only its tombstone keeps that value from becoming current again.
-    pub fn tombstone_age(&self) -> Option<Duration> {
-        let age = self.tombstone_retention.and_then(to_std).unwrap_or(TOMBSTONE_RETENTION_DEFAULT);
-        (!self.partitions_added).then_some(age)
+    pub fn tombstone_age(&self) -> Duration {
+        self.tombstone_retention.and_then(to_std).unwrap_or(TOMBSTONE_RETENTION_DEFAULT)
     }
 
     /// Returns the maximum compaction lag, which may be the default. That is relative to the minimum lag, because a topic is

@@ -42,6 +42,7 @@ fn share_properties(messages: &[Message]) -> bool {
             && (message.producer_id.is_empty() || message.producer_sequence == sequence)
             && (message.ttl, message.partition) == (first.ttl, first.partition)
             && !message.is_delayed()
+            && (!message.all_partitions || message.partition.is_none())
     })
 }
 

@@ -74,6 +74,15 @@ impl Outgoing {
     }
 }
 
+/// Returns the `assumed_partitions` of a request with these messages.
+pub(crate) fn assumed_partitions<'a>(mut messages: impl Iterator<Item = &'a Outgoing> + Clone) -> u32 {
+    if messages.clone().any(|outgoing| outgoing.maybe_stored) {
+        return 0;
+    }
+    let of_key = |outgoing: &Outgoing| outgoing.message.key_bytes().and(outgoing.chosen_among);
+    messages.find_map(of_key).map_or(0, PartitionCount::get)
+}
+
 /// The fields that [`Producer::assign`] sets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AssignmentRules {
@@ -127,6 +136,7 @@ impl Producer {
             let message = &mut outgoing.message;
             if message.partition.is_none() && (sequences.is_some() || rules.compresses) {
                 outgoing.chosen_among = Some(rules.count);
+                message.all_partitions = message.null_payload;
                 message.partition = is_named.then(|| partitioner.choose(message.key_bytes()).get());
             }
             if let Some(sequences) = &mut sequences {

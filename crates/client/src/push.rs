@@ -19,7 +19,7 @@ use crate::batch;
 use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
-use crate::producer::Outgoing;
+use crate::producer::{Outgoing, assumed_partitions};
 use crate::retry::{RetryDecision, RetrySafety, is_conflict, mark_maybe_stored, retry_decision};
 
 /// The maximum number of times that a push assigns partitions and deduplication keys to its messages.
@@ -225,7 +225,8 @@ impl Client {
             let kind = RetrySafety::for_push(&messages);
             let (messages, batch) =
                 batch::pack(messages, self.inner.options.compression, &self.inner.process);
-            let request = PushRequest { messages, batch, ..header.clone() };
+            let assumed_partitions = assumed_partitions(pushes.iter().map(|push| &push.outgoing));
+            let request = PushRequest { messages, batch, assumed_partitions, ..header.clone() };
             let endpoint = self.select_endpoint(&attempts, deadline).await;
             let params = CallParams { class: TrafficClass::Records, kind, deadline, wait: Duration::ZERO };
             let response = self.attempt(endpoint, push_service::PUSH, &request, params).await;

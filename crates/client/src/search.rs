@@ -11,6 +11,7 @@ use memchr::memmem;
 use tokio::time::sleep;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{reason, unavailable};
+use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_api::v1::{ExpiredRange, Message, ReceivedMessage, StartPosition};
 use trunkline_api::{Status, check};
 use trunkline_types::PartitionCount;
@@ -93,6 +94,7 @@ pub struct Search {
     window: u64,
     /// The number of IDs per message that a backward search expects. It is above 1 only where compaction has left gaps.
     stride: u64,
+    tombstones: TombstoneWatch,
 }
 
 /// A search in all partitions of a topic, created by [`Client::search_partitions`]. The partitions take turns, one read
@@ -168,6 +170,7 @@ impl Client {
             buffer: VecDeque::new(),
             window: WINDOW_FIRST,
             stride: 1,
+            tombstones: TombstoneWatch::default(),
         }
     }
 
@@ -320,12 +323,18 @@ impl Search {
         let from =
             if is_forward { start } else { end.saturating_sub(count.saturating_mul(self.stride)).max(start) };
         let wait = if end == u64::MAX { FOLLOW_WAIT } else { ARRIVAL_WAIT };
-        let response =
+        let mut response =
             self.client.read(&self.topic, from, u32::try_from(count).unwrap_or(u32::MAX), wait).await?;
         if response.next <= from && end != u64::MAX {
             return Err(Status::unavailable(format!(
                 "message {from} has not reached this datacenter yet; retry"
             )));
+        }
+        if is_forward {
+            // A search has seen no value before its first read, wherever that starts.
+            let partition = self.client.partition.unwrap_or_default().get();
+            self.tombstones.on_read(partition, true, response.compacted_below, 0);
+            self.tombstones.report(partition, from, &mut response);
         }
         let bytes: usize =
             response.messages.iter().filter_map(|one| one.message.as_ref()).map(check::size).sum();

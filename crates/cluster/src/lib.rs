@@ -5,6 +5,7 @@
 //! - [`append`]: the client side of the stores' append protocol.
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
+//! - [`keys`]: finds the partitions of a compacted topic in which keys have values.
 //! - [`access`]: permissions and quotas of clients.
 //! - [`storage_quotas`]: the limits on the bytes that the topics of a prefix store.
 //! - [`datacenter`]: whether a datacenter is part of the cluster.
@@ -14,6 +15,7 @@ pub mod access;
 pub mod append;
 pub mod datacenter;
 pub mod guard;
+pub mod keys;
 pub mod metadata;
 pub mod peers;
 pub mod storage_quotas;

@@ -8,7 +8,7 @@ pub const COMPACTION_WARNING: &str = "Compaction permanently deletes all but the
 
 /// The consequence of adding partitions to a compacted topic.
 pub const MOVED_KEYS_WARNING: &str = "The topic is compacted. A key that moves leaves its old value in its earlier \
-    partition. So that a deleted key does not return, compaction will never remove this topic's tombstones again.";
+    partition, until it is deleted by a tombstone that names no partition. Kafka's tombstones only hide that value.";
 
 /// Returns a warning if the topic is compacted, but does not fence its pushes.
 pub fn unfenced_warning(options: &TopicOptions) -> Option<&'static str> {

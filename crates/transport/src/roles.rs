@@ -38,7 +38,7 @@ const RULES: &[Rule] = &[
     // A push node receives only the range of IDs, because the store removes the records.
     (store::READ.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
-    (store::FIND_KEY.path(), &[POP], &[STORE]),
+    (store::FIND_KEY.path(), &[PUSH, POP, STORE], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
     (store::FIND_TIMESTAMP.path(), &[POP], &[STORE]),
     (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
@@ -76,7 +76,7 @@ const RULES: &[Rule] = &[
     (order::UPDATE_TOPIC.path(), &[PUSH], &[ID]),
     (order::DELETE_TOPIC.path(), &[PUSH], &[ID]),
     (order::TRIM_PARTITION.path(), &[PUSH], &[ID]),
-    (order::FIND_TOPIC.path(), &[PUSH, POP, POSITION], &[ID]),
+    (order::FIND_TOPIC.path(), &[PUSH, POP, POSITION, STORE], &[ID]),
     (order::LIST_TOPICS.path(), &[PUSH, POP], &[ID]),
     (order::BEGIN_RESTORE.path(), &[POP], &[ID]),
     (order::RESTORE_PRODUCERS.path(), &[POP], &[ID]),

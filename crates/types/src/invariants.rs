@@ -56,7 +56,9 @@ invariants! {
         "Every error states whether the push was definitely not stored. Such a push is never delivered.";
     EXPLICIT_DELETION = "I10", "explicit deletion",
         "Data is deleted only by a committed trim, compaction or deletion, never because its metadata is missing. A \
-         compaction keeps the highest ID of each key, and removes a tombstone only together with all earlier messages of its key.";
+         compaction keeps the highest ID of each key, and removes a tombstone only together with all earlier messages of its key, \
+         and while it hides no value in another partition. A tombstone that names its partition erases its key only there; any \
+         other erases it in every partition.";
     CONSECUTIVE_IDS = "I11", "consecutive IDs",
         "The messages of one push request to one partition that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
     COMMITTED_OFFSETS = "I12", "committed offsets",

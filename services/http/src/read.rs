@@ -47,6 +47,9 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
         };
         return Err(status::not_found(format!("message {id} of topic {topic} {problem}")));
     };
+    if received.message.as_ref().is_some_and(|message| message.null_payload) {
+        return Err(status::not_found(format!("message {id} of topic {topic} has a null payload")));
+    }
     let Some(large) = received.large else {
         return Ok(response::whole(response::RAW, received.message.unwrap_or_default().payload));
     };

@@ -198,10 +198,7 @@ pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
         until_acknowledged_ms: ms(&options.retain_until_acknowledged).unwrap_or(0),
         is_size_strict: options.retain_within_limits,
         compaction: options.is_compacted().then(|| CompactionPolicy {
-            tombstone_ms: options
-                .tombstone_age()
-                .and_then(|age| u64::try_from(age.as_millis()).ok())
-                .unwrap_or(u64::MAX),
+            tombstone_ms: u64::try_from(options.tombstone_age().as_millis()).unwrap_or(u64::MAX),
             lag_min_ms: ms(&options.compaction_lag_min).unwrap_or(0),
             lag_max_ms: u64::try_from(options.lag_max().as_millis()).unwrap_or(u64::MAX),
         }),

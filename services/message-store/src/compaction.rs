@@ -10,6 +10,7 @@
 //! | [`source`] | Reads a partition's messages with their IDs. |
 //! | [`partition`] | Keeps a partition's index current, and finds keys. |
 //! | [`selection`] | Decides which messages a compaction removes. |
+//! | [`tombstones`] | Finds the old tombstones that hide no value in another partition. |
 //! | [`trigger`] | Decides when to scan the index. |
 //! | [`compactor`] | Plans, begins and finishes compactions at the ordering group. |
 //! | [`copier`] | Appends the remaining messages to the compacted log. |
@@ -28,6 +29,7 @@ mod selection;
 mod source;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod trigger;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +42,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout, timeout_at};
 use trunkline_api::Message as _;
+use trunkline_cluster::keys::KEYS_PER_CALL_MAX;
 use trunkline_ports::Batch;
 use trunkline_rpc::process::{Task, next_multiple};
 use trunkline_types::{ByteSize, MessageId, TopicId};
@@ -86,7 +89,10 @@ impl Supervisor {
         if !(1..=FIND_PARTITIONS_MAX).contains(&request.partitions.len()) {
             return Err(StoreError::Invalid("partitions", "must have 1 to 64 entries"));
         }
-        let finds = Vec::from_iter(request.partitions.iter().map(|wanted| self.find(&request.key, *wanted)));
+        if request.keys.len() > KEYS_PER_CALL_MAX {
+            return Err(StoreError::Invalid("keys", "must have at most 256 entries"));
+        }
+        let finds = Vec::from_iter(request.partitions.iter().map(|wanted| self.find(request, *wanted)));
         let mut finds = futures::stream::iter(finds).buffered(CONCURRENT_FINDS_MAX);
         let (mut results, mut bytes) = (Vec::new(), 0);
         while let Some(found) = finds.next().await {
@@ -100,7 +106,7 @@ impl Supervisor {
         Ok(FindKeyResponse { results })
     }
 
-    async fn find(&self, key: &[u8], wanted: KeyPartition) -> Result<FoundKey, StoreError> {
+    async fn find(&self, request: &FindKeyRequest, wanted: KeyPartition) -> Result<FoundKey, StoreError> {
         let (rpc, topic) = (&self.context.rpc, TopicId(wanted.topic_id));
         rpc.diverged.check(topic.bucket())?;
         let view = rpc.partition(topic).await?.ok_or(StoreError::NotReplica)?;
@@ -110,7 +116,10 @@ impl Supervisor {
             loop {
                 let partition = lock(&self.partitions).get(&topic).cloned();
                 if let Some(partition) = partition {
-                    return partition.find(key, end).await;
+                    if request.keys.is_empty() {
+                        return partition.find(&request.key, end).await;
+                    }
+                    return partition.find_values(request, view.earliest, end).await;
                 }
                 self.missing.notify_one();
                 sleep(RECHECK_INTERVAL).await;

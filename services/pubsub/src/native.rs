@@ -182,6 +182,13 @@ pub(crate) fn not_updatable(path: &str) -> Status {
     status::invalid("update_mask", format!("names {path:?}, which is not a field that can be updated"))
 }
 
+/// Marks a null payload, which this API cannot tell from an empty one. A publisher cannot forge the mark.
+pub(crate) fn mark_null_payload(is_null: bool, attributes: &mut BTreeMap<String, String>) {
+    const ATTRIBUTE: &str = "trunkline-null-payload";
+    attributes.remove(ATTRIBUTE);
+    attributes.extend(is_null.then(|| (ATTRIBUTE.to_owned(), "true".to_owned())));
+}
+
 /// Returns the key of a received `message` as an `ordering_key`, which must be text. A binary key becomes base64.
 pub(crate) fn ordering_key(message: &v1::Message) -> String {
     message.binary_key.as_ref().map_or_else(|| message.key.clone(), |key| STANDARD.encode(key))

@@ -52,7 +52,7 @@ impl Publisher {
             messages,
             ack_level: level.into(),
             require_topic: true,
-            batch: None,
+            ..v1::PushRequest::default()
         };
         let (first, until) = (request(parts.next().unwrap_or_default()), halfway(&context));
         let mut message_ids = loop {

@@ -27,7 +27,7 @@ use trunkline_types::{ConsumerName, PartitionedId};
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
 use crate::names::Names;
-use crate::native::{admitted, is_permanent, ordering_key, seconds, translate, within};
+use crate::native::{admitted, is_permanent, mark_null_payload, ordering_key, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
 /// The longest time for which a `Pull` waits for a message.
@@ -301,7 +301,8 @@ impl Puller {
         let message_id = received.partitioned_id().to_string();
         let message = received.message.unwrap_or_default();
         let ordering_key = ordering_key(&message);
-        let v1::Message { payload, mut attributes, .. } = message;
+        let v1::Message { payload, null_payload, mut attributes, .. } = message;
+        mark_null_payload(null_payload, &mut attributes);
         // A publisher must not be able to claim that a payload was left out.
         attributes.remove(OMITTED_ATTRIBUTE);
         if let Some(large) = received.large {

@@ -12,7 +12,7 @@ use trunkline_api::{Status, pubsub};
 use trunkline_ports::webhooks::{Framing, Headers, WebhookFramer};
 
 use crate::names::Names;
-use crate::native::ordering_key;
+use crate::native::{mark_null_payload, ordering_key};
 
 const SERVICE_ACCOUNT_LABEL: &str = "pubsub/push-service-account";
 const VERSION_LABEL: &str = "pubsub/push-version";
@@ -149,6 +149,7 @@ impl WebhookFramer for PushFramer {
         let content =
             received.message.as_ref().map(|message| (ordering_key(message), message.attributes.clone()));
         let (key, mut attributes) = content.unwrap_or_default();
+        mark_null_payload(received.message.as_ref().is_some_and(|one| one.null_payload), &mut attributes);
         if let Some(source) =
             received.provenance.as_ref().filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
         {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::Message;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
+use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::NodeContext;
@@ -42,6 +43,7 @@ pub(crate) struct PushContext {
     pub(crate) stream_quotas: QuotaTracker,
     pub(crate) storage: StorageQuotas,
     pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) peers: PeerSelector,
     pub(crate) coordinators: Coordinators,
     pub(crate) writers: Writers,
     pub(crate) lanes: LaneBarriers,

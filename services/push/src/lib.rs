@@ -9,6 +9,7 @@
 //! - `producers` binds producer IDs to the caller.
 //! - `partitions` splits a request by partition, `batch` turns each part into batches, and `members` maps their records
 //!   back to the request's messages.
+//! - `tombstones` copies a tombstone to the other partitions that have its key.
 //! - `coordinator` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
 //!   small pushes into shared batches.
 //! - `writers` replaces that choice for a compacted partition to which another store is writing.
@@ -42,6 +43,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod tombstones;
 mod topic_service;
 mod unary;
 mod upload;
@@ -106,7 +108,8 @@ pub fn start(
         ctx.batching.record_round_trip(ctx.map().round_trip_worst());
         let coordinators = Coordinators::start(&ctx);
         let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
-        let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
+        let peers = PeerSelector::new(ctx.clone());
+        let client = TopicClient::new(peers.clone(), changes);
         let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
         let quotas = QuotaTracker::new(ctx.map.clone());
         let storage = StorageQuotas::start(&ctx);
@@ -122,6 +125,7 @@ pub fn start(
             quotas,
             started_at: Instant::now(),
             node: ctx,
+            peers,
             options,
             storage,
             admission,

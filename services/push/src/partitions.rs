@@ -85,6 +85,17 @@ impl Target {
     }
 }
 
+/// Checks a request's `assumed_partitions`.
+pub(crate) fn check_assumed(assumed: u32, topic: &TopicInfo) -> Result<(), PushError> {
+    let count = topic.partitions;
+    if assumed == 0 || assumed == count.get() {
+        return Ok(());
+    }
+    let problem =
+        format!("assumed_partitions is {assumed}, but the topic has {count}; choose the partitions again");
+    Err(PushError::WrongPartition(partitions::wrong_partition(problem, count)))
+}
+
 /// The messages of one request that go to one partition.
 #[derive(Debug)]
 pub(crate) struct Part {
@@ -136,6 +147,11 @@ impl Chooser {
         messages: impl Iterator<Item = (u64, &'m Message)>,
     ) -> Result<Vec<Partition>, PushError> {
         messages.map(|(index, message)| self.of_message(format_args!("messages[{index}]"), message)).collect()
+    }
+
+    /// Returns whether `message` names another partition than its key would choose.
+    pub(crate) fn is_overridden(self, message: &Message) -> bool {
+        message.partition.is_some_and(|number| number != self.0.choose(message.key_bytes()).get())
     }
 
     /// Returns the partition of an `EncodedBatch` that names `number`.

@@ -26,6 +26,7 @@ use crate::producers::ProducerScope;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
 use crate::throttle::{Demand, Throttle};
+use crate::tombstones::{self, Copies, CopyResults};
 use crate::validate::{self, ContentSummary};
 use crate::writers::resend_deadline;
 
@@ -40,6 +41,7 @@ type BatchResults = Vec<(Range<u32>, MessageResult)>;
 struct Request {
     target: Target,
     level: AckLevel,
+    assumed_partitions: u32,
     content: Content,
 }
 
@@ -49,6 +51,7 @@ struct Completed {
     level: AckLevel,
     partitions: PartitionCount,
     batches: Vec<(Partition, Members, BatchResults)>,
+    copy_results: CopyResults,
 }
 
 enum Content {
@@ -92,7 +95,7 @@ pub(crate) async fn push(
     let request = admit(ctx, caller, spans, request)
         .inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
     let all = request.content.members();
-    let Completed { level, partitions, batches } =
+    let Completed { level, partitions, batches, mut copy_results } =
         push_request(ctx, caller, request, deadline).await.inspect_err(|_| {
             ctx.metrics.record_rejected(requested_level, all.offsets().len());
             ctx.quotas.refund(caller, all.refunds(all.offsets()));
@@ -104,7 +107,8 @@ pub(crate) async fn push(
             if result.is_not_stored() {
                 ctx.quotas.refund(caller, members.refunds(offsets.clone()));
             }
-            response.extend(result.expand(&members, offsets, partition, partitions));
+            let results = result.expand(&members, offsets, partition, partitions);
+            response.extend(results.filter_map(|(index, result)| copy_results.combine(index, result)));
         }
     }
     response.sort_unstable_by_key(|(index, _)| *index);
@@ -118,7 +122,7 @@ fn admit(
     spans: &SendSpans<'_>,
     request: PushRequest,
 ) -> Result<Request, PushError> {
-    let PushRequest { topic, mut messages, ack_level, require_topic, batch } = request;
+    let PushRequest { topic, mut messages, ack_level, require_topic, batch, assumed_partitions } = request;
     let name = validate::topic(topic).map_err(PushError::Invalid)?;
     let level = validate::ack_level(ack_level).map_err(PushError::Invalid)?;
     ctx.authorizer.check(caller, Permission::Push, &name)?;
@@ -132,7 +136,7 @@ fn admit(
         Content::Messages(messages)
     };
     let partition_max = content.fields().iter().filter_map(|message| message.partition).max();
-    Ok(Request { target: Target { name, require_topic, partition_max }, level, content })
+    Ok(Request { target: Target { name, require_topic, partition_max }, level, assumed_partitions, content })
 }
 
 /// Admits the request as a whole, and then appends its parts concurrently.
@@ -142,9 +146,11 @@ async fn push_request(
     request: Request,
     deadline: Instant,
 ) -> Result<Completed, PushError> {
-    let (Request { target, level, content }, resend_until) =
+    let (Request { target, level, assumed_partitions, content }, resend_until) =
         (request, resend_deadline(Instant::now(), deadline));
     let topic = target.find(ctx, caller, deadline).await?;
+    partitions::check_assumed(assumed_partitions, &topic)?;
+    let mut copy_results = CopyResults::default();
     let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
@@ -160,19 +166,27 @@ async fn push_request(
                 validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
                     .map_err(PushError::Invalid)?;
             }
-            let chosen = chooser.of_messages((0..).zip(&messages))?;
-            let bytes: usize = messages.iter().map(validate::size).sum();
-            let turn = take_turn(&chosen, messages.len(), bytes)?;
+            let (mut chosen, mut copies) = (chooser.of_messages((0..).zip(&messages))?, Copies::default());
+            if tombstones::need_search(&topic, &messages) {
+                let indexed = Vec::from_iter((0..).zip(&messages));
+                copies =
+                    Box::pin(Copies::find(ctx, caller, &topic, level, indexed, &chosen, deadline)).await?;
+                copy_results.register(&copies.originals());
+                chosen.append(&mut copies.partitions);
+            }
+            let bytes = messages.iter().map(validate::size).sum::<usize>() + copies.bytes();
+            let turn = take_turn(&chosen, chosen.len(), bytes)?;
             let permit =
-                ctx.admission.try_acquire(owner, level, messages.len(), bytes, entry_bytes(&messages))?;
+                ctx.admission.try_acquire(owner, level, chosen.len(), bytes, entry_bytes(&messages))?;
             ctx.storage.admit(
                 &target.name,
                 topic.id,
                 messages.iter().map(|message| validate::to_store(message, 0, &topic)),
             )?;
-            ctx.record_push(caller, &target.name, messages.len(), bytes);
+            ctx.record_push(caller, &target.name, chosen.len(), bytes);
             let summary = ContentSummary::of_messages(&messages);
-            (turn, permit, summary, partitions::split(encoder, (0..).zip(messages), &chosen))
+            let all = (0..).zip(messages).chain(copies.messages);
+            (turn, permit, summary, partitions::split(encoder, all, &chosen))
         }
         Content::Encoded(batch) => {
             let mut part =
@@ -193,7 +207,7 @@ async fn push_request(
         runs.push(push.run(topic, part.partition, std::mem::take(&mut part.batches)));
     }
     let batches = combine(parts, join_all(runs).await)?;
-    Ok(Completed { level, partitions: topic.partitions, batches })
+    Ok(Completed { level, partitions: topic.partitions, batches, copy_results })
 }
 
 /// Returns the results of each batch, given those of each part. Fails only if every part has failed, because only then

@@ -91,5 +91,4 @@ def test_risky_changes_are_confirmed_or_warned_of(shared, nyc, topic):
     refused = shared.cli("topics", "update", topic, "--partitions", "2", check=False)
     assert refused.returncode == 2 and "leaves its old value" in refused.stderr
     grown = json.loads(shared.cli("topics", "update", topic, "--partitions", "2", "--yes", "--json").stdout)
-    assert [grown[name] for name in ("partition_count", "partitions_added", "tombstone_retention_seconds")] == [2, True, None]
-    wait_until(lambda: "Compaction keeps tombstones" in Console(shared.admins["nyc"]).get("/topic", topic=topic).text)
+    assert [grown[name] for name in ("partition_count", "partitions_added", "tombstone_retention_seconds")] == [2, True, 86_400]

@@ -190,7 +190,15 @@ def test_deleted_key_does_not_return_from_its_earlier_partition(dev, tmp_path):
     for client in [*clients, dev.client(topic="restored")]:
         assert [value(client, key) for key in (b"deleted", b"expired")] == [None, None]
         assert client.GetTopic().topic.options.partitions_added
-        assert client.Read(from_=1, partition=1).tombstones_removed_below == 0
+        assert client.Read(from_=1, partition=1).tombstones_removed_below > 2
+    # Once no partition has a value, the keys themselves are erased.
+    grown.Push(messages=[put("deleted", None), put("expired", None)])
+
+    def has_only_other_keys(partition):
+        grown.push(put("changed", b"") | {"partition": partition})
+        return {one.message.key for one in grown.Read(partition=partition).messages} == {"changed"}
+
+    wait_until(lambda: all([has_only_other_keys(0), has_only_other_keys(1)]), 2 * TIMEOUT)
 
 
 def test_backups_and_exports_keep_gaps_and_deletions(dev, tmp_path):

@@ -29,7 +29,7 @@ def test_record_fields_become_those_of_google(pubsub, nyc):
     subscription = pubsub.subscription(pubsub.topic(nyc.topic))
     nyc.push(RECORD)
     message = pubsub.pull(subscription)[0].message
-    assert (message.data, message.ordering_key, dict(message.attributes)) == (b"", "/w==", {"h": "last"})
+    assert (message.data, message.ordering_key, dict(message.attributes)) == (b"", "/w==", {"h": "last", "trunkline-null-payload": "true"})
     assert message.publish_time.timestamp() == pytest.approx(nyc.read(1)[0].push_time.ToMilliseconds() / 1_000, abs=0.01)
 
 

@@ -43,6 +43,7 @@ def test_record_fields_round_trip(plain, nyc):
     headers = [{"name": "h", "value": "/g=="}, {"name": "n", "value": None}, {"name": "h", "value": "bGFzdA=="}]
     fields = {"nullPayload": True, "key": "", "binaryKey": "/w==", "headers": headers, "attributes": {"h": "last"}, "timestamp": time}
     assert read.pop("pushTime") and read == {"messageId": "1", "partition": 0} | fields
+    assert plain.call("GET", "messages/1").status == 404
     assert plain.call("POST", "messages", b"x", nullPayload="true").json()["error"]["message"].startswith("nullPayload cannot")
 
 

@@ -65,6 +65,13 @@ def test_retry_across_growth_is_stored_once(package, topic, before, monkeypatch)
     assert [result.partition for result in package.push_batch(topic, keyed("b"))] == [partition_for_key(key, 5) for key in KEYS]
 
 
+def test_keys_follow_the_partitions_of_a_topic_that_is_created_again(package, topic):
+    for count in (2, 5, 3):
+        package.create_topic(topic, partitions=count)
+        assert [result.partition for result in package.push_batch(topic, keyed("a"))] == [partition_for_key(key, count) for key in KEYS]
+        package.delete_topic(topic)
+
+
 def test_calls_on_one_partition_must_name_it(package, topic):
     package.create_topic(topic, partitions=2)
     package.subscribe(topic, "c")

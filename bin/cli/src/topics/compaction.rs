@@ -63,8 +63,7 @@ impl CompactionArgs {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Compaction {
     cleanup_policy: &'static str,
-    /// `None` if compaction never removes tombstones.
-    tombstone_retention_seconds: Option<u64>,
+    tombstone_retention_seconds: u64,
     compaction_lag_min_seconds: Option<u64>,
     compaction_lag_max_seconds: u64,
 }
@@ -75,7 +74,7 @@ impl Compaction {
         let expires = options.cleanup_policy() == CleanupPolicy::CompactAndDelete;
         options.is_compacted().then(|| Self {
             cleanup_policy: if expires { "compact,delete" } else { "compact" },
-            tombstone_retention_seconds: options.tombstone_age().map(|age| age.as_secs()),
+            tombstone_retention_seconds: options.tombstone_age().as_secs(),
             compaction_lag_min_seconds: options.compaction_lag_min.and_then(to_std).map(|lag| lag.as_secs()),
             compaction_lag_max_seconds: options.lag_max().as_secs(),
         })
@@ -83,7 +82,7 @@ impl Compaction {
 
     /// Returns the name and the text of each option that applies.
     pub(super) fn rows(self) -> Vec<(&'static str, String)> {
-        let tombstones = self.tombstone_retention_seconds.map_or_else(|| "unlimited".to_owned(), output::age);
+        let tombstones = output::age(self.tombstone_retention_seconds);
         let mut rows =
             vec![("cleanup policy", self.cleanup_policy.to_owned()), ("tombstone retention", tombstones)];
         rows.extend(self.compaction_lag_min_seconds.map(|lag| ("minimum compaction lag", output::age(lag))));

@@ -84,6 +84,7 @@ def _fits(message: Any, first: Any, offset: int) -> bool:
         and (message.HasField("ttl"), message.ttl) == (first.HasField("ttl"), first.ttl)
         and (message.HasField("partition"), message.partition) == (first.HasField("partition"), first.partition)
         and not (message.HasField("delay") or message.HasField("deliver_at"))
+        and not (message.all_partitions and message.HasField("partition"))
         and message.timestamp.seconds >= 0
         and len(key_bytes_of(message) or b"") <= KEY_BYTES_MAX
         and are_headers_allowed(headers_of(message))

@@ -377,7 +377,7 @@ class _Calls(_State[M, TailT]):
 
         Args:
             confirm_moved_keys: Allows adding partitions to a compacted topic. A key that moves leaves its old value
-                behind. So that a deleted key does not return, compaction then never removes the topic's tombstones.
+                behind, until it is deleted by a tombstone that names no partition.
         """
         changes, paths = dict(options), update_paths(options)
         if kept := options_to_keep(options):

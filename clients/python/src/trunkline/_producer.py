@@ -289,7 +289,7 @@ class Producer:
                 if message.producer_id or message.producer_sequence:
                     continue
                 if (numbers or compresses) and not message.HasField("partition"):
-                    push.chosen_among = count
+                    push.chosen_among, message.all_partitions = count, message.null_payload
                     # A message that names no partition is rejected if the topic has more than one.
                     if count > 1:
                         key = key_bytes_of(message)
@@ -362,6 +362,9 @@ def _result(result: Any, offset: int) -> PushResult:
 async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push], compressor: Compressor | None) -> Any:
     """Returns the server's results. Each stands for one message, unless it has a `count`."""
     fields = {"topic": header.topic, "ack_level": header.ack_level, "require_topic": header.require_topic}
+    if not any(push.is_maybe_stored for push in pushes):
+        keyed = (push for push in pushes if push.chosen_among and key_bytes_of(push.message) is not None)
+        fields["assumed_partitions"] = next((push.chosen_among for push in keyed), 0)
     if not (payload := pushes[0].large_payload):
         messages = [push.message for push in pushes]
         batch = compressor.encode(messages) if compressor else None

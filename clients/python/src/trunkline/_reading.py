@@ -34,6 +34,8 @@ class Page:
 
     To continue, pass `next_id` as `start`, together with `topic_id`. More messages can be read at once if `next_id` is
     at most `newest_id`. `expired` has the requested IDs that retention has removed.
+
+    The last two fields are those of the API's `ReadResponse`. They show whether a reader may have missed tombstones.
     """
 
     messages: list[StoredMessage]
@@ -41,6 +43,8 @@ class Page:
     newest_id: int
     topic_id: int
     expired: list[range]
+    compacted_below: int = 0
+    tombstones_removed_below: int = 0
 
 
 @dataclass(frozen=True)
@@ -103,7 +107,8 @@ class Reader:
                 break
             messages.append(StoredMessage(**fields_of(received, await self.downloader.payload(self.topic, received))))
         expired = [ids for ids in map(ids_of, response.expired) if ids.start < next_id]
-        return Page(messages, next_id, response.watermark, response.topic_id, expired)
+        compaction = response.compacted_below, response.tombstones_removed_below
+        return Page(messages, next_id, response.watermark, response.topic_id, expired, *compaction)
 
 
 def _check_start(start: Position) -> None:
@@ -118,6 +123,21 @@ class _Cursor:
     start: Position
     # None if reads wait for new messages.
     last_id: int | None = None
+    # The reader needs no tombstone below this ID, because it cannot have seen the deleted value.
+    safe_below: int | None = None
+
+    def missed(self, page: Page) -> list[range]:
+        """Returns the gaps in the next page that may have had tombstones which the reader needs."""
+        start = self.start if isinstance(self.start, int) else 0
+        if self.safe_below is None:
+            self.safe_below = page.compacted_below if start <= 1 else 0
+        self.safe_below = min(self.safe_below, page.compacted_below)
+        if page.tombstones_removed_below <= max(self.safe_below, start):
+            return []
+        ids = [message.id for message in page.messages]
+        starts = [page.expired[-1].stop if page.expired else start, *(one + 1 for one in ids)]
+        gaps = map(range, starts, [*ids, page.next_id])
+        return [gap for gap in gaps if gap and gap.start < page.tombstones_removed_below]
 
     def is_read(self) -> bool:
         first_id = max(self.start, 1) if isinstance(self.start, int) else 1
@@ -158,7 +178,7 @@ class _Tail:
         # With a last ID, it waits only if this datacenter is behind the one that has reported that ID.
         wait = TAIL_WAIT if cursor.last_id is None or isinstance(cursor.start, int) else 0
         page = await self._reader.read(cursor.partition, cursor.start, 1_000, wait, self._topic_id)
-        for ids in page.expired:
+        for ids in page.expired + cursor.missed(page):
             report_expired(self._reader.topic, cursor.partition or 0, ids, self._on_expired)
         self._messages.extend(message for message in page.messages if last_id is None or message.id <= last_id)
         cursor.start = page.next_id

@@ -27,6 +27,8 @@ OnChange = Callable[[bytes, bytes | None], object]
 ROUND_TIME = 1.0
 # A sweep visits every key, so the next one waits for this many seconds per key.
 SWEEP_PAUSE_PER_KEY = 1e-5
+# Marks the copy of a tombstone, which hides no value in another partition.
+COPY_ATTRIBUTE = "trunkline-tombstone-copy"
 
 
 def to_key(key: object) -> bytes:
@@ -109,23 +111,25 @@ class Contents:
         if progress.reload_below and progress.next >= progress.goal:
             below, found = progress.reload_below, progress.found
             progress.reload_below, progress.found = 0, set()
-            self._edit_all(lambda v: None if v.partition == partition and v.id < below and v.id not in found else v)
+            self._edit_all(lambda v, _: v if v.partition != partition or v.id >= below or v.id in found else None)
 
     def sweep(self, now: float) -> None:
-        """Removes values that are past their TTL or beyond retention, and tombstones that the topic no longer has."""
+        """Removes values that are past their TTL or beyond retention, and old tombstones that hide no value."""
 
-        def update(version: Version) -> Version | None:
+        def update(version: Version, versions: list[Version]) -> Version | None:
             progress = self.partitions[version.partition]
             if version.value is not None and version.expires <= now:
                 version = version._replace(value=None)
             is_removed = version.value is None and version.id < progress.tombstones_removed_below
+            is_removed = is_removed and not any(one.value is not None and one[:2] < version[:2] for one in versions)
             if is_removed or version.id < progress.earliest:
                 return None
             if version.value is not None:
                 self._sweep_at = min(self._sweep_at, version.expires)
             return version
 
-        if now >= self._sweep_at:
+        # A load can still find the value that a tombstone hides.
+        if now >= self._sweep_at and self.is_caught_up():
             self._sweep_at = math.inf
             self._edit_all(update)
 
@@ -134,12 +138,14 @@ class Contents:
         value = None if received.message.null_payload or expires <= now else received.message.payload
         if value is not None:
             self._sweep_at = min(self._sweep_at, expires)
-        new = Version(received.push_time.ToMilliseconds(), partition, received.message_id, value, expires)
+        is_copy = received.message.null_payload and COPY_ATTRIBUTE in received.message.attributes
+        push_ms = 0 if is_copy else received.push_time.ToMilliseconds()
+        new = Version(push_ms, partition, received.message_id, value, expires)
         self._set(key, [*(one for one in self._versions.get(key, ()) if one.partition != partition), new])
 
-    def _edit_all(self, update: Callable[[Version], Version | None]) -> None:
+    def _edit_all(self, update: Callable[[Version, list[Version]], Version | None]) -> None:
         for key, versions in list(self._versions.items()):
-            if (updated := [new for one in versions if (new := update(one))]) != versions:
+            if (updated := [new for one in versions if (new := update(one, versions))]) != versions:
                 self._set(key, updated)
 
     def _set(self, key: bytes, versions: list[Version]) -> None:

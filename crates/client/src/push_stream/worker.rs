@@ -23,7 +23,7 @@ use crate::batch;
 use crate::client::Client;
 use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
-use crate::producer::{AssignmentRules, Outgoing, Producer};
+use crate::producer::{AssignmentRules, Outgoing, Producer, assumed_partitions};
 use crate::push::{self, PushError, PushOutcome, is_producer_limit};
 use crate::retry::{RetryDecision, RetrySafety, is_conflict, retry_decision};
 
@@ -482,6 +482,7 @@ impl Worker {
                 require_topic: self.client.requires_topic,
                 batch,
                 whole_batches: false,
+                assumed_partitions: assumed_partitions(part.iter().map(|pending| &pending.outgoing)),
                 announced_batches: Vec::new(),
             });
         }

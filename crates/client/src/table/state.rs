@@ -1,7 +1,7 @@
 //! The contents of a table view, and its progress in each partition. This module performs no I/O.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
@@ -10,6 +10,7 @@ use indexmap::IndexSet;
 use tokio::sync::broadcast;
 use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::convert::timestamp::to_ms;
+use trunkline_api::tombstones::COPY_ATTRIBUTE;
 use trunkline_api::v1::{PartitionInfo, ReadResponse, ReceivedMessage};
 use trunkline_types::Partition;
 
@@ -21,6 +22,7 @@ struct Version {
     content: Content,
     partition: Partition,
     id: u64,
+    /// 0 for the copy of a tombstone, so that it hides no other version.
     push_ms: u64,
     /// The end of the TTL, or `u64::MAX`.
     expire_ms: u64,
@@ -268,12 +270,12 @@ impl State {
     ) -> Result<(), BatchError> {
         let push_ms = received.push_time.as_ref().and_then(to_ms).unwrap_or(0);
         let expire_ms = received.expire_time.as_ref().and_then(to_ms).unwrap_or(u64::MAX);
-        let version = |offset: usize, key: &[u8], value: Option<&[u8]>| Version {
+        let version = |offset: usize, key: &[u8], value: Option<&[u8]>, is_copy: bool| Version {
             // A slice would keep the whole response in memory.
             content: Content::new(key, value.filter(|_| now_ms < expire_ms)),
             partition,
             id: received.message_ids.get(offset).copied().unwrap_or(received.message_id + offset as u64),
-            push_ms: received.push_times_ms.get(offset).copied().unwrap_or(push_ms),
+            push_ms: if is_copy { 0 } else { received.push_times_ms.get(offset).copied().unwrap_or(push_ms) },
             expire_ms,
         };
         if now_ms < expire_ms {
@@ -281,14 +283,17 @@ impl State {
         }
         if let Some(message) = &received.message {
             if let Some(key) = message.key_bytes() {
-                self.put(key, version(0, key, (!message.null_payload).then_some(&message.payload[..])));
+                let is_copy = message.null_payload && message.attributes.contains_key(COPY_ATTRIBUTE);
+                let value = (!message.null_payload).then_some(&message.payload[..]);
+                self.put(key, version(0, key, value, is_copy));
             }
             return Ok(());
         }
         let records = RecordBatch::parse(received.records.clone())?.open()?;
         for (offset, record) in records.iter().enumerate() {
             if let Some(key) = record.key {
-                self.put(key, version(offset, key, record.value));
+                let is_copy = record.value.is_none() && record.attribute(COPY_ATTRIBUTE).is_some();
+                self.put(key, version(offset, key, record.value, is_copy));
             }
         }
         Ok(())
@@ -363,9 +368,10 @@ impl State {
         }
     }
 
-    /// Removes the values that are past their TTL or beyond retention, and the tombstones that the topic no longer has.
+    /// Removes the values that are past their TTL or beyond retention, and the old tombstones that hide no value.
     pub(super) fn sweep(&mut self, now_ms: u64) {
-        if now_ms < self.sweep_ms {
+        // A load can still find the value that a tombstone hides.
+        if now_ms < self.sweep_ms || !self.is_caught_up() {
             return;
         }
         let is_past_ttl = |version: &Version| version.content.has_value && version.expire_ms <= now_ms;
@@ -378,9 +384,14 @@ impl State {
         }
         let bounds =
             Vec::from_iter(self.partitions.iter().map(|one| (one.earliest, one.tombstones_removed_below)));
+        let hidden = self.shadowed.values().flatten().filter(|version| version.content.has_value);
+        let hidden = BTreeSet::from_iter(hidden.map(|version| version.content.key().to_vec()));
         self.remove(|version| {
             let (earliest, tombstones_removed_below) = bounds[version.partition.index()];
-            version.id < earliest || (!version.content.has_value && version.id < tombstones_removed_below)
+            version.id < earliest
+                || (!version.content.has_value
+                    && version.id < tombstones_removed_below
+                    && !hidden.contains(version.content.key()))
         });
         let values = self.versions().filter(|version| version.content.has_value);
         let next_expiry_ms = values.map(|version| version.expire_ms).min();

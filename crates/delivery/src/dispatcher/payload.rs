@@ -56,6 +56,12 @@ pub trait Payload: Clone {
         0
     }
 
+    /// Returns whether this [gap](Payload::removed) may have had a tombstone that the subscription needs. It is then reported as
+    /// expired.
+    fn may_hide_tombstone(&self) -> bool {
+        false
+    }
+
     /// Returns the commit time at which the message's TTL ends, in Unix milliseconds, or `None` if it has no TTL.
     fn expire_time_ms(&self) -> Option<u64> {
         None

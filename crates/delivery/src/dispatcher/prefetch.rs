@@ -169,7 +169,7 @@ impl<M: Payload> Prefetcher<M> {
         for (packed, message) in messages {
             count += 1;
             if message.removed() > 0 {
-                self.skip_gap(now_ms, packed..packed + message.removed(), ledger);
+                self.skip_gap(now_ms, packed, &message, ledger);
                 self.reads.skipped(number);
                 gap_count += 1;
                 window_end = ledger.window_end();
@@ -209,14 +209,18 @@ impl<M: Payload> Prefetcher<M> {
         }
     }
 
-    /// Acknowledges the packed IDs of a gap, as far as they are the next ones to prefetch. A gap may end beyond the delivery
+    /// Acknowledges or expires the IDs of a gap, as far as they are the next ones to prefetch. A gap may end beyond the delivery
     /// window, because it moves that window by its length.
-    fn skip_gap(&mut self, now_ms: u64, packed: Range<MessageId>, ledger: &mut Ledger) {
-        for ids in Vec::from_iter(ledger.merge().merged_ranges(packed)) {
+    fn skip_gap(&mut self, now_ms: u64, packed: MessageId, gap: &M, ledger: &mut Ledger) {
+        for ids in Vec::from_iter(ledger.merge().merged_ranges(packed..packed + gap.removed())) {
             let expected = ledger.first_wanted(self.buffer.ahead());
             if ids.contains(&expected) && expected < ledger.window_end() {
                 for wanted in Vec::from_iter(ledger.wanted(expected..ids.end)) {
-                    skip_removed(wanted, now_ms, ledger);
+                    if gap.may_hide_tombstone() {
+                        ledger.expire_new(wanted);
+                    } else {
+                        skip_removed(wanted, now_ms, ledger);
+                    }
                 }
                 self.buffer.skip_gap(expected..ids.end);
             }

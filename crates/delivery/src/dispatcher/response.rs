@@ -328,7 +328,7 @@ fn deliverable<M: Payload>(id: MessageId, state: &MessageState<M>) -> Result<&M,
     let MessageState { ledger, prefetcher, skips, .. } = state;
     let message = prefetcher.buffer().get(id).ok_or(Obstacle::Evicted)?;
     if message.removed() > 0 {
-        return Err(Obstacle::Removed);
+        return Err(if message.may_hide_tombstone() { Obstacle::Expired } else { Obstacle::Removed });
     }
     if ledger.is_out_of_attempts(id) {
         return Err(Obstacle::OutOfAttempts(message.clone()));

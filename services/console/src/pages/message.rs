@@ -129,7 +129,7 @@ pub(super) async fn show(
                     }
                     // The script shows this button.
                     @if size > 0 && size == shown as u64 { button id="copy" hidden { "Copy" } }
-                    a.button href=(urls::download(&topic, id)) { "Download" }
+                    @if !message.null_payload { a.button href=(urls::download(&topic, id)) { "Download" } }
                 }
             }
             @if message.null_payload {

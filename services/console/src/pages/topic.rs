@@ -141,9 +141,6 @@ pub(super) async fn show(
         }
         @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
         (restore(&options, &described))
-        @if options.is_compacted() && options.tombstone_age().is_none() {
-            (notice(Tone::Neutral, "Note", "Compaction keeps tombstones, because partitions were added", "", None))
-        }
         @if let Some(text) = unfenced_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not fenced", text, None)) }
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
@@ -198,7 +195,7 @@ fn with_defaults(mut options: TopicOptions) -> TopicOptions {
     options.retention_age = options.expiry_age().and_then(|age| age.try_into().ok());
     options.partitions = options.partition_count().get();
     if options.is_compacted() {
-        options.tombstone_retention = options.tombstone_age().and_then(|age| age.try_into().ok());
+        options.tombstone_retention = options.tombstone_age().try_into().ok();
         options.compaction_lag_max = options.lag_max().try_into().ok();
     }
     options.message_bytes_max = options.payload_bytes_max();

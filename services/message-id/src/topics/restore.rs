@@ -48,7 +48,7 @@ impl Topics {
                 .restored_ranges()
                 .into_iter()
                 .enumerate()
-                .filter_map(|(partition, range)| Some((partition, restored_compaction(range, &options)?)))
+                .filter_map(|(partition, range)| Some((partition, restored_compaction(range)?)))
                 .collect(),
         };
         let response =
@@ -245,13 +245,12 @@ fn check_restore(restore: &TopicRestore, options: &TopicOptions) -> Result<(), I
 }
 
 /// Returns the compaction with which a partition starts if its restored IDs have gaps.
-fn restored_compaction(range: RestoredPartition, options: &TopicOptions) -> Option<Compaction> {
+fn restored_compaction(range: RestoredPartition) -> Option<Compaction> {
     let RestoredGaps { below, messages } = range.gaps?;
     Some(Compaction {
         earliest: MessageId(range.first_id),
         below: MessageId(below),
-        // Table views forget the tombstones below this ID, which would uncover the old values in other partitions.
-        tombstones_below: MessageId(if options.tombstone_age().is_some() { below } else { 0 }),
+        tombstones_below: MessageId(below),
         first_position: MessageId::FIRST,
         end_position: MessageId::FIRST + messages,
     })

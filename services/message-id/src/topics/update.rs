@@ -123,35 +123,11 @@ mod tests {
         merge(current, requested, &mask).unwrap()
     }
 
-    fn keeps_tombstones(options: &TopicOptions) -> bool {
-        crate::convert::retention(options).compaction.unwrap().tombstone_ms == u64::MAX
-    }
-
     #[test]
-    fn compacted_topic_that_grows_keeps_its_tombstones() {
-        for mask in [&["partitions"][..], &["partitions", "tombstone_retention"], &[]] {
-            assert!(keeps_tombstones(&updated(compacted(2), &compacted(3), mask)), "{mask:?}");
-            let forged = TopicOptions { partitions_added: true, ..compacted(2) };
-            assert!(!keeps_tombstones(&updated(compacted(2), &forged, mask)), "{mask:?}");
-        }
-    }
-
-    #[test]
-    fn topic_that_grows_before_it_is_compacted_keeps_its_tombstones() {
-        let grown = updated(TopicOptions::default(), &compacted(2), &["partitions"]);
-        assert!(!grown.is_compacted());
-        assert!(keeps_tombstones(&updated(grown, &compacted(0), &["cleanup_policy"])));
-    }
-
-    #[test]
-    fn no_update_makes_a_grown_topic_remove_tombstones() {
+    fn no_update_clears_partitions_added() {
         let grown = updated(compacted(1), &compacted(2), &["partitions"]);
-        let second = prost_types::Duration { seconds: 1, nanos: 0 };
-        let short = TopicOptions { tombstone_retention: Some(second), ..compacted(2) };
-        for mask in [&[][..], &["tombstone_retention"], &["partitions"]] {
-            assert!(keeps_tombstones(&updated(grown.clone(), &short, mask)), "{mask:?}");
-        }
-        assert!(merge(grown, &short, &["partitions_added".to_owned()]).is_err());
+        assert!(updated(grown.clone(), &compacted(2), &[]).partitions_added);
+        assert!(merge(grown, &compacted(2), &["partitions_added".to_owned()]).is_err());
     }
 
     #[test]

@@ -129,8 +129,8 @@ async fn only_a_restore_sets_the_restored_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_topic_that_has_grown_reports_no_removed_tombstones() {
-    for (partitions_added, tombstones_below) in [(false, 8), (true, 0)] {
+async fn restored_gaps_count_as_removed_tombstones() {
+    for partitions_added in [false, true] {
         let cluster = Cluster::new().await;
         let restore = TopicRestore { gaps: Some(RestoredGaps { below: 8, messages: 2 }), ..source(9) };
         let options = TopicOptions { partitions_added, restore: Some(restore), ..partitioned(2, 9) };
@@ -143,7 +143,7 @@ async fn restored_topic_that_has_grown_reports_no_removed_tombstones() {
             ..Default::default()
         };
         let found = cluster.call("sea", order_service::FIND_TOPIC, request).await.unwrap();
-        assert_eq!(found.compaction.unwrap().tombstones_below, tombstones_below);
+        assert_eq!(found.compaction.unwrap().tombstones_below, 8);
     }
 }
 

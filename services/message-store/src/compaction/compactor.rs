@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use roaring::RoaringTreemap;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use trunkline_placement::replicas;
 use trunkline_rpc::process::next_multiple;
@@ -20,7 +21,8 @@ use crate::compaction::context::CompactionError;
 use crate::compaction::copier;
 use crate::compaction::index::KeyIndex;
 use crate::compaction::partition::{CATCH_UP_MAX, Partition, end_position, is_current};
-use crate::compaction::selection::{Estimate, Selection};
+use crate::compaction::selection::{Estimate, Removable, Selection, old_deletions};
+use crate::compaction::tombstones::find_removable;
 use crate::compaction::trigger::{Observed, PAUSE_FACTOR, Trigger};
 use crate::error::StoreError;
 use crate::read::compacted::{CompactedLog, PartitionView};
@@ -66,6 +68,8 @@ struct Compactor<'a> {
     oversized: Option<SizeState>,
     /// The value of `oversized` before the last compaction. A further one in the same state would free nothing.
     settled: Option<SizeState>,
+    /// The old tombstones that the last scan has found removable.
+    removable: Removable,
 }
 
 /// Runs until the partition's task is stopped.
@@ -92,6 +96,7 @@ impl<'a> Compactor<'a> {
             scan_took: Duration::ZERO,
             oversized: None,
             settled: None,
+            removable: None,
         }
     }
 
@@ -118,7 +123,7 @@ impl<'a> Compactor<'a> {
             self.trigger = Trigger::default();
         }
         let lag_max = view.options.lag_max();
-        let tombstone_age = view.options.tombstone_age().unwrap_or(Duration::MAX);
+        let tombstone_age = view.options.tombstone_age();
         let interval = lag_max.min(tombstone_age).min(PLAN_INTERVAL_MAX);
         self.trigger.on_view(revision, interval);
         if !self.trigger.wants_plan(now, interval) {
@@ -143,19 +148,8 @@ impl<'a> Compactor<'a> {
             sleep_until(turn_at).await;
             return Ok(());
         }
-        let unused = self.unused_copies(view.compaction).await?;
-        let index = self.index_at(plan.below).await?;
-        let turn = partition.context.index_turns.take().await;
-        let (started, snapshot) = (Instant::now(), index.snapshot());
-        let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
-        let mut estimate =
-            partition.context.budget.run(Estimate::scan(&snapshot, plan, compacted_below, lag_max)).await?;
-        drop((turn, snapshot, index));
-        estimate.add_expired(unused);
-        // Unused copies count as overdue once all messages that the previous compaction covers are.
-        estimate.is_required |= is_oversized || (unused > 0 && plan.overdue_below >= compacted_below.0);
-        let (took, is_due) = (started.elapsed(), estimate.is_due(now.is_idle));
-        self.scan_took = took;
+        let estimate = self.estimate(&view, plan, is_oversized, now.is_idle).await?;
+        let (took, is_due) = (self.scan_took, estimate.is_due(now.is_idle));
         partition.set_due(is_due);
         if is_due {
             return self.compact(&estimate, (took >= SLOW_SCAN).then_some(plan)).await;
@@ -163,6 +157,47 @@ impl<'a> Compactor<'a> {
         self.trigger.on_scan(now, plan, estimate, took);
         self.scan_wanted_at = None;
         Ok(())
+    }
+
+    /// Returns the effect of a compaction with `plan`. If one is due, also decides which old tombstones it removes.
+    async fn estimate(
+        &mut self,
+        view: &PartitionView,
+        plan: CompactionPlan,
+        is_oversized: bool,
+        is_idle: bool,
+    ) -> Result<Estimate, CompactionError> {
+        let (partition, lag_max) = (self.partition, view.options.lag_max());
+        let (budget, unused) = (&partition.context.budget, self.unused_copies(view.compaction).await?);
+        let index = self.index_at(plan.below).await?;
+        let _turn = partition.context.index_turns.take().await;
+        let (started, snapshot) = (Instant::now(), index.snapshot());
+        let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
+        let complete = |mut estimate: Estimate| {
+            estimate.add_expired(unused);
+            // Unused copies count as overdue once all messages that the previous compaction covers are.
+            estimate.is_required |= is_oversized || (unused > 0 && plan.overdue_below >= compacted_below.0);
+            estimate
+        };
+        let mut estimate =
+            complete(budget.run(Estimate::scan(&snapshot, plan, compacted_below, lag_max, None)).await?);
+        let has_siblings = partition.topic.partition().get() > 0 || view.options.partitions > 1;
+        self.removable = has_siblings.then(Arc::default);
+        let mut searched = Ok(());
+        if has_siblings && estimate.has_old_deletions && estimate.is_due(is_idle) {
+            let (old, mut removable) =
+                (budget.run(old_deletions(&snapshot, plan)).await?, RoaringTreemap::new());
+            searched = budget.run(find_removable(partition, &old, plan.commit_time_ms, &mut removable)).await;
+            let keeps_some = removable.len() < old.len();
+            self.removable = Some(Arc::new(removable));
+            if keeps_some {
+                let scan = Estimate::scan(&snapshot, plan, compacted_below, lag_max, self.removable.clone());
+                estimate = Estimate { can_change: true, ..complete(budget.run(scan).await?) };
+            }
+        }
+        self.scan_took = started.elapsed();
+        // An unreachable partition delays only the removal of tombstones.
+        if estimate.is_due(is_idle) { Ok(estimate) } else { searched.map(|()| estimate) }
     }
 
     /// Returns whether the partition needs a compaction, because only that applies the size limit to its compacted part.
@@ -254,7 +289,7 @@ impl<'a> Compactor<'a> {
 
     async fn select(&self, plan: CompactionPlan) -> Result<Selection, StoreError> {
         let index = self.index_at(plan.below).await?;
-        Ok(Selection::new(index.snapshot(), plan, WINDOW_BYTES_MAX))
+        Ok(Selection::new(index.snapshot(), plan, self.removable.clone(), WINDOW_BYTES_MAX))
     }
 
     /// Repeats `finish` until the group accepts or refuses it.

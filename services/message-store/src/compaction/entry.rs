@@ -3,7 +3,7 @@
 use trunkline_types::MessageId;
 
 /// The upper 96 bits of a key's keyed hash. Keys with equal hashes count as equal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyHash(u64, u64);
 
 impl KeyHash {
@@ -81,6 +81,15 @@ impl Entry {
             0 => Deletes::Always,
             LOW_32 => Deletes::Never,
             seconds => Deletes::AtMs(seconds * 1_000),
+        }
+    }
+
+    /// Returns whether the message is a tombstone, or its TTL has ended by this time.
+    pub(super) fn deletes_at(self, commit_time_ms: u64) -> bool {
+        match self.deletes() {
+            Deletes::Always => true,
+            Deletes::AtMs(ms) => ms <= commit_time_ms,
+            Deletes::Never => false,
         }
     }
 

@@ -19,6 +19,8 @@ use crate::compaction::runs::{Merge, Run, RunStore, SLICE_ENTRIES};
 use crate::disk::keys;
 use crate::disk::rows::RowScanner;
 
+/// The number of keys that one search looks up in the runs at a time.
+const CONCURRENT_KEYS_MAX: usize = 8;
 /// The number of runs of similar size that are merged, and the factor between two classes of sizes.
 const FAN_IN: u64 = 8;
 
@@ -268,17 +270,40 @@ impl KeyIndex {
 
     /// Returns the highest ID of `key`, and the [`Self::complete_below`] for which that holds.
     pub(super) async fn find(&self, key: &[u8]) -> Result<(Option<MessageId>, MessageId), StorageError> {
-        let hash = KeyHash::new(self.secret, key);
+        let (entries, below) = self.find_all(&[Bytes::copy_from_slice(key)]).await?;
+        Ok((entries[0].map(Entry::id), below))
+    }
+
+    /// Like [`Self::find`], but returns the newest entry of each of `keys`.
+    pub(super) async fn find_all(
+        &self,
+        keys: &[Bytes],
+    ) -> Result<(Vec<Option<Entry>>, MessageId), StorageError> {
+        let hashes = Vec::from_iter(keys.iter().map(|key| KeyHash::new(self.secret, key)));
+        let (mut missing, mut newest) = (hashes.clone(), BTreeMap::new());
+        missing.sort_unstable();
+        missing.dedup();
         let (runs, below) = {
             let state = lock(&self.state);
-            if let Some(entry) = state.pending.iter().rfind(|entry| entry.hash() == hash) {
-                return Ok((Some(entry.id()), state.complete_below()));
+            for entry in state.pending.iter().rev() {
+                if let Ok(at) = missing.binary_search(&entry.hash()) {
+                    newest.insert(missing.remove(at), *entry);
+                } else if missing.is_empty() {
+                    break;
+                }
             }
             (state.runs.clone(), state.complete_below())
         };
-        let searches = Vec::from_iter(runs.iter().map(|run| run.find(hash)));
-        let found = try_join_all(searches).await?;
-        Ok((found.into_iter().flatten().map(Entry::id).max(), below))
+        // Several keys share the wait for the disk.
+        for part in missing.chunks(CONCURRENT_KEYS_MAX) {
+            let searches =
+                Vec::from_iter(part.iter().flat_map(|hash| runs.iter().map(move |run| run.find(*hash))));
+            for entry in try_join_all(searches).await?.into_iter().flatten() {
+                let known = newest.entry(entry.hash()).or_insert(entry);
+                *known = entry.min(*known);
+            }
+        }
+        Ok((hashes.iter().map(|hash| newest.get(hash).copied()).collect(), below))
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {

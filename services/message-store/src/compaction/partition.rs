@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{Batch, StorageError};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{FoundKey, ReadRequest};
+use trunkline_wire::internal::{FindKeyRequest, FoundKey, ReadRequest};
 
 use crate::compaction::budget::is_paced;
 use crate::compaction::context::{CompactionContext, lock};
@@ -257,6 +257,26 @@ impl Partition {
                 return Ok(absent);
             }
         }
+    }
+
+    /// Finds those of the request's `keys` that have a value from the ID `earliest` on. It reads no message.
+    pub(super) async fn find_values(
+        &self,
+        request: &FindKeyRequest,
+        earliest: MessageId,
+        end: MessageId,
+    ) -> Result<FoundKey, StoreError> {
+        lock(&self.state).backlog_end = MessageId(0);
+        let index = self.index_at(end).await;
+        let _permit = self.context.rpc.acquire_disk_permit().await?;
+        let (entries, below) = index.find_all(&request.keys).await?;
+        if below < end {
+            return Err(StoreError::NotIndexed(end.saturating_sub(1)));
+        }
+        let is_value = |entry: Entry| entry.id() >= earliest && !entry.deletes_at(request.commit_time_ms);
+        let values = (0_u32..).zip(entries).filter(|(_, entry)| entry.is_some_and(is_value));
+        let with_values = values.map(|(index, _)| index).collect();
+        Ok(FoundKey { indexed_below: below.0, with_values, ..FoundKey::default() })
     }
 
     /// Adds new messages to the index.

@@ -1,6 +1,7 @@
 //! Applies the rules of [`CompactionPlan`] to the entries of a key index.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use roaring::RoaringTreemap;
@@ -32,8 +33,29 @@ enum Verdict {
     Kept,
 }
 
+/// The IDs of the old tombstones and ended TTLs that may be removed. `None` means all.
+pub(super) type Removable = Option<Arc<RoaringTreemap>>;
+
+/// Returns the IDs of the tombstones and ended TTLs whose retention is over.
+pub(super) async fn old_deletions(
+    snapshot: &Snapshot,
+    plan: CompactionPlan,
+) -> Result<RoaringTreemap, StorageError> {
+    let (mut merge, mut ids) = (snapshot.entries().await, RoaringTreemap::new());
+    let mut rules = Rules { plan, previous: None, removable: None };
+    while let Some(entries) = merge.next().await? {
+        for entry in entries {
+            if rules.verdict(entry) == Verdict::Deleted {
+                ids.insert(entry.id().0);
+            }
+        }
+    }
+    Ok(ids)
+}
+
 /// Takes the entries of an index in ascending order.
 struct Rules {
+    removable: Removable,
     plan: CompactionPlan,
     /// The last entry below the bound.
     previous: Option<Entry>,
@@ -47,17 +69,14 @@ impl Rules {
         }
         let newer =
             self.previous.replace(entry).filter(|newer| newer.hash() == entry.hash() && newer.id() > id);
-        let deletes = match entry.deletes() {
-            Deletes::Always => true,
-            Deletes::AtMs(ms) => ms <= plan.commit_time_ms,
-            Deletes::Never => false,
-        };
+        let deletes = entry.deletes_at(plan.commit_time_ms);
         match newer {
             _ if id.0 < plan.earliest => Verdict::Expired,
             Some(newer) => Verdict::Replaced(newer.id()),
             None if !deletes || id.0 + 1 == plan.below => Verdict::Kept,
-            None if id.0 < plan.tombstones_below => Verdict::Deleted,
-            None => Verdict::Retained,
+            None if id.0 >= plan.tombstones_below => Verdict::Retained,
+            None if self.removable.as_ref().is_none_or(|ids| ids.contains(id.0)) => Verdict::Deleted,
+            None => Verdict::Kept,
         }
     }
 }
@@ -71,8 +90,10 @@ pub(super) struct Estimate {
     pub(super) removable_bytes: u64,
     /// Whether the topic's options require a compaction, however little it removes.
     pub(super) is_required: bool,
-    /// Whether a key's newest message has a TTL, so that a later scan can have another result.
-    pub(super) has_ttls: bool,
+    /// Whether a later scan can have another result, because of a TTL or of a value in another partition.
+    pub(super) can_change: bool,
+    /// Whether a tombstone or an ended TTL would be removed.
+    pub(super) has_old_deletions: bool,
 }
 
 impl Estimate {
@@ -83,8 +104,9 @@ impl Estimate {
         plan: CompactionPlan,
         compacted_below: MessageId,
         lag_max: Duration,
+        removable: Removable,
     ) -> Result<Self, StorageError> {
-        let (mut merge, mut rules) = (snapshot.entries().await, Rules { plan, previous: None });
+        let (mut merge, mut rules) = (snapshot.entries().await, Rules { plan, previous: None, removable });
         let mut estimate = Self::default();
         if snapshot.totals.last_keyless.0 >= plan.earliest {
             estimate.kept_bytes = snapshot.totals.keyless_bytes;
@@ -94,13 +116,14 @@ impl Estimate {
                 let is_overdue = entry.id().0 < plan.overdue_below;
                 let verdict = rules.verdict(entry);
                 estimate.entries += u64::from(!matches!(verdict, Verdict::Beyond | Verdict::Expired));
+                estimate.has_old_deletions |= verdict == Verdict::Deleted;
                 let is_required = match verdict {
                     Verdict::Beyond | Verdict::Expired => continue,
                     Verdict::Replaced(newer) => newer.0 < plan.overdue_below,
                     Verdict::Deleted => match entry.deletes() {
                         // TTLs end all the time. Counting the lag from the end allows only one copy per lag.
                         Deletes::AtMs(end_ms) => {
-                            estimate.has_ttls = true;
+                            estimate.can_change = true;
                             Duration::from_millis(plan.commit_time_ms - end_ms) >= lag_max
                         }
                         Deletes::Always | Deletes::Never => true,
@@ -109,7 +132,7 @@ impl Estimate {
                     Verdict::Retained if entry.id() >= compacted_below => is_overdue,
                     Verdict::Retained | Verdict::Kept => {
                         estimate.kept_bytes += entry.bytes();
-                        estimate.has_ttls |= matches!(entry.deletes(), Deletes::AtMs(_));
+                        estimate.can_change |= matches!(entry.deletes(), Deletes::AtMs(_));
                         continue;
                     }
                 };
@@ -139,6 +162,7 @@ impl Estimate {
 pub(super) struct Selection {
     snapshot: Snapshot,
     plan: CompactionPlan,
+    removable: Removable,
     bytes_max: usize,
     window: Range<MessageId>,
     removed: RoaringTreemap,
@@ -146,9 +170,21 @@ pub(super) struct Selection {
 
 impl Selection {
     /// `snapshot` must have reached `plan.below`. A window takes about `bytes_max` of memory at most.
-    pub(super) fn new(snapshot: Snapshot, plan: CompactionPlan, bytes_max: usize) -> Self {
+    pub(super) fn new(
+        snapshot: Snapshot,
+        plan: CompactionPlan,
+        removable: Removable,
+        bytes_max: usize,
+    ) -> Self {
         assert!(snapshot.totals.end.0 >= plan.below, "the index must have reached the compaction's bound");
-        Self { snapshot, plan, bytes_max, window: MessageId(0)..MessageId(0), removed: RoaringTreemap::new() }
+        Self {
+            snapshot,
+            plan,
+            removable,
+            bytes_max,
+            window: MessageId(0)..MessageId(0),
+            removed: RoaringTreemap::new(),
+        }
     }
 
     /// Returns whether the message `id` is removed. Scans the index if `id` is outside the window, so the IDs should ascend.
@@ -171,8 +207,10 @@ impl Selection {
     }
 
     async fn scan(&mut self, from: MessageId) -> Result<(), StorageError> {
-        let (mut merge, mut rules) =
-            (self.snapshot.entries().await, Rules { plan: self.plan, previous: None });
+        let (mut merge, mut rules) = (
+            self.snapshot.entries().await,
+            Rules { plan: self.plan, previous: None, removable: self.removable.clone() },
+        );
         (self.window, self.removed) = (from..from, RoaringTreemap::new());
         let (mut window, mut unmeasured) = (from..MessageId::MAX, 0);
         while let Some(entries) = merge.next().await? {

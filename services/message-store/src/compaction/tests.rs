@@ -59,7 +59,7 @@ fn plan(below: u64, tombstones_below: u64) -> CompactionPlan {
 }
 
 async fn kept(index: &KeyIndex, plan: CompactionPlan, window_bytes: usize) -> Vec<u64> {
-    let (mut selection, mut kept) = (Selection::new(index.snapshot(), plan, window_bytes), Vec::new());
+    let (mut selection, mut kept) = (Selection::new(index.snapshot(), plan, None, window_bytes), Vec::new());
     for id in plan.earliest..plan.below {
         if !selection.removes(MessageId(id)).await.unwrap() {
             kept.push(id);
@@ -109,7 +109,7 @@ async fn messages_beyond_the_bound_replace_nothing_and_the_last_one_stays() {
     assert_eq!(kept(&index, plan(5, 5), 1 << 20).await, [2, 4]);
     assert_eq!(kept(&index, plan(6, 4), 1 << 20).await, [4, 5]);
     assert_eq!(kept(&index, plan(6, 5), 1 << 20).await, [5]);
-    let mut selection = Selection::new(index.snapshot(), plan(6, 4), 1 << 20);
+    let mut selection = Selection::new(index.snapshot(), plan(6, 4), None, 1 << 20);
     assert_eq!(selection.skip_removed(MessageId::FIRST).await, Ok(MessageId(4)));
 }
 
@@ -123,7 +123,7 @@ async fn little_garbage_is_due_only_if_the_options_require_it() {
         [(51, 0, false), (52, 0, true), (0, 52, false), (0, 53, true)]
     {
         let plan = CompactionPlan { overdue_below, ..plan(54, tombstones_below) };
-        let estimate = Estimate::scan(&snapshot, plan, MessageId(0), Duration::MAX).await.unwrap();
+        let estimate = Estimate::scan(&snapshot, plan, MessageId(0), Duration::MAX, None).await.unwrap();
         assert_eq!((estimate.removable_bytes, estimate.is_due(true)), (200, is_due), "{plan:?}");
     }
     let tenth = Estimate { removable_bytes: 100, kept_bytes: 900, ..Estimate::default() };
@@ -137,8 +137,8 @@ async fn ttl_requires_a_compaction_one_maximum_lag_after_its_end() {
     let (snapshot, plan) = (index.snapshot(), CompactionPlan { overdue_below: 3, ..plan(3, 3) });
     for (lag_ms, is_required) in [(4_001, false), (4_000, true)] {
         let lag_max = Duration::from_millis(lag_ms);
-        let estimate = Estimate::scan(&snapshot, plan, MessageId(3), lag_max).await.unwrap();
-        assert_eq!((estimate.is_required, estimate.has_ttls), (is_required, true), "{lag_ms}");
+        let estimate = Estimate::scan(&snapshot, plan, MessageId(3), lag_max, None).await.unwrap();
+        assert_eq!((estimate.is_required, estimate.can_change), (is_required, true), "{lag_ms}");
     }
 }
 
@@ -178,7 +178,9 @@ async fn missing_block_fails_scans_and_searches() {
         batch.delete(keys::KEY_BLOCKS, blocks[missing].0.clone());
         storage.write(batch).await.unwrap();
 
-        assert!(Estimate::scan(&index.snapshot(), plan(701, 0), MessageId(0), Duration::MAX).await.is_err());
+        assert!(
+            Estimate::scan(&index.snapshot(), plan(701, 0), MessageId(0), Duration::MAX, None).await.is_err()
+        );
         assert!(index.is_corrupt());
         for (key, _) in messages.iter().step_by(10) {
             assert!(!index.find(key).await.is_ok_and(|(id, _)| id.is_none()), "{missing}");

@@ -69,7 +69,7 @@ impl Trigger {
         }
         let Some(Scan { observed, plan: old, estimate, .. }) = &self.scan else { return true };
         let new_ids = plan.below.saturating_sub(old.below);
-        let has_changed = new_ids > 0 || plan.earliest > old.earliest || estimate.has_ttls;
+        let has_changed = new_ids > 0 || plan.earliest > old.earliest || estimate.can_change;
         self.has_grown(now)
             || plan.overdue_below > old.overdue_below
             || (plan.earliest > old.earliest && plan.overdue_below > plan.earliest)

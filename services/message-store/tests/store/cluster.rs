@@ -423,8 +423,12 @@ impl Cluster {
     ) -> Result<FoundKey, trunkline_api::Code> {
         let (ctx, address) = self.client_context(store);
         let partitions = vec![KeyPartition { topic_id: topic.0, at_least }];
-        let request =
-            FindKeyRequest { envelope: Some(ctx.envelope()), key: key.to_owned().into(), partitions };
+        let request = FindKeyRequest {
+            envelope: Some(ctx.envelope()),
+            key: key.to_owned().into(),
+            partitions,
+            ..Default::default()
+        };
         let response = call(&ctx.network, &address, FIND_KEY, &request).await;
         Ok(response.map_err(|error| error.code())?.results.remove(0))
     }

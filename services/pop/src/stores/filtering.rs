@@ -8,11 +8,14 @@ use super::memory::CachedMessage;
 
 /// Returns whether `filters` exclude `message`.
 ///
-/// A filter does not apply to a redriven message, which names its recipient, or to the placeholder of a lost message,
-/// whose attributes are unknown. Such a message is excluded only if it was acknowledged before the filter changed.
+/// A filter does not apply to a redriven message, which names its recipient, to the placeholder of a lost message, whose
+/// attributes are unknown, or to a tombstone, which can delete a value that has matched. Such a message is excluded only if
+/// it was acknowledged before the filter changed.
 pub(super) fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
     let provenance = message.properties().provenance.as_ref();
-    if message.is_lost() || provenance.is_some_and(|provenance| provenance.kind() == ProvenanceKind::Redrive)
+    if message.is_lost()
+        || message.is_tombstone()
+        || provenance.is_some_and(|provenance| provenance.kind() == ProvenanceKind::Redrive)
     {
         return filters.is_revisited(message.id());
     }

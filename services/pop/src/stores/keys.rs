@@ -7,8 +7,9 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::Code;
+use trunkline_api::tombstones::COPY_ATTRIBUTE;
 use trunkline_cluster::peers::Candidate;
-use trunkline_delivery::dispatcher::pack;
+use trunkline_delivery::dispatcher::{Payload as _, pack};
 use trunkline_types::{MessageId, NodeId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_KEY;
 use trunkline_wire::internal::{FindKeyRequest, FoundKey, KeyPartition};
@@ -48,6 +49,7 @@ impl KeyLookup {
     }
 
     fn add(&mut self, found: Option<(Partition, CachedMessage)>) {
+        let found = found.filter(|(_, one)| !one.is_tombstone() || one.attribute(COPY_ATTRIBUTE).is_none());
         let both = self.newest.take().into_iter().chain(found);
         self.newest = both.max_by_key(|(partition, message)| (message.properties().push_time_ms, *partition));
     }
@@ -106,7 +108,12 @@ impl StoreClient {
         while !partitions.is_empty() {
             let asked = &partitions[..partitions.len().min(PARTITIONS_PER_CALL_MAX)];
             let envelope = Some(self.peers.ctx().envelope());
-            let request = FindKeyRequest { envelope, key: key.clone(), partitions: asked.to_vec() };
+            let request = FindKeyRequest {
+                envelope,
+                key: key.clone(),
+                partitions: asked.to_vec(),
+                ..Default::default()
+            };
             let until = deadline.min(self.failure_deadline() + INDEX_WAIT);
             let results = match self.peers.call(std::slice::from_ref(store), FIND_KEY, &request, until).await
             {

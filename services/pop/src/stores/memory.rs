@@ -28,6 +28,7 @@ pub(crate) struct CachedMessage {
     is_filtered: bool,
     /// The length of the gap for which this stands, or 0. It then has an empty record, and no ID.
     removed: u64,
+    may_hide_tombstone: bool,
 }
 
 impl Payload for CachedMessage {
@@ -78,8 +79,13 @@ impl Payload for CachedMessage {
         self.removed
     }
 
+    fn may_hide_tombstone(&self) -> bool {
+        self.may_hide_tombstone
+    }
+
+    /// A tombstone has no TTL, because a consumer that missed it would keep the deleted value.
     fn expire_time_ms(&self) -> Option<u64> {
-        Some(self.properties().expire_time_ms).filter(|end_ms| *end_ms > 0)
+        Some(self.properties().expire_time_ms).filter(|end_ms| *end_ms > 0 && !self.is_tombstone())
     }
 
     fn starts_batch(&self) -> Option<BatchSize> {
@@ -99,7 +105,7 @@ impl CachedMessage {
         offset: u32,
         PartitionedId { partition, id }: PartitionedId,
     ) -> Self {
-        Self { batch, offset, partition, id, is_filtered: false, removed: 0 }
+        Self { batch, offset, partition, id, is_filtered: false, removed: 0, may_hide_tombstone: false }
     }
 
     /// Returns a placeholder for the messages that a filter excludes.
@@ -109,8 +115,8 @@ impl CachedMessage {
     }
 
     /// Returns a placeholder for a gap of `removed` IDs. It shares the empty record of `self`, which must be a placeholder.
-    pub(super) fn to_gap(&self, removed: u64) -> Self {
-        Self { is_filtered: false, removed, ..self.clone() }
+    pub(super) fn to_gap(&self, removed: u64, may_hide_tombstone: bool) -> Self {
+        Self { is_filtered: false, removed, may_hide_tombstone, ..self.clone() }
     }
 
     /// Detaches `messages`, which must share one batch, if they count much less memory than it uses.
@@ -147,6 +153,13 @@ impl CachedMessage {
     /// Returns whether the payload is stored separately, in chunks.
     pub(crate) fn is_large(&self) -> bool {
         self.properties().large.is_some()
+    }
+
+    /// Returns whether the message has a key and a null payload.
+    pub(super) fn is_tombstone(&self) -> bool {
+        let records = self.batch.opened().records();
+        let record = records.has_keys().then(|| records.get(self.offset));
+        record.is_some_and(|record| record.key.is_some() && record.value.is_none()) && !self.is_large()
     }
 
     /// Returns whether the record stands for a message that was already lost when its topic was backed up.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_delivery::dispatcher::Payload as _;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::KeptIds;
@@ -124,8 +125,15 @@ impl ReadBatch {
         }
     }
 
+    /// See [`TombstoneWatch::on_read`].
+    pub(crate) fn missed_tombstones_below(&self, watch: &mut TombstoneWatch) -> u64 {
+        let (partition, is_at_start) = (self.partition.get(), self.first_id <= self.earliest);
+        watch.on_read(partition, is_at_start, self.compacted_below.0, self.tombstones_removed_below.0)
+    }
+
     /// Returns the entries that a dispatcher needs: `messages`, and placeholders for the filtered messages and the gaps.
-    pub(crate) fn into_entries(self) -> Vec<CachedMessage> {
+    pub(crate) fn into_entries(self, watch: &mut TombstoneWatch) -> Vec<CachedMessage> {
+        let missed_below = self.missed_tombstones_below(watch);
         if self.filtered == 0 && self.gaps.is_empty() {
             return self.messages;
         }
@@ -135,7 +143,7 @@ impl ReadBatch {
         let mut entries = Vec::with_capacity(messages.len() + gaps.len());
         while id < self.end {
             let entry = match gaps.next_if(|gap| gap.start == id) {
-                Some(gap) => filtered.to_gap(gap.end - gap.start),
+                Some(gap) => filtered.to_gap(gap.end - gap.start, gap.start.0 < missed_below),
                 None => messages.next_if(|next| next.id() == id).unwrap_or_else(|| filtered.clone()),
             };
             id += entry.removed().max(1);

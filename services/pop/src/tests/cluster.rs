@@ -182,6 +182,12 @@ impl TestCluster {
         self.stores.values().for_each(|store| store.compact(topic, below, kept));
     }
 
+    /// Reports that the last [`Self::compact`] may have removed tombstones below this ID.
+    pub(super) fn remove_tombstones(&self, partition: u32, below: u64) {
+        let topic = self.topics.partition(partition).partition_id("t");
+        self.stores.values().for_each(|store| store.remove_tombstones(topic, below));
+    }
+
     /// Sets how all stores respond to appends.
     pub(super) fn set_append_behavior(&self, behavior: &AppendBehavior) {
         self.stores.values().for_each(|store| store.set_behavior(behavior.clone()));

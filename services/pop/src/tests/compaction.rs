@@ -205,3 +205,26 @@ async fn calls_check_the_cleanup_policy() {
     ordinary.topics.push_keys("t", &["a"]);
     assert_eq!(get(&ordinary, "a", None).await, Err(Code::FailedPrecondition));
 }
+
+#[tokio::test(start_paused = true)]
+async fn subscription_that_may_have_missed_a_tombstone_gets_expired_ranges() {
+    for (partitions, has_values) in [(1, true), (3, true), (1, false), (3, false)] {
+        let (cluster, last) = (cluster(partitions).await, partitions - 1);
+        cluster.topics.partition(last).push("t", 40);
+        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        if has_values {
+            assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 4, 1_000).await.unwrap()), [1, 2, 3, 4]);
+        }
+        cluster.compact(last, &KEPT);
+        cluster.remove_tombstones(last, 21);
+        sleep(2 * trunkline_types::limits::EXPIRY_CHECK_INTERVAL).await;
+        let (mut delivered, mut expired) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let response = expiry::pop(&cluster, 100, 1).await;
+            delivered.extend(ids(&response.deliveries));
+            expired.extend(response.expired.iter().map(|ids| ids.from..ids.to));
+        }
+        assert!(delivered.ends_with(&[9, 20, 31, 40]), "{delivered:?}");
+        assert_eq!(expired, if has_values { vec![5..9, 10..20] } else { Vec::new() });
+    }
+}

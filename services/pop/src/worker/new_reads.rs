@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_delivery::dispatcher::{Event, NewMessages, StoreRead, pack};
 use trunkline_delivery::position::Filters;
 use trunkline_types::{MessageId, Partition};
@@ -101,29 +102,29 @@ impl NewReads {
     }
 
     /// Waits until the reader has advanced, and returns the answer to a read if there is one. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Answer> {
-        if let Some(answer) = self.answer() {
+    pub(super) async fn next(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
+        if let Some(answer) = self.answer(watch) {
             return Some(answer);
         }
         match self.reader.advance().await {
-            Ok(()) => self.answer(),
+            Ok(()) => self.answer(watch),
             // The deletion of the topic ends the worker, whatever the number is.
             Err(deleted) => Some((0, Err(deleted))),
         }
     }
 
-    fn answer(&mut self) -> Option<Answer> {
+    fn answer(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
         if let Some(read) = self.immediate.filter(|_| self.can_answer_immediate()) {
             self.immediate = None;
             return Some(match self.reader.failure().filter(|_| self.reader.queue().is_empty()) {
                 Some(error) => (read.number, Err(error)),
-                None => self.take(read, !self.is_checked || self.reader.is_checking()),
+                None => self.take(read, !self.is_checked || self.reader.is_checking(), watch),
             });
         }
         // A stopped reader ends the long poll, so that the next Pop starts another one.
         let read =
             self.long_poll.take_if(|_| !self.reader.queue().is_empty() || !self.reader.is_running())?;
-        Some(self.take(read, false))
+        Some(self.take(read, false, watch))
     }
 
     fn can_answer_immediate(&self) -> bool {
@@ -133,7 +134,7 @@ impl NewReads {
     }
 
     /// Answers `read` with the oldest results. `is_unconfirmed` makes the event report that there may be more.
-    fn take(&mut self, read: StoreRead, is_unconfirmed: bool) -> Answer {
+    fn take(&mut self, read: StoreRead, is_unconfirmed: bool, watch: &mut TombstoneWatch) -> Answer {
         let (mut batches, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
         while let Some(queued) = self.reader.take_if(|next| {
             batches.is_empty()
@@ -143,7 +144,7 @@ impl NewReads {
             count += queued.batch.read_count();
             bytes += queued.bytes;
             self.taken.push((queued.batch.partition, queued.batch.compacted_below()));
-            batches.push(to_new_messages(queued));
+            batches.push(to_new_messages(queued, watch));
         }
         if !batches.is_empty() {
             self.long_poll = None;
@@ -153,7 +154,7 @@ impl NewReads {
     }
 }
 
-fn to_new_messages(queued: Queued) -> NewMessages<CachedMessage> {
+fn to_new_messages(queued: Queued, watch: &mut TombstoneWatch) -> NewMessages<CachedMessage> {
     // Report only the last ID of a lost range. The dispatcher reads the earlier ones again.
     let first_id = if queued.batch.lost { queued.end() - 1 } else { queued.batch.first_id };
     let batch = queued.batch;
@@ -161,6 +162,6 @@ fn to_new_messages(queued: Queued) -> NewMessages<CachedMessage> {
         first_id: pack(batch.partition, first_id),
         is_lost: batch.lost,
         earliest: pack(batch.partition, batch.earliest),
-        messages: batch.into_entries(),
+        messages: batch.into_entries(watch),
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::debug;
+use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_delivery::dispatcher::{Dispatcher, Event, StoreRead, pack, with_ids};
 use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
@@ -46,6 +47,7 @@ pub(super) struct Reads {
     /// `None` with one partition.
     new_reads: Option<Box<NewReads>>,
     expiry: ExpiryCheck,
+    tombstones: TombstoneWatch,
     deletion: DeletionCheck,
 }
 
@@ -63,6 +65,7 @@ impl Reads {
             filters: Arc::new(Vec::with_capacity(filters.len())),
             new_reads: (filters.len() > 1).then(|| Box::new(NewReads::new(of))),
             expiry: ExpiryCheck::new(),
+            tombstones: TombstoneWatch::default(),
             deletion: DeletionCheck::new(),
         };
         for (partition, filters) in PartitionCount::MAX.partitions().zip(filters) {
@@ -181,7 +184,7 @@ impl Reads {
             biased;
             (number, result) = self.immediate.finished() => (number, result.map(|batch| self.on_read(number, batch))),
             (number, result) = self.long_poll.finished() => (number, result.map(|batch| self.on_read(number, batch))),
-            answer = next_answer(self.new_reads.as_deref_mut()) => match answer {
+            answer = next_answer(self.new_reads.as_deref_mut(), &mut self.tombstones) => match answer {
                 Some((number, result)) => (number, result.map(|event| vec![event])),
                 None => return Ok(Vec::new()),
             },
@@ -217,23 +220,24 @@ impl Reads {
         for read in std::iter::once(&batch).chain(&batch.further).filter(|read| !read.messages.is_empty()) {
             self.expiry.record_read(read.partition, read.compacted_below());
         }
-        to_events(number, batch)
+        to_events(number, batch, &mut self.tombstones)
     }
 }
 
 /// Like [`NewReads::next`]. Stays pending with one partition.
-async fn next_answer(new_reads: Option<&mut NewReads>) -> Option<Answer> {
+async fn next_answer(new_reads: Option<&mut NewReads>, watch: &mut TombstoneWatch) -> Option<Answer> {
     match new_reads {
-        Some(new_reads) => new_reads.next().await,
+        Some(new_reads) => new_reads.next(watch).await,
         None => std::future::pending().await,
     }
 }
 
-fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {
+fn to_events(number: u64, mut batch: ReadBatch, watch: &mut TombstoneWatch) -> Vec<Event<CachedMessage>> {
     let further = std::mem::take(&mut batch.further);
     let (first_id, earliest) = (pack(batch.partition, batch.first_id), pack(batch.partition, batch.earliest));
     if !further.is_empty() {
-        let entries = |read: ReadBatch| with_ids(pack(read.partition, read.first_id), read.into_entries());
+        let entries =
+            |read: ReadBatch| with_ids(pack(read.partition, read.first_id), read.into_entries(watch));
         let messages = std::iter::once(batch).chain(further).flat_map(entries).collect();
         return vec![Event::ReadRanges { number, messages, earliest }];
     }
@@ -243,6 +247,6 @@ fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {
         return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id, count }];
     }
     let has_more = batch.next_id() <= batch.watermark;
-    let messages = batch.into_entries();
+    let messages = batch.into_entries(watch);
     vec![Event::Read { number, first_id, messages, has_more, earliest }]
 }

@@ -20,10 +20,10 @@ use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_ports::Resource;
 use trunkline_rpc::Receiver;
-use trunkline_types::TopicName;
 use trunkline_types::limits::{
     DEADLINE_MAX, PAYLOAD_IDLE_MAX, THROTTLE_NOTICE_INTERVAL, UPLOAD_CHUNKS_AHEAD,
 };
+use trunkline_types::{Partition, TopicName};
 
 use self::requests::{RequestStarts, Requests};
 use self::whole_batches::WholeBatchReader;
@@ -40,6 +40,7 @@ use crate::partitions::{self, Chooser, Part, Target};
 use crate::producers::ProducerScope;
 use crate::spans::SendSpans;
 use crate::throttle::{Demand, Throttled};
+use crate::tombstones::{self, Copies};
 use crate::upload::ClientUpload;
 use crate::validate;
 
@@ -72,6 +73,12 @@ pub(super) struct Reader<'a> {
     has_relative_delays: bool,
     /// Whether the topic of the last `messages` has several partitions. Requests are joined only then.
     has_partitions: bool,
+    /// The `assumed_partitions` of the current request.
+    assumed_partitions: u32,
+    /// The topic of the previous request.
+    last_topic: Option<TopicInfo>,
+    /// Whether a message in flight may be in another partition than its key would choose now.
+    may_have_moved_keys: bool,
 }
 
 /// The destination of arriving chunks.
@@ -124,6 +131,9 @@ impl<'a> Reader<'a> {
             chunks,
             has_relative_delays: false,
             has_partitions: false,
+            assumed_partitions: 0,
+            last_topic: None,
+            may_have_moved_keys: false,
         }
     }
 
@@ -209,7 +219,9 @@ impl<'a> Reader<'a> {
         self.spans.start(&name, self.next, &mut request.messages);
         let target =
             Target { name, require_topic: request.require_topic, partition_max: partition_max(&request) };
+        self.assumed_partitions = request.assumed_partitions;
         if let Some(batch) = request.batch {
+            self.may_have_moved_keys = true;
             self.on_encoded_batch(&target, batch).await?;
         } else if !request.messages.is_empty() {
             self.on_messages(&target, request.messages, &starts).await?;
@@ -251,6 +263,11 @@ impl<'a> Reader<'a> {
                 Err(error) if error.stops_stream() => return Err(error),
                 Err(error) => return Ok(Err(error)),
             };
+            let last = self.last_topic.replace(topic);
+            if last.is_none_or(|last| last.id != topic.id) {
+                partitions::check_assumed(self.assumed_partitions, &topic)?;
+            }
+            self.may_have_moved_keys |= last.is_some_and(|last| last != topic);
             return Ok(Ok(Submission {
                 name: target.name.clone(),
                 topic,
@@ -259,6 +276,7 @@ impl<'a> Reader<'a> {
                 since,
                 deadline,
                 parts: Vec::new(),
+                copied: Vec::new(),
                 invalid: Vec::new(),
                 permit: None,
                 bytes: 0,
@@ -362,7 +380,7 @@ impl<'a> Reader<'a> {
         starts: &RequestStarts,
     ) -> Result<(), PushError> {
         let (ctx, caller) = (self.ctx, self.access.caller());
-        let (mut submission, now, chosen) = loop {
+        let (mut submission, now, mut chosen) = loop {
             let mut submission = match self.begin(target, true).await? {
                 Ok(submission) => submission,
                 Err(error) => {
@@ -398,12 +416,43 @@ impl<'a> Reader<'a> {
             return Err(full.into());
         }
         let bytes: usize = accepted().map(validate::size).sum();
+        let mut copies = Copies::default();
+        if submission.topic.is_compacted && self.has_partitions {
+            copies = Box::pin(self.find_copies(&submission, &messages, &chosen)).await?;
+            submission.copied = copies.originals();
+            chosen.append(&mut copies.partitions);
+        }
+        let bytes = bytes + copies.bytes();
         (submission.bytes, submission.uncompressed_bytes) = (bytes, bytes);
         let encoder = Encoder::new(&submission.topic, now, &mut self.producers);
-        submission.parts =
-            partitions::split(encoder, valid(&submission.invalid, self.next, messages), &chosen);
+        let all = valid(&submission.invalid, self.next, messages).chain(copies.messages);
+        submission.parts = partitions::split(encoder, all, &chosen);
         self.next = submission.indexes.end;
         self.send_small(submission).await
+    }
+
+    /// Returns the copies of the tombstones among the next `messages`, whose valid ones go to the `chosen` partitions.
+    async fn find_copies(
+        &mut self,
+        submission: &Submission<'a>,
+        messages: &[Message],
+        chosen: &[Partition],
+    ) -> Result<Copies, PushError> {
+        let (ctx, topic, mut copies) = (self.ctx, &submission.topic, Copies::default());
+        if tombstones::need_search(topic, messages) {
+            if std::mem::take(&mut self.may_have_moved_keys) {
+                // The search finds only messages that have IDs, so wait until the window is empty.
+                drop(self.window.acquire(usize::MAX, 0).await);
+            }
+            let (caller, accepted) = (self.access.caller(), self.next);
+            let indexed = Vec::from_iter(valid(&submission.invalid, accepted, messages));
+            let found =
+                Copies::find(ctx, caller, topic, self.level, indexed, chosen, submission.deadline).await;
+            copies = found.map_err(|cause| PushError::StreamStopped { cause: Box::new(cause), accepted })?;
+        }
+        let chooser = Chooser::new(ctx, topic);
+        self.may_have_moved_keys |= messages.iter().any(|message| chooser.is_overridden(message));
+        Ok(copies)
     }
 
     /// Sends a batch that the producer has encoded. Fails if it is invalid or has a wrong partition, or if a storage

@@ -50,6 +50,8 @@ pub(super) struct Submission<'a> {
     pub(super) since: Instant,
     pub(super) deadline: Instant,
     pub(super) parts: Vec<Part>,
+    /// For each copy of a tombstone in `parts`, the stream index of that tombstone.
+    pub(super) copied: Vec<u64>,
     /// The indexes and errors of the messages that are in no batch.
     pub(super) invalid: Vec<(u64, PushError)>,
     /// Acquired before the batches are sent, or before the upload of a large message starts.
@@ -292,6 +294,9 @@ impl<'a> Submitter<'a> {
                     };
                     self.last_sent
                         .insert(*bucket, LastSent { stream: coordinator.stream, lane, push_stream });
+                }
+                if !submission.copied.is_empty() {
+                    self.notify(StreamEvent::Copied(submission.copied.clone())).await;
                 }
                 self.append(submission, route, permit, upload).await;
             }

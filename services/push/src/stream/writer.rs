@@ -24,6 +24,7 @@ use crate::error::{PushError, Rejection};
 use crate::members::Members;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
+use crate::tombstones::CopyResults;
 use crate::upload::ClientUpload;
 
 /// Maximum number of results in one response.
@@ -37,6 +38,8 @@ pub(super) enum StreamEvent<'a> {
     Rejected { index: u64, count: u32, error: PushError },
     /// The rate quota has admitted the `announced_batches` with this stream index.
     Admitted(u64),
+    /// Tombstones are about to be sent with copies. Holds the stream index of each copy's tombstone.
+    Copied(Vec<u64>),
     /// The reader waits for a rate quota.
     Throttled,
     /// The stream has `whole_batches`.
@@ -82,6 +85,7 @@ pub(super) struct Writer<'a> {
     /// Polls of the replicas, each for one range of messages.
     polls: SelectAll<BoxStream<'a, AppendUpdate>>,
     results: Vec<PushStreamResult>,
+    copy_results: CopyResults,
     /// Whether the next response reports that the stream is throttled.
     is_throttled: bool,
     has_whole_batches: bool,
@@ -108,6 +112,7 @@ impl<'a> Writer<'a> {
             deadlines: BTreeSet::new(),
             polls: SelectAll::new(),
             results: Vec::new(),
+            copy_results: CopyResults::default(),
             is_throttled: false,
             has_whole_batches: false,
             ended: None,
@@ -182,6 +187,7 @@ impl<'a> Writer<'a> {
             StreamEvent::Admitted(index) => {
                 self.results.push(PushStreamResult { index, result: Some(PushResult::default()) });
             }
+            StreamEvent::Copied(originals) => self.copy_results.register(&originals),
             StreamEvent::Throttled => self.is_throttled = true,
             StreamEvent::WholeBatches => self.has_whole_batches = true,
             StreamEvent::Ended(result) => self.ended = Some(result),
@@ -259,6 +265,7 @@ impl<'a> Writer<'a> {
         };
         if let Some((result, offsets, push_time_ms)) = ready {
             for (index, result) in result.expand(members, offsets, topic.partition(), sent.partitions) {
+                let Some((index, result)) = self.copy_results.combine(index, result) else { continue };
                 self.results
                     .push(PushStreamResult { index, result: Some(PushResult { push_time_ms, ..result }) });
             }

@@ -236,3 +236,42 @@ async fn delayed_and_large_messages_go_to_their_partition() {
     let topics = BTreeSet::from_iter(appends.filter_map(|append| Some(TopicId(append.batch?.topic_id))));
     assert_eq!(topics, BTreeSet::from([id_of(&cluster, 1), id_of(&cluster, 2).delay_log()]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn tombstone_is_copied_to_the_partitions_with_earlier_values_unless_it_names_one() {
+    let own = partition_of(&keyed(0), 5);
+    let other = |distance: u32| (own + distance) % 5;
+    let value = |distance| Message { partition: Some(other(distance)), ..keyed(0) };
+    for (is_streamed, partition, all_partitions, is_copied) in
+        [(false, None, false, true), (true, Some(own), true, true), (false, Some(own), false, false)]
+    {
+        let (cluster, cleanup_policy) =
+            (Cluster::start().await, trunkline_api::v1::CleanupPolicy::Compact.into());
+        cluster.topics.set_options(trunkline_api::v1::TopicOptions { cleanup_policy, ..Default::default() });
+        cluster.topics.create_partitioned("orders", 5);
+        let tombstone = Message {
+            key: keyed(0).key,
+            null_payload: true,
+            partition,
+            all_partitions,
+            ..Message::default()
+        };
+        let mut stream = open(&cluster).await;
+        for messages in [vec![value(1), value(3)], vec![value(2), tombstone, value(3)]] {
+            if is_streamed {
+                stream.0.send(&streamed(messages)).await.unwrap();
+            } else {
+                let count = messages.len();
+                let response =
+                    cluster.push_all("orders", messages, AckLevel::Ordered, TIMEOUT).await.unwrap();
+                assert_eq!(response.results.len(), count);
+            }
+        }
+        if is_streamed {
+            results(&mut stream, 5).await;
+        }
+        let is_deleted =
+            [0, 1, 2, 3, 4].map(|at| stored(&cluster, other(at)).pop().map(|last| last.null_payload));
+        assert_eq!(is_deleted, [Some(true), Some(is_copied), Some(is_copied), Some(false), None]);
+    }
+}

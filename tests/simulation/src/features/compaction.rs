@@ -71,7 +71,7 @@ impl Compaction {
     pub(super) async fn start(clients: &Clients) -> Self {
         let clients = clients.fork("compaction");
         clients.call(topic_service::CREATE_TOPIC, &create_request(TOPIC)).await.expect("there are no faults");
-        let plan = ConsumerPlan { name: CONSUMER, ..ConsumerPlan::default() };
+        let plan = ConsumerPlan { name: CONSUMER, acks_expired: true, ..ConsumerPlan::default() };
         let this = Self { consumer: Consumer::subscribe(&clients, TOPIC, plan).await, clients };
         let first = this.begin_write(HOT_KEYS, false);
         this.push(this.clients.any(), first, None).await.expect("there are no faults");

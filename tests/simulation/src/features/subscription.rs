@@ -78,9 +78,13 @@ impl Subscription<'_> {
     }
 
     pub(super) async fn pop(self, client: &Client) -> Result<Vec<Delivery>, Status> {
+        Ok(self.pop_response(client).await?.deliveries)
+    }
+
+    async fn pop_response(self, client: &Client) -> Result<v1::PopResponse, Status> {
         let ((topic, consumer), wait) = (self.names(), POP_WAIT.try_into().ok());
         let request = v1::PopRequest { topic, consumer, max_messages: 1_000, wait, ..Default::default() };
-        Ok(client.call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await?.deliveries)
+        client.call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await
     }
 
     pub(super) async fn ack(self, client: &Client, deliveries: &[Delivery]) -> Result<(), Status> {
@@ -139,6 +143,8 @@ pub(super) struct ConsumerPlan {
     /// If set, one in this many deliveries is nacked, until the cluster has recovered.
     pub(super) nacks_one_in: Option<u64>,
     pub(super) nack_delay: Option<Duration>,
+    /// Whether expired ranges are expected, and acknowledged.
+    pub(super) acks_expired: bool,
 }
 
 /// The observations of a [`Consumer`]. Times are true Unix milliseconds.
@@ -195,7 +201,7 @@ impl Consumer {
     /// Pops once, records the position, and acks or nacks the deliveries.
     async fn step(&self, clients: &Clients, client: &Client) -> Result<(), Status> {
         let started_ms = clients.now_ms();
-        let deliveries = self.subscription.pop(client).await?;
+        let v1::PopResponse { deliveries, expired, .. } = self.subscription.pop_response(client).await?;
         self.observed.borrow_mut().delivered.extend(deliveries.iter().map(|one| (id_of(one), started_ms)));
         let position = self.subscription.get(client).await?.position;
         self.observed.borrow_mut().positions.push((clients.now_ms(), position));
@@ -208,6 +214,11 @@ impl Consumer {
                 self.observed.borrow_mut().acknowledged.entry(id_of(delivery)).or_insert(clients.now_ms());
             }
             self.subscription.ack(client, &done).await?;
+        }
+        if self.plan.acks_expired {
+            self.subscription
+                .ack_tokens(client, expired.into_iter().map(|range| range.token).collect())
+                .await?;
         }
         // Messages that timed out together may be redelivered one per pop, so a backlog can need many pops.
         if !clients.is_recovered() {

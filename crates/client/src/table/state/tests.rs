@@ -138,3 +138,19 @@ fn ttl_deletes_a_key_and_removed_tombstones_free_their_memory() {
     state.sweep(100);
     assert_eq!((state.len(), state.current.len()), (1, 1));
 }
+
+#[test]
+fn old_tombstone_still_hides_a_value_in_another_partition_unless_it_is_a_copy() {
+    let (mut state, mut tombstones) = (State::new(&[3, 7]), page(&[(5, "a", ""), (6, "b", "")], 7, 7));
+    tombstones.messages[1]
+        .message
+        .as_mut()
+        .unwrap()
+        .attributes
+        .insert(COPY_ATTRIBUTE.to_owned(), "0".to_owned());
+    for (partition, response) in [(1, tombstones), (0, page(&[(1, "a", "1"), (2, "b", "1")], 0, 0))] {
+        apply(&mut state, partition, &response);
+        state.sweep(0);
+    }
+    assert_eq!(contents(&state), "b=1");
+}

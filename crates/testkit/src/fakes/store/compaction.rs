@@ -17,6 +17,7 @@ const BATCH_MESSAGES: usize = 4;
 /// The result of a partition's compaction.
 #[derive(Debug)]
 pub(super) struct Compacted {
+    tombstones_below: u64,
     below: u64,
     /// Each batch, with its IDs.
     batches: Vec<(Vec<u64>, StoredBatch)>,
@@ -26,6 +27,7 @@ impl Compacted {
     /// Replaces the batches of `response` if it starts in the compacted part.
     pub(super) fn apply(&self, request: &ReadRequest, response: &mut ReadResponse) {
         response.compacted_below = self.below;
+        response.tombstones_removed_below = self.tombstones_below;
         if response.first_id >= self.below || response.lost {
             return;
         }
@@ -66,7 +68,12 @@ impl FakeStore {
                 StoredBatch::encode_compacted(log, &covered, &messages, Compression::Unspecified),
             ));
         }
-        self.state().compacted.insert(topic, Compacted { below, batches });
+        self.state().compacted.insert(topic, Compacted { tombstones_below: 0, below, batches });
+    }
+
+    /// Reports that the latest compaction of the partition `topic` may have removed tombstones below this ID.
+    pub fn remove_tombstones(&self, topic: TopicId, below: u64) {
+        self.state().compacted.get_mut(&topic).expect("the partition is compacted").tombstones_below = below;
     }
 
     /// Returns message `id`, even if this store has removed it.
@@ -83,12 +90,15 @@ impl FakeStore {
             if bounds.unknown_topic || indexed_below < at_least {
                 return Err(Status::unavailable("the key index is behind"));
             }
-            let has_key = |id: &u64| {
-                self.original(TopicId(topic_id), *id).content.key_bytes() == Some(&request.key[..])
+            let content = |id: u64| self.original(TopicId(topic_id), id).content;
+            let newest = |key: &[u8]| {
+                (bounds.earliest..indexed_below).rfind(|id| content(*id).key_bytes() == Some(key))
             };
-            let id = (bounds.earliest..indexed_below).rev().find(has_key);
+            let has_value = |key: &[u8]| newest(key).is_some_and(|id| !content(id).null_payload);
+            let values = (0_u32..).zip(&request.keys).filter(|(_, key)| has_value(key));
+            let (id, with_values) = (newest(&request.key), values.map(|(index, _)| index).collect());
             let read = id.map(|id| self.read(&read_one(topic_id, id)));
-            Ok(FoundKey { indexed_below, message_id: id.unwrap_or(0), read })
+            Ok(FoundKey { indexed_below, message_id: id.unwrap_or(0), read, with_values })
         };
         Ok(FindKeyResponse { results: request.partitions.iter().map(find).collect::<Result<_, _>>()? })
     }

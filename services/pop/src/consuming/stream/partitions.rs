@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::{Instant, timeout};
+use trunkline_api::tombstones::{TombstoneWatch, gaps};
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::Payload;
 use trunkline_delivery::token::PrincipalTag;
@@ -43,6 +44,7 @@ pub(super) struct AllPartitions {
     reservation: MemoryReservation,
     /// When to look for added partitions next.
     refresh_at: Instant,
+    tombstones: TombstoneWatch,
 }
 
 impl AllPartitions {
@@ -64,6 +66,7 @@ impl AllPartitions {
             accept_batches: start.accept_batches,
             from: from.collect::<Result<_, _>>()?,
             reader: None,
+            tombstones: TombstoneWatch::default(),
             refresh_at: Instant::now(),
         })
     }
@@ -190,7 +193,7 @@ impl AllPartitions {
             count += messages.len() as u64;
             bytes += messages.iter().map(Payload::bytes).sum::<u64>();
             let fits = count <= limits.messages_max && bytes <= limits.bytes_max;
-            if response.expired.len() == EXPIRED_RANGES_MAX || !(fits || response.deliveries.is_empty()) {
+            if response.expired.len() >= EXPIRED_RANGES_MAX || !(fits || response.deliveries.is_empty()) {
                 break;
             }
             let requested = std::mem::replace(&mut self.from[batch.partition.index()], *from);
@@ -206,6 +209,11 @@ impl AllPartitions {
                 });
             }
             let (received, taken) = entries(messages, limits);
+            let (ids, below) = (
+                received.iter().map(|one| one.message_id),
+                batch.missed_tombstones_below(&mut self.tombstones),
+            );
+            response.expired.extend(gaps(batch.partition.get(), to.0, ids, below));
             let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
             response.deliveries.extend(received.into_iter().map(delivery));
             reader.take_messages(usize::try_from(taken).expect("the number of messages in memory"));

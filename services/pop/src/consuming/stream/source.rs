@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
 use trunkline_delivery::token::{PrincipalTag, Token};
@@ -53,6 +54,7 @@ pub(super) enum MessageSource {
         partition: Option<u32>,
         from: MessageId,
         accept_batches: bool,
+        tombstones: Arc<Mutex<TombstoneWatch>>,
     },
     /// Reads all partitions without a subscription. The read in flight holds the lock.
     Partitions { name: TopicName, positions: Arc<Mutex<AllPartitions>> },
@@ -99,6 +101,7 @@ impl MessageSource {
                 partition: start.partition,
                 from,
                 accept_batches,
+                tombstones: Arc::default(),
             });
         }
         let read_fields = [
@@ -227,7 +230,7 @@ impl MessageSource {
                     Ok(SourceBatch { response, next: None })
                 })
             }
-            Self::Topic { reader, principal, name, id, partition, from, accept_batches } => {
+            Self::Topic { reader, principal, name, id, partition, from, accept_batches, tombstones } => {
                 let request = v1::ReadRequest {
                     topic: name.as_str().to_owned(),
                     topic_id: *id,
@@ -240,8 +243,8 @@ impl MessageSource {
                     partition: *partition,
                     accept_gaps: false,
                 };
-                let (reader, principal) = (reader.clone(), *principal);
-                Box::pin(async move { read(&reader, &request, principal, meter.as_deref()).await })
+                let (reader, principal, watch) = (reader.clone(), *principal, tombstones.clone());
+                Box::pin(async move { read(&reader, &request, principal, &watch, meter.as_deref()).await })
             }
             Self::Partitions { positions, .. } => {
                 let positions = positions.clone();
@@ -261,12 +264,14 @@ async fn read(
     reader: &ReadHandler,
     request: &v1::ReadRequest,
     principal: Option<PrincipalTag>,
+    watch: &Mutex<TombstoneWatch>,
     meter: Option<&dyn ResponseMeter>,
 ) -> Result<SourceBatch, PopError> {
-    let read = reader.read(request, principal, Instant::now() + CALL_TIMEOUT).await?;
+    let mut read = reader.read(request, principal, Instant::now() + CALL_TIMEOUT).await?;
     if is_full(meter) {
         return Err(PopError::ConnectionFull);
     }
+    watch.lock().await.report(request.partition.unwrap_or(0), request.from, &mut read);
     let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
     let deliveries = read.messages.into_iter().map(delivery).collect();
     let response = v1::PopResponse { deliveries, expired: read.expired, ..Default::default() };

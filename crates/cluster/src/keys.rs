@@ -1,0 +1,121 @@
+//! Finds the partitions of a compacted topic in which keys have values. A key can be in several, because producers hash
+//! differently, and because partitions are added.
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_api::status::{reason, unavailable};
+use trunkline_types::{Partition, PartitionCount, TopicId};
+use trunkline_wire::internal::{
+    FindKeyRequest, KeyPartition, OrderFindTopicRequest, order_service, store_service,
+};
+
+use crate::peers::PeerSelector;
+
+/// The maximum number of keys in one call to a store.
+pub const KEYS_PER_CALL_MAX: usize = 256;
+/// The maximum number of concurrent calls of one search.
+const CALLS_MAX: usize = 16;
+
+/// A search in all partitions of one topic.
+#[derive(Debug)]
+pub struct ValueSearch<'a> {
+    peers: &'a PeerSelector,
+    partitions: Vec<KeyPartition>,
+}
+
+impl<'a> ValueSearch<'a> {
+    /// Returns a search that reflects the messages that the nearest stores have.
+    pub fn local(peers: &'a PeerSelector, topic: TopicId, count: PartitionCount) -> Self {
+        Self::new(peers, topic, count.partitions().map(|_| 0))
+    }
+
+    /// Returns a search that reflects every message that has an ID now. `partition` is any partition of the topic.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the topic's ordering group has no quorum, or if the topic is being restored.
+    pub async fn confirmed(
+        peers: &'a PeerSelector,
+        partition: TopicId,
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        let topic = peers.ctx().map().partition_layout().topic_of(partition);
+        let group = peers.ctx().map().ordering_group(topic.bucket());
+        let request = OrderFindTopicRequest {
+            envelope: Some(peers.ctx().envelope()),
+            topic_id: topic.0,
+            confirmed: true,
+            with_partitions: true,
+            ..OrderFindTopicRequest::default()
+        };
+        let found = peers.call_voters(group, order_service::FIND_TOPIC, &request, deadline).await?;
+        if found.topic.is_some_and(|topic| topic.is_restoring()) {
+            return Err(unavailable(reason::STALE, "the topic is being restored; retry later"));
+        }
+        Ok(Self::new(peers, topic, found.partitions.iter().map(|range| range.next_id)))
+    }
+
+    fn new(peers: &'a PeerSelector, topic: TopicId, next_ids: impl Iterator<Item = u64>) -> Self {
+        let layout = peers.ctx().map().partition_layout();
+        let written = PartitionCount::MAX.partitions().zip(next_ids).filter(|(_, next_id)| *next_id != 1);
+        let wanted = |(partition, at_least)| KeyPartition {
+            topic_id: layout.partition_id(topic, partition).0,
+            at_least,
+        };
+        Self { peers, partitions: written.map(wanted).collect() }
+    }
+
+    /// Returns the index of each of `keys` with each partition in which its newest message is a value, in ascending order.
+    /// A message whose TTL has ended by `commit_time_ms` is no value.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if no replica could search one of the partitions.
+    pub async fn find(
+        &self,
+        keys: &[Bytes],
+        commit_time_ms: u64,
+        deadline: Instant,
+    ) -> Result<Vec<(usize, Partition)>, Status> {
+        let mut found = Vec::new();
+        for (number, keys) in keys.chunks(KEYS_PER_CALL_MAX).enumerate() {
+            let mut calls = stream::iter(0..self.partitions.len())
+                .map(|index| self.find_in(self.partitions[index], keys, commit_time_ms, deadline))
+                .buffer_unordered(CALLS_MAX);
+            while let Some(result) = calls.next().await {
+                let (partition, indexes) = result?;
+                let indexes =
+                    indexes.into_iter().map(|index| index as usize).filter(|index| *index < keys.len());
+                found.extend(indexes.map(|index| (number * KEYS_PER_CALL_MAX + index, partition)));
+            }
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
+    async fn find_in(
+        &self,
+        wanted: KeyPartition,
+        keys: &[Bytes],
+        commit_time_ms: u64,
+        deadline: Instant,
+    ) -> Result<(Partition, Vec<u32>), Status> {
+        let (ctx, topic) = (self.peers.ctx(), TopicId(wanted.topic_id));
+        let (envelope, keys, partitions) = (Some(ctx.envelope()), keys.to_vec(), vec![wanted]);
+        let request = FindKeyRequest { envelope, key: Bytes::new(), partitions, keys, commit_time_ms };
+        let stores = self.peers.stores(topic.bucket());
+        for store in stores.chunks(1) {
+            let until = deadline.min(Instant::now() + ctx.process.failure_timeout());
+            if let Ok(mut response) = self.peers.call(store, store_service::FIND_KEY, &request, until).await
+                && let Some(found) = response.results.pop()
+            {
+                return Ok((topic.partition(), found.with_values));
+            }
+        }
+        let problem = format!(
+            "no replica could search partition {} for the deleted keys; retry",
+            topic.partition().get()
+        );
+        Err(unavailable(reason::UNREACHABLE, problem))
+    }
+}
