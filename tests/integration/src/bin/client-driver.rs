@@ -64,6 +64,14 @@ impl Driver {
                 let page = self.client.read(&self.topic, number(step, "start"), 1, READ_WAIT).await?;
                 Ok(payload(page.messages.first()).into())
             }
+            "table" => {
+                let table = self.client.table(&self.topic).await?;
+                table.caught_up().await?;
+                let entry = |(key, value): (Bytes, Bytes)| {
+                    json!([String::from_utf8_lossy(&key), String::from_utf8_lossy(&value)])
+                };
+                Ok(table.snapshot().into_iter().map(entry).collect())
+            }
             "newest_id" => Ok(self.client.topic(&self.topic).await?.watermark.into()),
             "seek" => {
                 let to = StartAt::MessageId(number(step, "to")).start(0);
