@@ -23,6 +23,7 @@ mod compression;
 mod records;
 mod rewrite;
 mod selection;
+mod stopped;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX}
 
 pub use self::records::{Record, Records};
 pub use self::selection::{empty_batch, header_timestamp_ms};
+pub use self::stopped::StoppedBatches;
 pub use self::summary::Summary;
 use crate::content;
 use crate::v1::{Compression, Message};

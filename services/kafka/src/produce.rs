@@ -2,7 +2,7 @@
 //!
 //! A batch must not overtake an earlier one that the client will retry. After such an error, the connection stores nothing
 //! more in that partition, because it cannot tell a retry from a later batch that was already on its way. It closes
-//! instead, and the client resends its batches in order.
+//! instead, and the client resends its batches in order. Any other error stops only its producer; see [`StoppedBatches`].
 
 mod batch;
 mod slow;
@@ -10,7 +10,6 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use futures::stream::FuturesOrdered;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
-use trunkline_api::batch::Summary;
+use trunkline_api::batch::{StoppedBatches, Summary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{PushResult, PushStreamRequest};
 use trunkline_kafka_wire::messages::{
@@ -29,6 +28,7 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::ConnectionState;
 use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
+use trunkline_types::{ProducerId, ProducerSeq};
 
 use self::batch::Destination;
 use self::slow::Detector;
@@ -41,8 +41,6 @@ use crate::topics::Topics;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The base offset of a batch that has none yet. Clients add each record's position to it, so -1 would not stay negative.
 const UNKNOWN_OFFSET: i64 = -(1 << 40);
-/// Once this many partitions of a connection are stopped, all are.
-const STOPPED_MAX: usize = 1_024;
 /// Maximum number of topics that one request looks up at once.
 const LOOKUPS_MAX: usize = 16;
 
@@ -66,8 +64,7 @@ pub(crate) struct Producer {
 struct State {
     /// Completes when the latest request has passed its batches to the stream.
     last_turn: Option<oneshot::Receiver<()>>,
-    /// The topics and partitions in which this connection stores nothing more.
-    stopped: BTreeSet<(String, i32)>,
+    stopped: StoppedBatches,
     must_close: bool,
     detector: Detector,
 }
@@ -81,11 +78,23 @@ struct Entry {
     summary: Option<Summary>,
 }
 
+impl Entry {
+    /// Returns the deduplication key of the first record, if the producer is idempotent.
+    fn first(self) -> Option<ProducerSeq> {
+        self.summary.filter(|summary| summary.producer_id >= 0).map(|summary| ProducerSeq {
+            // Each epoch is another producer, because its numbers start again.
+            producer: ProducerId::of_kafka(summary.producer_id, summary.producer_epoch),
+            // The push server rejects 0.
+            sequence: u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1),
+        })
+    }
+}
+
 impl Producer {
     pub(crate) fn new(slow: Arc<SlowProducers>) -> Self {
         let state = State {
             last_turn: None,
-            stopped: BTreeSet::new(),
+            stopped: StoppedBatches::default(),
             must_close: false,
             detector: Detector::new(slow),
         };
@@ -172,7 +181,7 @@ impl Producer {
                 let entry = Entry { partition: index, bytes: records.len(), summary: Summary::of(&records) };
                 let push = destination.clone().and_then(|to| to.request(call, &name, acks, entry, records));
                 let result = match push {
-                    Ok(push) => within(call, deadline, self.send(call, index, push)).await,
+                    Ok(push) => within(call, deadline, self.send(call, entry, push)).await,
                     Err(failure) => Err(failure),
                 };
                 let result = result.map_err(|failure| match &destination {
@@ -237,10 +246,10 @@ impl Producer {
     async fn send(
         &self,
         call: &Call,
-        partition: i32,
+        entry: Entry,
         push: PushStreamRequest,
     ) -> Result<PendingResult, Status> {
-        if self.state().is_stopped(&push.topic, partition) {
+        if !self.state().stopped.admit(&push.topic, entry.partition.cast_unsigned(), entry.first()) {
             let message = "an earlier batch of this partition has failed; retry on a new connection";
             return Err(status::not_stored(&status::unavailable(reason::ORDER_NOT_KEPT, message)));
         }
@@ -253,29 +262,21 @@ impl Producer {
 }
 
 impl State {
-    fn is_stopped(&self, topic: &str, partition: i32) -> bool {
-        !self.stopped.is_empty()
-            && (self.stopped.len() >= STOPPED_MAX || self.stopped.contains(&(topic.to_owned(), partition)))
-    }
-
-    /// Stops the partition if the client may retry the batch.
+    /// Stops the batches that must not follow a failed one.
     fn on_failure(&mut self, topic: &str, entry: Entry, code: ErrorCode) {
-        let idempotent = entry.summary.filter(|summary| summary.producer_id >= 0);
-        let stops = match code {
-            ErrorCode::NOT_LEADER_OR_FOLLOWER
-            | ErrorCode::NOT_ENOUGH_REPLICAS
-            | ErrorCode::REQUEST_TIMED_OUT => {
-                self.must_close = true;
-                true
-            }
-            // As in Kafka, the connection stays open after these errors, and only an idempotent producer keeps its order.
-            ErrorCode::UNKNOWN_TOPIC_OR_PARTITION | ErrorCode::CORRUPT_MESSAGE => idempotent.is_some(),
-            // The Java client splits the batch, and sends the parts.
-            ErrorCode::MESSAGE_TOO_LARGE => idempotent.is_some_and(|summary| summary.count > 1),
-            _ => false,
-        };
-        if stops && topic.len() <= NAME_BYTES_MAX && self.stopped.len() < STOPPED_MAX {
-            self.stopped.insert((topic.to_owned(), entry.partition));
+        // As in Kafka, the connection stays open after any other error, and only an idempotent producer keeps its order.
+        let closes = matches!(
+            code,
+            ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::NOT_ENOUGH_REPLICAS | ErrorCode::REQUEST_TIMED_OUT
+        );
+        self.must_close |= closes;
+        if topic.len() > NAME_BYTES_MAX {
+            return;
+        }
+        if closes {
+            self.stopped.stop_partition(topic, entry.partition.cast_unsigned());
+        } else {
+            self.stopped.stop_producer(topic, entry.partition.cast_unsigned(), entry.first());
         }
     }
 }

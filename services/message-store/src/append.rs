@@ -36,7 +36,7 @@ use self::delays::Delays;
 use self::foreign::ForeignWrites;
 use self::input::AppendInput;
 use self::spans::PushSpans;
-use self::stopped::{Flow, StoppedFlows};
+use self::stopped::{Flow, StoppedFlows, producer_flow};
 use self::wan_linger::WanLinger;
 use crate::blobs::Blobs;
 use crate::convert;
@@ -202,10 +202,12 @@ impl Coordinator {
         for append in batches {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
             let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
-            let flow = Flow::of(&append);
+            let (flow, of_producer) = (Flow::of(&append), producer_flow(&append));
             if let Err(rejection) = self.append_one(store, blobs, push, append, span.as_ref(), now) {
                 if let Some(open) = self.streams.get_mut(&stream) {
-                    open.stopped.record(flow, &rejection);
+                    if !open.stopped.record_producer(of_producer, &rejection) {
+                        open.stopped.record(flow);
+                    }
                     if open.stopped.is_full() {
                         self.streams.remove(&stream);
                     }
@@ -246,6 +248,7 @@ impl Coordinator {
         }
         if let Some(open) = self.streams.get_mut(&push.stream) {
             open.stopped.check(Flow::of(&append))?;
+            open.stopped.check_producer(producer_flow(&append))?;
             // A batch that is acknowledged without an ID can be overtaken anyway, from another stream.
             if matches!(level, Some(AppendStage::Ordered | AppendStage::Everywhere)) {
                 open.stopped.keep_in_one_log(Flow::of(&append))?;

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushStreamRequest};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_rpc::ConnectionState;
-use trunkline_types::ProducerId;
 
 use super::Entry;
 use crate::call::Call;
@@ -50,9 +49,10 @@ impl Destination {
         call: &Call,
         topic: &str,
         acks: i16,
-        Entry { partition, bytes, summary }: Entry,
+        entry: Entry,
         records: Bytes,
     ) -> Result<PushStreamRequest, Failure> {
+        let Entry { partition, bytes, summary } = entry;
         let partition = u32::try_from(partition)
             .map_err(|_| Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the partition is negative"))?;
         if summary.is_some_and(|summary| summary.is_transactional) {
@@ -74,12 +74,9 @@ impl Destination {
             rules: Some(self.rules),
             ..Default::default()
         };
-        if let Some(summary) = summary.filter(|summary| summary.producer_id >= 0) {
-            // Each epoch is another producer, because its numbers start again.
-            batch.producer_id =
-                ProducerId::of_kafka(summary.producer_id, summary.producer_epoch).0.to_vec().into();
-            // The push server rejects 0.
-            batch.producer_sequence = u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1);
+        if let Some(first) = entry.first() {
+            batch.producer_id = first.producer.0.to_vec().into();
+            batch.producer_sequence = first.sequence;
             batch.sequence_wraps = true;
         }
         let level = if (acks == 0 && !self.fenced) || self.local_acks {

@@ -7,7 +7,6 @@ use trunkline_api::v1::{
     AckLevel, BatchRules, Compression, Message, PushStreamResponse, PushStreamResult, push_service,
 };
 use trunkline_rpc::{ConnectionState, Router};
-use trunkline_types::ProducerId;
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use super::*;
@@ -319,11 +318,11 @@ async fn missing_partition_is_reported_each_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batch_that_the_client_will_split_is_not_overtaken() {
+async fn batch_behind_a_rejected_one_is_not_sent() {
     let fixture = Fixture::new();
     let requests = [
-        with_records("t", idempotent(&records(2, 500), 0, 0)),
-        with_records("t", idempotent(&records(1, 1), 0, 2)),
+        with_records("local", idempotent(&records(1, 500), 0, 0)),
+        with_records("local", idempotent(&records(1, 1), 0, 1)),
         request("other"),
     ];
     let results = join_all(requests.map(|request| fixture.produce(request))).await;

@@ -1,12 +1,13 @@
-//! Keeps a batch from overtaking a rejected one that its client will retry, or one in the backlog of an outage. See
+//! Keeps a batch from overtaking a rejected one, or one in the backlog of an outage. See
 //! `TaggedBatch.rejects_following` and `TaggedBatch.fenced`.
 //!
 //! The network side and the worker of an Append stream each remember their own rejections, because each sees the batches
 //! in order, but at another time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use trunkline_types::{Bucket, TopicId};
+use trunkline_types::{Bucket, ProducerId, TopicId};
+use trunkline_wire::convert::producer;
 use trunkline_wire::internal::TaggedBatch;
 
 use crate::error::StoreError;
@@ -14,6 +15,9 @@ use crate::error::StoreError;
 const FLOWS_MAX: usize = 1 << 16;
 /// Maximum number of stopped fenced flows that are remembered one by one.
 const FENCED_FLOWS_MAX: usize = 1 << 14;
+/// Maximum number of producers that are stopped at a limit. The oldest is forgotten, because its push server stops it as soon
+/// as it has the rejection.
+const LIMITED_MAX: usize = 1 << 14;
 
 /// The batches that one client stream sends to one topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +42,12 @@ impl Flow {
     }
 }
 
+/// Returns the flow and the producer of a batch that has both. Returns `None` for a fenced batch, whose whole flow stops.
+pub(super) fn producer_flow(append: &TaggedBatch) -> Option<(Flow, ProducerId)> {
+    let flow = Flow::of(append).filter(|flow| !flow.is_fenced)?;
+    Some((flow, producer(&append.batch.as_ref()?.producers.first()?.producer_id).ok()?))
+}
+
 /// The flows of one Append stream whose further batches are rejected.
 #[derive(Debug, Default)]
 pub(super) struct StoppedFlows {
@@ -46,6 +56,10 @@ pub(super) struct StoppedFlows {
     fenced: BTreeSet<Flow>,
     /// All fenced flows up to this `push_stream` count as stopped. The push server continues those with a new number.
     fenced_up_to: Option<u64>,
+    /// The producers that have reached a limit. Any client can cause that, so they must not count towards [`FLOWS_MAX`].
+    limited: BTreeSet<(Flow, ProducerId)>,
+    /// The same, oldest first.
+    limited_order: VecDeque<(Flow, ProducerId)>,
     /// For each bucket, the highest `push_stream` that must stay in one log.
     newest: BTreeMap<Bucket, u64>,
     /// The value of `newest` when the bucket's last log ended.
@@ -81,11 +95,33 @@ impl StoppedFlows {
         self.ended.extend(self.newest.get(&bucket).map(|newest| (bucket, *newest)));
     }
 
-    /// Stops the flow if a retry can cure `error`.
-    pub(super) fn record(&mut self, flow: Option<Flow>, error: &StoreError) {
-        if !matches!(error, StoreError::Invalid(..) | StoreError::Malformed(_) | StoreError::ProducerLimit(_))
-            && let Some(flow) = flow
+    /// Fails if an earlier batch of this [`producer_flow`] has exceeded a limit on producers.
+    pub(super) fn check_producer(&self, flow: Option<(Flow, ProducerId)>) -> Result<(), StoreError> {
+        if flow.is_some_and(|flow| self.limited.contains(&flow)) {
+            Err(StoreError::FollowsRejected)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Stops a [`producer_flow`] if `error` is a limit on producers. Returns whether it is stopped.
+    pub(super) fn record_producer(&mut self, flow: Option<(Flow, ProducerId)>, error: &StoreError) -> bool {
+        if let (Some(flow), StoreError::ProducerLimit(_)) = (flow, error)
+            && self.limited.insert(flow)
         {
+            self.limited_order.push_back(flow);
+            if self.limited.len() > LIMITED_MAX
+                && let Some(oldest) = self.limited_order.pop_front()
+            {
+                self.limited.remove(&oldest);
+            }
+        }
+        self.check_producer(flow).is_err()
+    }
+
+    /// Stops the flow of a rejected batch.
+    pub(super) fn record(&mut self, flow: Option<Flow>) {
+        if let Some(flow) = flow {
             self.stop(flow);
         }
     }
@@ -108,6 +144,7 @@ impl StoppedFlows {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_ordering::store::ProducerLimitError;
     use trunkline_wire::internal::StoredBatch;
 
     use super::*;
@@ -118,14 +155,26 @@ mod tests {
     }
 
     #[test]
-    fn only_a_curable_rejection_stops_its_own_flow() {
+    fn rejection_stops_only_its_own_flow() {
         let mut stopped = StoppedFlows::default();
-        stopped.record(flow(1, 1, true), &StoreError::DiskFull);
-        stopped.record(flow(1, 2, true), &StoreError::Invalid("batch", "is wrong"));
-        stopped.record(flow(2, 1, false), &StoreError::DiskFull);
+        stopped.record(flow(1, 1, true));
+        stopped.record(flow(2, 1, false));
         let accepted =
             [(1, 1), (1, 2), (2, 1)].map(|(stream, topic)| stopped.check(flow(stream, topic, true)).is_ok());
         assert_eq!(accepted, [false, true, true]);
+    }
+
+    #[test]
+    fn limit_stops_only_its_producer_and_the_oldest_is_forgotten() {
+        let (mut stopped, limit) =
+            (StoppedFlows::default(), StoreError::ProducerLimit(ProducerLimitError::Ranges));
+        let of = |push_stream: u64, id: u8| flow(push_stream, 1, true).zip(Some(ProducerId([id; 16])));
+        assert!((0..=LIMITED_MAX as u64).all(|number| stopped.record_producer(of(number, 1), &limit)));
+        assert!(!stopped.record_producer(of(1, 2), &StoreError::DiskFull));
+        assert_eq!(
+            [of(0, 1), of(1, 1), of(1, 2)].map(|flow| stopped.check_producer(flow).is_ok()),
+            [true, false, true]
+        );
     }
 
     #[test]

@@ -84,6 +84,7 @@ async fn admit(
         let is_valid = append.batch.as_ref().map_or(append.barrier.is_some(), |batch| batch.verify().is_ok());
         if !is_valid {
             let error = StoreError::Invalid("batch.checksum", "does not match the records");
+            stopped.record(Flow::of(append));
             rejected.push(rejection(append, &not_stored(error)));
         }
         is_valid
@@ -101,7 +102,7 @@ async fn admit(
         }
         Ok(_) => {}
         Err(error) => {
-            batches.iter().for_each(|append| stopped.record(Flow::of(append), &error));
+            batches.iter().for_each(|append| stopped.record(Flow::of(append)));
             let status = not_stored(error);
             rejected.extend(batches.iter().map(|append| rejection(append, &status)));
         }

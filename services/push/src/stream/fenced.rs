@@ -201,6 +201,8 @@ impl FencedSender<'_> {
             AppendOutcome::Lost => Some(PushError::CoordinatorLost),
             _ => None,
         };
+        // The store has rejected the whole batches behind this one too, and they must not be sent again.
+        let stops_following = batch.append.rejects_following && error.is_some();
         let error = error.filter(PushError::depends_on_store);
         // A store that has stopped the flow can still be the right one.
         if let Some(error) = error.as_ref().filter(|error| !follows_failure(error)) {
@@ -209,7 +211,7 @@ impl FencedSender<'_> {
         let (is_complete, has_failed) = (attempt.remaining == 0, error.is_some());
         let failure = error.and_then(|error| curable(error, attempt.is_redirected));
         let flow = self.flows.get_mut(&partition).expect("each batch has a flow");
-        let must_stop = has_failed && failure.is_none();
+        let must_stop = (has_failed || stops_following) && failure.is_none();
         if failure.is_some() {
             (batch.failure, flow.route) = (failure, None);
         } else {

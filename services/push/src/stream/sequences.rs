@@ -7,11 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 use lru::LruCache;
 use tokio::time::Instant;
-use trunkline_api::status::invalid;
+use trunkline_api::status::{invalid, reason, unavailable};
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::{ProducerId, ProducerOwner, TopicId};
 
@@ -24,7 +25,7 @@ const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 const GAPS_MAX: usize = 262_144;
 
 /// A partition, and a producer's ID as the stores see it.
-type Key = (TopicId, ProducerId);
+pub(super) type Key = (TopicId, ProducerId);
 
 /// For each producer of one stream, the sequence number that follows its last batch.
 #[derive(Debug)]
@@ -100,6 +101,31 @@ impl Gaps {
             by_owner.retain(|_, entries| !entries.is_empty());
         }
         last == Some(sequence)
+    }
+}
+
+/// Returns whether all these full numbers have IDs (`true`), or none (`false`).
+///
+/// # Errors
+/// A retryable error if only some have, or if this datacenter `is_cut_off` and may therefore hold them without IDs.
+pub(super) async fn are_ordered(
+    ctx: &PushContext,
+    key: Key,
+    numbers: Range<u64>,
+    is_cut_off: bool,
+    deadline: Instant,
+) -> Result<bool, PushError> {
+    let lookup = ctx.topics.client().find_with_producer(key.0, key.1, deadline);
+    let ranges = Box::pin(lookup).await.map_err(LookupError::Failed)?.producer_sequences;
+    let overlaps =
+        ranges.iter().map(|range| range.to.min(numbers.end).saturating_sub(range.from.max(numbers.start)));
+    match overlaps.sum::<u64>() {
+        0 if !is_cut_off => Ok(false),
+        ordered if ordered == numbers.end - numbers.start => Ok(true),
+        _ => {
+            let message = "the storage quota is full, and an earlier attempt may have stored these records; retry later";
+            Err(LookupError::Failed(unavailable(reason::REFUSED, message)).into())
+        }
     }
 }
 

@@ -1,29 +1,26 @@
-//! The state of a stream with `whole_batches`: one result per batch, and no batch after one that will be retried.
+//! The state of a stream with `whole_batches`: one result per batch, and no batch behind a failed one.
 //!
 //! This module stops the batches that have not been sent yet. The coordinator stops those that are on their way, because
 //! they have `TaggedBatch.rejects_following`.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use trunkline_api::Code;
-use trunkline_api::status::metadata_of;
+use trunkline_api::batch::StoppedBatches;
 use trunkline_api::v1::EncodedBatch;
 use trunkline_cluster::topics::LookupError;
-use trunkline_types::TopicName;
+use trunkline_types::{ProducerSeq, TopicName};
+use trunkline_wire::convert::producer;
 
 use crate::error::{PushError, Rejection};
 use crate::progress::MessageResult;
 
-/// Once this many partitions of a stream are stopped, all are.
-const STOPPED_MAX: usize = 1_024;
-
-/// The partitions in which a stream's later batches are rejected, to keep their order. Clones share the set.
+/// The [`StoppedBatches`] of a stream. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StoppedPartitions(Arc<Mutex<BTreeSet<(TopicName, u32)>>>);
+pub(super) struct StoppedPartitions(Arc<Mutex<StoppedBatches>>);
 
 impl StoppedPartitions {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<(TopicName, u32)>> {
+    fn lock(&self) -> MutexGuard<'_, StoppedBatches> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -31,8 +28,10 @@ impl StoppedPartitions {
 /// One batch of such a stream, from its arrival to its result.
 #[derive(Clone, Debug)]
 pub(super) struct WholeBatch {
-    partition: (TopicName, u32),
-    has_producer: bool,
+    topic: TopicName,
+    partition: u32,
+    /// The deduplication key of the first message, as the client has sent it.
+    first: Option<ProducerSeq>,
     stopped: StoppedPartitions,
     /// The value of `PushResult.push_time_ms`.
     pub(super) push_time_ms: u64,
@@ -42,45 +41,36 @@ pub(super) struct WholeBatch {
 
 impl WholeBatch {
     pub(super) fn new(topic: TopicName, batch: &EncodedBatch, stopped: StoppedPartitions) -> Self {
-        let (partition, has_producer) =
-            ((topic, batch.partition.unwrap_or(0)), !batch.producer_id.is_empty());
-        Self { partition, has_producer, stopped, push_time_ms: 0, result: MessageResult::default() }
+        let (partition, sequence) = (batch.partition.unwrap_or(0), batch.producer_sequence);
+        let first = producer(&batch.producer_id).ok().map(|producer| ProducerSeq { producer, sequence });
+        Self { topic, partition, first, stopped, push_time_ms: 0, result: MessageResult::default() }
     }
 
-    /// Returns whether this batch could overtake a failed one.
+    /// Returns whether this batch is behind a failed one. See [`StoppedBatches::admit`].
     pub(super) fn is_stopped(&self) -> bool {
-        let stopped = self.stopped.lock();
-        stopped.len() >= STOPPED_MAX || stopped.contains(&self.partition)
+        !self.stopped.lock().admit(self.topic.as_str(), self.partition, self.first)
     }
 
-    /// Stops the partition if the client may retry after `error`.
+    /// Stops the partition if the client may retry after `error`, and otherwise the batch's producer.
     pub(super) fn fail(&self, error: &PushError) {
-        let stops = match error {
-            PushError::Denied(_)
-            | PushError::StorageFull(_)
-            | PushError::Rejected(Rejection::ProducerLimit, _) => false,
+        match error {
             // The ack level is too low, because the gateway had not learned that the topic is compacted.
-            PushError::Invalid(status) if status.code() == Code::FailedPrecondition => true,
-            // Kafka's clients also retry these, or split the batch. Only an idempotent producer expects order then.
-            PushError::Invalid(status) => {
-                self.has_producer
-                    && matches!(metadata_of(status, "problem").as_deref(), Some("corrupt" | "size"))
-            }
-            PushError::WrongPartition(_)
+            PushError::Invalid(status) if status.code() == Code::FailedPrecondition => self.stop(),
+            PushError::Invalid(_)
+            | PushError::Denied(_)
+            | PushError::StorageFull(_)
+            | PushError::WrongPartition(_)
             | PushError::Topic(LookupError::NotFound(_))
             | PushError::TopicDeleted
-            | PushError::Rejected(Rejection::TopicDeleted, _) => self.has_producer,
-            _ => true,
-        };
-        if stops {
-            self.stop();
+            | PushError::Rejected(Rejection::TopicDeleted | Rejection::ProducerLimit, _) => {
+                self.stopped.lock().stop_producer(self.topic.as_str(), self.partition, self.first);
+            }
+            _ => self.stop(),
         }
     }
 
     pub(super) fn stop(&self) {
-        if !self.is_stopped() {
-            self.stopped.lock().insert(self.partition.clone());
-        }
+        self.stopped.lock().stop_partition(self.topic.as_str(), self.partition);
     }
 
     /// Adds the result of a range of messages that starts at `offset`.

@@ -7,7 +7,7 @@ use trunkline_api::v1::{BatchRules, Compression, EncodedBatch, PushResult, PushS
 use trunkline_rpc::{CallContext, Caller};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::policy;
-use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
+use trunkline_types::access::{AccessPolicy, Permission, PrefixQuota, PrincipalQuota};
 use trunkline_wire::internal::ResolveResponse;
 
 use super::streaming::{Stream, open, request, results};
@@ -106,6 +106,24 @@ async fn rejected_batch_is_not_overtaken() {
     push(&mut stream, "other", produced(1, 1)).await.unwrap();
     assert_eq!(push(&mut open(&cluster).await, "orders", produced(1, 1)).await.unwrap().message_id, 1);
     assert!(store.appends().last().unwrap().rejects_following);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_quota_accepts_a_retry_and_stops_the_batch_behind_a_new_one() {
+    let cluster = Cluster::start().await;
+    let original = ResolveResponse { sequenced: true, duplicate: true, message_id: 1, ..Default::default() };
+    cluster.stores.iter().for_each(|store| store.set_resolve_response(original));
+    let mut stream = open(&cluster).await;
+    push(&mut stream, "orders", produced(1, 2)).await.unwrap();
+    let quota = PrefixQuota { stored_bytes: Some(1), ..PrefixQuota::default() };
+    let prefix_quotas = [("orders".parse().unwrap(), quota)].into();
+    cluster.server.set_policy(AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(push(&mut stream, "orders", produced(1, 2)).await.unwrap().duplicate);
+    for (sequence, expected) in [(3, reason::QUOTA_EXCEEDED), (4, reason::ORDER_NOT_KEPT)] {
+        let error = push(&mut stream, "orders", produced(sequence, 1)).await.unwrap_err();
+        assert_eq!(reason_of(&error).as_deref(), Some(expected));
+    }
 }
 
 #[tokio::test(start_paused = true)]

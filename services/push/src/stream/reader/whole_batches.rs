@@ -1,8 +1,11 @@
 //! Reads the requests of a stream with `whole_batches`.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, EncodedBatch, Message, PayloadChunk, PushStreamRequest};
+use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
@@ -13,18 +16,21 @@ use crate::admission::Owner;
 use crate::batch::{CheckedBatch, Encoder, PushTime};
 use crate::error::PushError;
 use crate::partitions::{Chooser, Part, Target, partition_id};
-use crate::stream::sequences::Sequences;
+use crate::stream::sequences::{Key, Sequences, are_ordered};
 use crate::stream::submitter::Submission;
 use crate::stream::whole::{StoppedPartitions, WholeBatch};
 use crate::validate;
 
 /// Announced batches wait for the rate quota after this many uncompressed bytes, because their sizes do not bound that number.
 const ANNOUNCED_BYTES_MAX: usize = 64 << 20;
+/// The time in which the batches of a client's previous stream normally get their IDs.
+const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// The state that such a stream needs besides that of its [`Reader`].
 pub(super) struct WholeBatchReader {
     sequences: Sequences,
     stopped: StoppedPartitions,
+    opened_at: Instant,
     /// The sizes that were charged in advance for the next batches.
     announced: std::vec::IntoIter<u64>,
     /// The uncompressed bytes of the batches since the last announcement. An invalid batch counts as the largest.
@@ -38,6 +44,8 @@ struct Admitted<'a> {
     /// The batch's only record, if it is large.
     large: Option<Message>,
     now: PushTime,
+    /// The producer and the first full sequence number, with `sequence_wraps`.
+    first: Option<(Key, u64)>,
 }
 
 impl WholeBatchReader {
@@ -45,6 +53,7 @@ impl WholeBatchReader {
         Self {
             sequences: Sequences::new(),
             stopped: StoppedPartitions::default(),
+            opened_at: Instant::now(),
             announced: Vec::new().into_iter(),
             announced_bytes: 0,
         }
@@ -68,7 +77,7 @@ impl WholeBatchReader {
         let whole = WholeBatch::new(name.clone(), &batch, self.stopped.clone());
         let target = Target { name, require_topic: request.require_topic, partition_max: batch.partition };
         match self.admit(reader, &target, batch, &whole).await {
-            Ok(admitted) => submit(reader, admitted).await,
+            Ok(admitted) => submit(reader, admitted, self.opened_at).await,
             Err(error @ (PushError::OrderNotKept { .. } | PushError::StreamDrained { .. })) => Err(error),
             Err(error) => {
                 whole.fail(&error);
@@ -153,13 +162,18 @@ impl WholeBatchReader {
             submission.parts.push(Part::of_one_batch(partition, checked.members(reader.next)));
             submission.uncompressed_bytes = checked.uncompressed_bytes();
             reader.next += 1;
-            return Ok(Admitted { submission, checked, large, now });
+            let first = key.map(|key| (key, batch.producer_sequence));
+            return Ok(Admitted { submission, checked, large, now, first });
         }
     }
 }
 
-async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(), PushError> {
-    let Admitted { mut submission, checked, large, now } = admitted;
+async fn submit<'a>(
+    reader: &mut Reader<'a>,
+    admitted: Admitted<'a>,
+    opened_at: Instant,
+) -> Result<(), PushError> {
+    let Admitted { mut submission, checked, large, now, first } = admitted;
     let (ctx, topic) = (reader.ctx, submission.topic);
     let to_store = large
         .as_ref()
@@ -170,9 +184,27 @@ async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(
         }
         None => Ok(()),
     });
-    let allowed = valid
+    let mut allowed = valid
         .map_err(PushError::Invalid)
         .and_then(|()| ctx.storage.admit(&submission.name, topic.id, [to_store]).map_err(PushError::from));
+    // A retry whose original has filled the quota must not be reported as rejected.
+    if let (Err(PushError::StorageFull(_)), Some((key, from))) = (&allowed, first) {
+        sleep_until(opened_at + SETTLING_TIME).await;
+        let (numbers, is_cut_off) =
+            (from..from + checked.count() as u64, ctx.topics.client().is_cut_off(&submission.name));
+        match are_ordered(ctx, key, numbers, is_cut_off, submission.deadline).await {
+            Ok(false) => {}
+            // A duplicate stays on the disks until it is purged, so it uses the bounded room for tombstones, or is retried.
+            Ok(true) => {
+                let duplicate = NewMessage { is_tombstone: true, ..to_store };
+                allowed = ctx
+                    .storage
+                    .admit(&submission.name, topic.id, [duplicate])
+                    .map_err(|_| PushError::RejectedToKeepOrder);
+            }
+            Err(error) => allowed = Err(error),
+        }
+    }
     if let Err(error) = allowed {
         ctx.metrics.record_error(&error.clone().into());
         reader.submitter.reject(&submission, &error).await;
