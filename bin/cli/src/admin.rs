@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
-use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::retry::{ErrorClass, FailedAttempts, classify};
 use trunkline_api::status::is_wrong_address;
 use trunkline_client::Status;
 use trunkline_client::status::is_connect_failure;
@@ -205,11 +205,11 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
 ) -> Result<(usize, A), Status> {
     let mut last_error =
         Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
-    let mut outdated = None;
+    let (mut outdated, mut failed) = (None, FailedAttempts::default());
     for (index, address) in addresses.iter().enumerate() {
         let peer = Peer::new(address.trim(), TrafficClass::Calls);
         let options = CallOptions::until(Instant::now() + timeout);
-        match network.call(&peer, method, request, options).await {
+        match network.call(&peer, method, request, options).await.inspect_err(|error| failed.record(error)) {
             Ok(response) if is_current(&response) => return Ok((index, response)),
             Ok(response) => outdated = outdated.or(Some((index, response))),
             Err(error) if is_local_fault(&error) => {
@@ -217,10 +217,10 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
                     last_error = error;
                 }
             }
-            Err(error) => return outdated.ok_or(error),
+            Err(error) => return outdated.ok_or_else(|| failed.into_error(method.path(), error)),
         }
     }
-    outdated.ok_or(last_error)
+    outdated.ok_or_else(|| failed.into_error(method.path(), last_error))
 }
 
 /// Ranks the errors of several addresses. A node that has responded explains more than an address at which nothing

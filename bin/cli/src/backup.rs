@@ -213,6 +213,30 @@ fn progress(context: &Context) -> impl Fn(Progress) + use<> {
     }
 }
 
+/// Like [`progress`], and sets `has_begun` when a restore or an import starts to change the cluster.
+fn restore_progress<'a>(context: &Context, has_begun: &'a Cell<bool>) -> impl Fn(Progress) + use<'a> {
+    let draw = progress(context);
+    move |event| {
+        has_begun.set(has_begun.get() || matches!(event, Progress::Stage { stage: Stage::Restore, .. }));
+        draw(event);
+    }
+}
+
+/// Converts the error of a restore or an import, and names what that may have left behind.
+fn restore_failure(error: Error, has_begun: bool, has_policy: bool) -> Failure {
+    if !has_begun || matches!(error, Error::TopicExists(_) | Error::TopicChanged(_)) {
+        return error.into();
+    }
+    let policy = if has_policy { " The access policy may have been added." } else { "" };
+    let hint = format!(
+        "Any topic that this command has left incomplete is unavailable until you repeat it, or delete that topic.{policy}"
+    );
+    match Failure::from(error) {
+        Failure::Failed(problem) => Failure::Failed(format!("{problem}\n{hint}")),
+        failure => failure.with_hint(&hint),
+    }
+}
+
 fn state(missing: &[Gap]) -> &'static str {
     if missing.is_empty() { "complete" } else { "incomplete" }
 }
@@ -347,7 +371,11 @@ async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure
         rate: args.rate,
         dry_run: args.dry_run,
     };
-    let report = trunkline_backup::restore(&cluster, &location, &options, &progress(context)).await?;
+    let has_begun = Cell::new(false);
+    let report =
+        trunkline_backup::restore(&cluster, &location, &options, &restore_progress(context, &has_begun))
+            .await;
+    let report = report.map_err(|error| restore_failure(error, has_begun.get(), has_policy))?;
     let printed = print_restore(context, args.dry_run, has_policy, &report);
     note_omissions(context, &report);
     // Next to the original topic, its global names are expected to be taken.
@@ -553,7 +581,13 @@ async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
             args.confirm.ask(context, &format!("This deletes {} for good.", describe_prune(&planned)))?;
         }
     }
-    let report = trunkline_backup::prune(&location, &options(args.dry_run)).await?;
+    let report =
+        trunkline_backup::prune(&location, &options(args.dry_run)).await.map_err(|error| match error {
+            Error::Store(_) if !args.dry_run => Failure::Failed(format!(
+                "{error}; backups may have been removed, so repeat the command to delete their data"
+            )),
+            error => error.into(),
+        })?;
     context.out.print(
         &PruneLine { report, dry_run: args.dry_run },
         |PruneLine { report, dry_run }, out| {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 
-use crate::status::{reason, reason_of, retry_after};
+use crate::status::{is_not_stored, maybe_stored, reason, reason_of, retry_after};
 
 /// A classification of gRPC errors that tells the caller whether to try another server, wait, or give up. The
 /// [module documentation](self) lists the errors of each class.
@@ -73,11 +73,87 @@ pub fn is_unreachable(error: &Status) -> bool {
     matches!(classify(error), ErrorClass::Unreachable | ErrorClass::NoResponse)
 }
 
+/// The first words of the names of the methods that change settings, positions or the cluster, or that delete data.
+const CHANGE_VERBS: [&str; 17] = [
+    "Add",
+    "Cancel",
+    "Change",
+    "Confirm",
+    "Create",
+    "Declare",
+    "Delete",
+    "Finalize",
+    "Grant",
+    "Redrive",
+    "Reset",
+    "Revoke",
+    "Seek",
+    "Set",
+    "Subscribe",
+    "Trim",
+    "Update",
+];
+
+/// The possible effects of a call's failed attempts. The error of the last attempt alone would hide them.
+#[derive(Debug, Default)]
+pub struct FailedAttempts {
+    /// An error with the reason `CHANGE_PENDING`.
+    pending: Option<Status>,
+    is_uncertain: bool,
+}
+
+impl FailedAttempts {
+    /// Records the error of an attempt, including the last one.
+    pub fn record(&mut self, error: &Status) {
+        if reason_of(error).as_deref() == Some(reason::CHANGE_PENDING) {
+            self.pending = Some(error.clone());
+        }
+        self.is_uncertain |=
+            (error.code() == Code::Unavailable || is_unreachable(error)) && !is_not_stored(error);
+    }
+
+    /// Returns the error of the whole call to the method at `path`. That is `error`, unless an attempt may have had an effect.
+    pub fn into_error(self, path: &str, error: Status) -> Status {
+        let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
+        match self.pending {
+            Some(pending) => pending,
+            None if !self.is_uncertain => error,
+            None if CHANGE_VERBS.iter().any(|verb| name.starts_with(verb)) => {
+                let message = format!("{}; the change may still take effect", error.message());
+                maybe_stored(&Status::with_details(error.code(), message, error.details().to_vec().into()))
+            }
+            None => maybe_stored(&error),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::ErrorClass::*;
     use super::*;
     use crate::status::{disk_full, failed_precondition, invalid, overloaded, producer_limit, unavailable};
+
+    #[test]
+    fn last_error_does_not_hide_an_earlier_effect() {
+        let last = overloaded("busy", Duration::ZERO);
+        for (path, first, message, has_no_effect) in [
+            ("/a.B/TrimPartition", unavailable(reason::CHANGE_PENDING, "pending"), "pending", false),
+            (
+                "/a.B/DeleteTopic",
+                Status::deadline_exceeded(""),
+                "busy; the change may still take effect",
+                false,
+            ),
+            ("/a.B/DeleteTopic", last.clone(), "busy", true),
+            ("/a.B/Pop", Status::deadline_exceeded(""), "busy", false),
+        ] {
+            let mut attempts = FailedAttempts::default();
+            attempts.record(&first);
+            attempts.record(&last);
+            let error = attempts.into_error(path, last.clone());
+            assert_eq!((error.message(), is_not_stored(&error)), (message, has_no_effect));
+        }
+    }
 
     #[test]
     fn classification_table() {

@@ -71,8 +71,11 @@ pub mod reason {
     /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
     pub const NO_QUORUM: &str = "NO_QUORUM";
     /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so an empty result could be
-    /// wrong. Use another datacenter. This one still returns the messages that it has.
+    /// wrong, or a push to a compacted topic discarded. Use another datacenter. This one still returns the messages that it has.
     pub const CUT_OFF: &str = "CUT_OFF";
+    /// `UNAVAILABLE`: The change is committed, but has not taken effect everywhere yet. The message names what it waits for.
+    /// It needs no retry, and cannot be cancelled.
+    pub const CHANGE_PENDING: &str = "CHANGE_PENDING";
     /// `UNAVAILABLE`: A push to a compacted topic was discarded, because one through another store came first. Retry in the same
     /// datacenter.
     pub const WRITE_CONFLICT: &str = "WRITE_CONFLICT";

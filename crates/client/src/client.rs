@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::method::Unary;
-use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::retry::{ErrorClass, FailedAttempts, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::trace::TraceContext;
 use trunkline_api::v1::Compression;
@@ -299,7 +299,7 @@ impl Client {
         self.inner.deposit();
         let time_limit = params.deadline.saturating_duration_since(Instant::now());
         let mut attempts = self.new_attempt_counts();
-        let mut server_error = None;
+        let (mut server_error, mut failed) = (None, FailedAttempts::default());
         loop {
             let endpoint = self.select_endpoint(&attempts, params.deadline).await;
             let error = match self.attempt(endpoint, method, request, params).await.and_then(convert) {
@@ -310,6 +310,7 @@ impl Client {
                 params.deadline = Instant::now() + time_limit;
                 continue;
             }
+            failed.record(&error);
             attempts[endpoint] += 1;
             let decision = retry_decision(params.kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {
@@ -318,7 +319,8 @@ impl Client {
                 self.inner.record_failure(endpoint);
             }
             if !self.wait_for_retry(decision, endpoint, &attempts, params.deadline).await {
-                return Err(most_informative_error(server_error, error, params.kind));
+                let error = most_informative_error(server_error, error, params.kind);
+                return Err(failed.into_error(method.path(), error));
             }
             if reason_of(&error).is_some() {
                 server_error = Some(error);

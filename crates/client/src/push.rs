@@ -315,7 +315,6 @@ impl Client {
 
     /// Looks up a pushed message by the receipt that its push returned, and returns the message's current state,
     /// including its ID if it has one. The receipt may come from a push in any datacenter.
-    /// On a compacted topic, `Expired` without an ID does not prove that the push succeeded.
     ///
     /// # Errors
     /// Returns the status of the failed call.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::cause::Cause;
 use trunkline_api::retry::{ErrorClass, classify};
-use trunkline_api::status::{is_not_stored, reason, reason_of, unavailable};
+use trunkline_api::status::{is_not_stored, maybe_stored, reason, reason_of, unavailable};
 use trunkline_api::v1::Message;
 use trunkline_api::{Code, Status};
 use trunkline_channel::{is_tls_failure, is_token_replaced};
@@ -54,6 +54,18 @@ pub(crate) fn mark_maybe_stored(error: &Status) -> Status {
         Some(reason) if error.code() == Code::Unavailable => unavailable(&reason, error.message()),
         _ => Status::new(error.code(), error.message()),
     }
+}
+
+/// Returns the error of an operation of several calls, with the number of messages that the earlier ones have `changed`.
+pub(crate) fn with_progress(error: Status, changed: &str, count: u64) -> Status {
+    if count == 0 {
+        return error;
+    }
+    let message = format!(
+        "{}; messages {changed} before that: {count}; repeat the request for the others",
+        error.message()
+    );
+    maybe_stored(&Status::with_details(error.code(), message, error.details().to_vec().into()))
 }
 
 /// Returns whether a fenced push was discarded. Its retry stays at the endpoint, which now knows the store that has won.

@@ -22,6 +22,7 @@ use trunkline_types::limits::{
 };
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::retry::with_progress;
 
 /// The longest long-poll wait. It leaves time for retries within the 60 s limit of a call.
 const WAIT_MAX: Duration = Duration::from_secs(50);
@@ -333,7 +334,15 @@ impl Client {
         &self,
         request: &RedriveDeadLettersRequest,
     ) -> Result<RedriveDeadLettersResponse, Status> {
-        let (mut request, mut total) = (request.clone(), RedriveDeadLettersResponse::default());
+        self.redrive_more(request.clone(), RedriveDeadLettersResponse::default()).await
+    }
+
+    /// Redrives `request.ids`, and adds the results to `total`.
+    async fn redrive_more(
+        &self,
+        mut request: RedriveDeadLettersRequest,
+        mut total: RedriveDeadLettersResponse,
+    ) -> Result<RedriveDeadLettersResponse, Status> {
         let mut ids = mem::take(&mut request.ids);
         ids.sort_unstable();
         ids.dedup();
@@ -343,7 +352,9 @@ impl Client {
                 // The server may have to copy a large payload, which takes longer than an ordinary call.
                 let (wait, deadline) = (WAIT_MAX, self.deadline(WAIT_MAX));
                 let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
-                let mut response = self.call(pop_service::REDRIVE_DEAD_LETTERS, &request, params).await?;
+                let response = self.call(pop_service::REDRIVE_DEAD_LETTERS, &request, params).await;
+                let mut response = response
+                    .map_err(|error| with_progress(error, "redriven", total.redriven.len() as u64))?;
                 request.ids = mem::take(&mut response.remaining);
                 merge(&mut total, response);
             }
@@ -368,7 +379,8 @@ impl Client {
             ..ListDeadLettersRequest::default()
         };
         loop {
-            let page = self.list_dead_letters(&list).await?;
+            let page = self.list_dead_letters(&list).await;
+            let page = page.map_err(|error| with_progress(error, "redriven", total.redriven.len() as u64))?;
             request.ids.clear();
             for dead_letter in page.dead_letters {
                 let ids = if dead_letter.redriven { &mut total.already_redriven } else { &mut request.ids };
@@ -377,7 +389,7 @@ impl Client {
             // The IDs belong to this topic, even if the subscription's policy changes in the meantime.
             request.dead_letter_topic.clone_from(&page.dead_letter_topic);
             list.dead_letter_topic = page.dead_letter_topic;
-            merge(&mut total, self.redrive_dead_letters(&request).await?);
+            total = self.redrive_more(request.clone(), total).await?;
             if page.next_page_token.is_empty() {
                 return Ok(total);
             }

@@ -15,6 +15,7 @@ use trunkline_types::limits::CANCEL_IDS_MAX;
 use trunkline_types::{Partition, PartitionCount};
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::retry::with_progress;
 
 impl Client {
     /// Returns one page of topics, sorted by name.
@@ -155,7 +156,7 @@ impl Client {
     /// ID that has not expired.
     ///
     /// # Errors
-    /// `OUT_OF_RANGE` if `below` is above the partition's next ID. `DEADLINE_EXCEEDED` while a datacenter lacks some of the
+    /// `OUT_OF_RANGE` if `below` is above the partition's next ID. `CHANGE_PENDING` while a datacenter lacks some of the
     /// messages; they then expire later.
     pub async fn trim_partition(&self, topic: &str, partition: u32, below: u64) -> Result<u64, Status> {
         // In the request, 0 would mean all messages.
@@ -241,7 +242,8 @@ impl Client {
                 delay_ids: chunk.to_vec(),
                 all: false,
             };
-            let response = self.call_idempotent(pop_service::CANCEL_DELAYED_MESSAGES, &request).await?;
+            let response = self.call_idempotent(pop_service::CANCEL_DELAYED_MESSAGES, &request).await;
+            let response = response.map_err(|error| with_progress(error, "cancelled", total.cancelled))?;
             total.cancelled += response.cancelled;
             total.not_waiting.extend(response.not_waiting);
         }

@@ -140,6 +140,27 @@ impl PushContext {
         }
     }
 
+    /// Fails if the push is fenced, and this datacenter stays cut off for a short time. The push would be stranded here, and
+    /// discarded after any write elsewhere (I13). The client can still fail over instead.
+    pub(crate) async fn check_connected(
+        &self,
+        name: &TopicName,
+        topic: &TopicInfo,
+        deadline: Instant,
+    ) -> Result<(), PushError> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        const POLLS_MAX: u32 = 20;
+        let mut polls = 0;
+        while topic.fences_pushes && self.topics.client().is_cut_off(name) {
+            if polls == POLLS_MAX || Instant::now() + POLL_INTERVAL >= deadline {
+                return Err(PushError::CutOff);
+            }
+            sleep(POLL_INTERVAL).await;
+            polls += 1;
+        }
+        Ok(())
+    }
+
     /// Returns the time of a push to `topic` that arrives now.
     pub(crate) fn push_time(&self, topic: TopicId) -> PushTime {
         let wall_ms = self.node.process.wall_clock_ms();

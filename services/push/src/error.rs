@@ -38,6 +38,10 @@ pub(crate) enum PushError {
     StorageFull(#[from] StorageFull),
     #[error("this push server is shutting down")]
     Draining,
+    #[error(
+        "this datacenter is cut off from the others, and cannot write to a compacted topic; use another one"
+    )]
+    CutOff,
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
     Overloaded(AckLevel),
     #[error("the cluster is overloaded (bottleneck: {}); retry later, or push less", .0.bottleneck.as_str())]
@@ -128,6 +132,7 @@ impl PushError {
             | Self::OverQuota(_)
             | Self::StorageFull(_)
             | Self::Draining
+            | Self::CutOff
             | Self::Overloaded(_)
             | Self::Throttled(_)
             | Self::Topic(_)
@@ -161,12 +166,13 @@ impl PushError {
         )
     }
 
-    /// Returns whether a missing permission, a quota, overload or a wrong partition has caused the error. The client will
-    /// send the message again, so no later one of its stream may be stored.
+    /// Returns whether a missing permission, a quota, overload, a wrong partition or an outage has caused the error. The
+    /// client will send the message again, so no later one of its stream may be stored.
     pub(crate) fn stops_stream(&self) -> bool {
         matches!(
             self,
             Self::Denied(_)
+                | Self::CutOff
                 | Self::WrongPartition(_)
                 | Self::OverQuota(_)
                 | Self::Throttled(_)
@@ -205,6 +211,7 @@ impl From<PushError> for Status {
                 with_markable_code(status)
             }
             PushError::PartitionsChanged => unavailable(reason::STALE),
+            PushError::CutOff => unavailable(reason::CUT_OFF),
             PushError::Draining => unavailable(reason::DRAINING),
             // These are already marked as not stored, and must be cheap.
             PushError::Overloaded(_) => return status::overloaded(message, RETRY_AFTER),
@@ -257,7 +264,7 @@ fn describe_progress(reached: AckLevel) -> &'static str {
     match reached {
         AckLevel::Unspecified => "and the message may have been stored",
         AckLevel::None => "the message is in the memory of one store",
-        AckLevel::Local => "the message is stored and will be ordered",
+        AckLevel::Local => "the message is stored, but has no ID yet",
         AckLevel::Ordered | AckLevel::Everywhere => "the message is ordered",
     }
 }

@@ -116,14 +116,21 @@ pub(crate) enum Step {
 pub(crate) struct BatchProgress {
     /// The offsets of the messages that have no result yet, in ascending order.
     pending: Vec<(Range<u32>, MessageProgress)>,
+    is_fenced: bool,
 }
 
 impl BatchProgress {
     /// Starts tracking `count` messages that are appended to `topic`, which can be a delay log. `level` must not be
     /// `UNSPECIFIED`.
-    pub(crate) fn new(cluster: ClusterId, topic: TopicId, count: u32, level: AckLevel) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        topic: TopicId,
+        count: u32,
+        level: AckLevel,
+        is_fenced: bool,
+    ) -> Self {
         let progress = MessageProgress { cluster, topic, level, so_far: MessageResult::default() };
-        Self { pending: vec![(0..count, progress)] }
+        Self { pending: vec![(0..count, progress)], is_fenced }
     }
 
     /// Applies an update. Returns the next action for each of its ranges that had no result yet.
@@ -143,6 +150,12 @@ impl BatchProgress {
 
     /// Completes the remaining messages, because their deadline has passed.
     pub(crate) fn time_out(&mut self) -> Vec<(Range<u32>, MessageResult)> {
+        for (_, progress) in &mut self.pending {
+            // The fence can still discard the message (I13). Clients do not retry one that has a receipt.
+            if self.is_fenced && progress.so_far.reached < AckLevel::Ordered {
+                progress.so_far = MessageResult::default();
+            }
+        }
         self.pending.drain(..).map(|(offsets, progress)| (offsets, progress.timed_out())).collect()
     }
 
@@ -288,7 +301,7 @@ mod tests {
 
     #[test]
     fn parts_of_a_range_keep_their_own_sequences_and_ids() {
-        let mut batch = BatchProgress::new(ClusterId(9), TOPIC, 10, AckLevel::Everywhere);
+        let mut batch = BatchProgress::new(ClusterId(9), TOPIC, 10, AckLevel::Everywhere, false);
         // Returns the offsets, the sequence and the ID of each completed range.
         let mut step = |offsets: Range<u32>, outcome: AppendOutcome| {
             let mut done = Vec::new();

@@ -239,7 +239,10 @@ impl TopicService for TopicHandlers {
         let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
         let partition = partitions::named("partition", Some(request.partition), topic.partition_count())?;
         let id = client.layout().partition_id(TopicId(topic.topic_id), partition);
-        let below = client.request_trim(id, request.below, until).await?;
+        // The end is fixed here, so that a request that has waited in a paused voter cannot trim newer messages.
+        let next_id = found.partitions.get(partition.index()).ok_or_else(missing_topic)?.next_id;
+        let below = if request.below == 0 { next_id } else { request.below };
+        let below = client.request_trim(id, below, until).await?;
         let earliest = stores::await_trim(&self.0.node, client, id, below, until).await?;
         Ok(TrimPartitionResponse { earliest: earliest.0 })
     }

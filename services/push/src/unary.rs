@@ -151,6 +151,7 @@ async fn push_request(
     let topic = target.find(ctx, caller, deadline).await?;
     partitions::check_assumed(assumed_partitions, &topic)?;
     let mut copy_results = CopyResults::default();
+    ctx.check_connected(&target.name, &topic, deadline).await?;
     let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
@@ -376,7 +377,10 @@ impl UnaryPush<'_> {
         let mut in_flight: Vec<(BatchProgress, BatchResults)> = batches
             .iter()
             .map(|batch| {
-                (BatchProgress::new(cluster, batch.destination(topic), batch.count(), level), Vec::new())
+                (
+                    BatchProgress::new(cluster, batch.destination(topic), batch.count(), level, fenced),
+                    Vec::new(),
+                )
             })
             .collect();
         let mut polls: SelectAll<BoxStream<'_, AppendUpdate>> = SelectAll::new();
@@ -492,7 +496,7 @@ mod tests {
             lane: Lane::SMALL,
             ordinal: Ordinal(1),
         };
-        let mut progress = BatchProgress::new(ClusterId(1), topic, 2, AckLevel::Ordered);
+        let mut progress = BatchProgress::new(ClusterId(1), topic, 2, AckLevel::Ordered, false);
         let outcome = AppendOutcome::Stored(log, Sequence(1), false);
         progress.step(&AppendUpdate { batch: 0, offsets: 0..1, outcome, checksum: 0 });
         progress.time_out()

@@ -48,6 +48,7 @@ def send_stale_values(broker, acks=-1):
 
 def check_later_writes_stay(client):
     """Waits until the datacenter of `client` is back, and checks that no stale value follows."""
+    wait_until(lambda: not client.GetTopic().cut_off)
     client.push(put("marker", b""), level=ACK_LEVEL_EVERYWHERE)
     stays(lambda: (value(client, b"changed"), value(client, b"deleted")) == (b"later", None), 2)
 

@@ -1,5 +1,6 @@
 //! `trunkline export` and `trunkline import`: copy a topic to and from JSON Lines.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter};
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use trunkline_backup::{ExportReport, ImportReport};
 use trunkline_types::PartitionedId;
 
 use super::cluster::RemoteCluster;
-use super::{Ids, RestoredLine, progress};
+use super::{Ids, RestoredLine, progress, restore_failure, restore_progress};
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -112,8 +113,11 @@ pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<()
             Failure::Usage("the input is missing; give it with --from, or on standard input".to_owned())
         })?,
     };
+    let has_begun = Cell::new(false);
+    let report =
+        trunkline_backup::import(&cluster, &args.topic, input, &restore_progress(context, &has_begun)).await;
     let ImportReport { topic, lost } =
-        trunkline_backup::import(&cluster, &args.topic, input, &progress(context)).await?;
+        report.map_err(|error| restore_failure(error, has_begun.get(), false))?;
     if lost > 0 {
         let messages = output::count(lost, "message");
         context.note(&format!(

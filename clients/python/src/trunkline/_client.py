@@ -19,6 +19,7 @@ from ._buffer import Buffer
 from ._connection import Connection
 from ._consumer import AsyncConsumer, Consumer, Receiver
 from ._download import Downloader
+from ._errors import reporting_progress
 from ._message import AsyncMessage, M, Message, OnExpired, StoredMessage, content_of, fields_of
 from ._options import (
     SubscriptionOptions,
@@ -472,7 +473,9 @@ class _Calls(_State[M, TailT]):
             ids = [letter.message.message_id async for page in pages for letter in page.dead_letters]
         result, remaining = RedriveResult([], [], [], []), _ids("ids", ids)
         while remaining:
-            response = await self._call("RedriveDeadLetters", ids=remaining[:REDRIVE_IDS_MAX], force=force, **fields)
+            part = remaining[:REDRIVE_IDS_MAX]
+            with reporting_progress("redriven", len(result.redriven)):
+                response = await self._call("RedriveDeadLetters", ids=part, force=force, **fields)
             remaining[:REDRIVE_IDS_MAX] = response.remaining
             for outcome, found in vars(result).items():
                 found.extend(getattr(response, outcome))
@@ -497,9 +500,11 @@ class _Calls(_State[M, TailT]):
         if delay_ids == "all":
             responses = [await self._call("CancelDelayedMessages", topic=topic, all=True)]
         else:
-            ids = _ids("delay_ids", delay_ids)
-            parts = [ids[first : first + CANCEL_IDS_MAX] for first in range(0, len(ids), CANCEL_IDS_MAX)]
-            responses = [await self._call("CancelDelayedMessages", topic=topic, delay_ids=part) for part in parts]
+            ids, responses = _ids("delay_ids", delay_ids), []
+            for first in range(0, len(ids), CANCEL_IDS_MAX):
+                part = ids[first : first + CANCEL_IDS_MAX]
+                with reporting_progress("cancelled", sum(response.cancelled for response in responses)):
+                    responses.append(await self._call("CancelDelayedMessages", topic=topic, delay_ids=part))
         not_waiting = [delay_id for response in responses for delay_id in response.not_waiting]
         return CancelResult(sum(response.cancelled for response in responses), not_waiting)
 

@@ -19,6 +19,9 @@ from ._errors import TrunklineError, from_rpc, should_fail_over
 from ._proto import encode, methods, to_count
 from ._waiting import Notifier, in_background, is_blocking
 
+# The first words of the methods that change settings or positions, or delete data.
+CHANGE_VERBS = ("Cancel", "Create", "Delete", "Redrive", "Reset", "Seek", "Subscribe", "Trim", "Update")
+
 T = TypeVar("T")
 log = logging.getLogger("trunkline")
 
@@ -176,7 +179,22 @@ class Connection:
     async def call(self, method: str, /, **fields: Any) -> Any:
         """Makes a unary call that is safe to repeat."""
         request = encode(f"{method}Request", **fields)
-        return await self.retry(lambda attempt: attempt.invoke(method, request))
+        uncertain: dict[str, TrunklineError] = {}
+
+        def record(error: TrunklineError) -> bool:
+            if should_fail_over(error) and not error._is_not_stored:
+                uncertain[error.reason] = error
+            return True
+
+        try:
+            return await self.retry(lambda attempt: attempt.invoke(method, request), may_retry=record)
+        except TrunklineError as error:
+            # The last error must not hide the effect of an earlier attempt.
+            if "CHANGE_PENDING" in uncertain:
+                raise uncertain["CHANGE_PENDING"] from None
+            if uncertain and method.startswith(CHANGE_VERBS):
+                error.message += "; the change may still take effect"
+            raise
 
     async def current_topic(self, topic: str) -> Any:
         """Calls GetTopic, and leaves a datacenter that is cut off. Its response is returned if there is no other."""

@@ -1,6 +1,7 @@
 """Exceptions, and their classification according to docs/reference/errors.md."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from grpc import StatusCode
@@ -58,6 +59,17 @@ class NotStoredError(PushError):
 
 class MaybeStoredError(PushError):
     """A push has failed, but its messages may still be delivered."""
+
+
+@contextmanager
+def reporting_progress(changed: str, count: int) -> Iterator[None]:
+    """Adds to an error the number of messages that the earlier calls of its operation have `changed`."""
+    try:
+        yield
+    except TrunklineError as error:
+        if count:
+            error.message += f"; messages {changed} before that: {count}; repeat the request for the others"
+        raise
 
 
 def should_fail_over(error: TrunklineError) -> bool:

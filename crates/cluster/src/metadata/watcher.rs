@@ -262,7 +262,7 @@ impl Watcher {
         if until < switched_at {
             let message =
                 "the change is committed but not yet visible on every server; retry with a longer deadline";
-            return Err(status::unavailable(reason::UNREACHABLE, message));
+            return Err(status::unavailable(reason::CHANGE_PENDING, message));
         }
         Ok(())
     }

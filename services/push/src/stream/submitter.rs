@@ -393,8 +393,9 @@ impl<'a> Submitter<'a> {
             let span = coordinator.link.append_span(&ctx.node, parent, level, count);
             let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
             self.next_batch += batches.len() as u64;
-            let start =
-                |batch: &Batch| BatchProgress::new(cluster, batch.destination(id), batch.count(), level);
+            let start = |batch: &Batch| {
+                BatchProgress::new(cluster, batch.destination(id), batch.count(), level, topic.fences_pushes)
+            };
             let in_flight = InFlightAppend {
                 topic: (name.clone(), id),
                 partitions: topic.partitions,

@@ -170,3 +170,12 @@ async fn push_does_not_wait_long_for_a_silent_writer() {
     let (response, ()) = tokio::join!(push(&cluster, "a"), recovering);
     assert_eq!((code(&response.unwrap()), local.received_count()), (None, 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn push_that_can_still_be_discarded_is_not_reported_as_stored() {
+    let cluster = compacted(AckLevel::Unspecified).await;
+    cluster.ranked(TOPIC)[0].set_behavior(AppendBehavior::Reach(AckLevel::Local));
+    let result = push(&cluster, "a").await.unwrap().results.remove(0);
+    assert_eq!((result.reached(), result.receipt.as_str()), (AckLevel::Unspecified, ""));
+    assert!(result.error.unwrap().message.ends_with("may have been stored"));
+}

@@ -249,8 +249,16 @@ pub(super) async fn await_trim(
     below: MessageId,
     deadline: Instant,
 ) -> Result<MessageId, Status> {
+    // The trim is committed, so no error may suggest that it has failed.
+    let pending = || {
+        let message = format!(
+            "the trim is committed and pending: the messages below {below} expire when every datacenter has them or is \
+             declared lost; see `trunkline status`"
+        );
+        unavailable(reason::CHANGE_PENDING, message)
+    };
     let earliest = loop {
-        let found = topics.find_by_id(partition, Reach::Cluster, deadline).await?;
+        let found = topics.find_by_id(partition, Reach::Cluster, deadline).await.map_err(|_| pending())?;
         if found.deleted {
             return Err(not_found("the topic has been deleted"));
         }
@@ -260,8 +268,7 @@ pub(super) async fn await_trim(
             break earliest;
         }
         if Instant::now() + 2 * TRIM_POLL_INTERVAL >= deadline {
-            let message = "the trim is committed, and takes effect when every datacenter has the messages";
-            return Err(Status::deadline_exceeded(message));
+            return Err(pending());
         }
         sleep(TRIM_POLL_INTERVAL).await;
     };
