@@ -27,6 +27,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
 use trunkline_api::{Code, Status, v1};
@@ -76,7 +77,8 @@ impl Default for CreateOptions {
     }
 }
 
-/// Takes a backup of all topics and of the access policy. Copies only the messages that the previous backup lacks.
+/// Takes a backup of all topics and of the access policy. Copies only the messages that the previous backup lacks, and the
+/// partitions from which a compaction has removed messages since. Its objects have no message that was deleted before it began.
 ///
 /// If the copy cannot keep up with retention, or a topic has an unreadable message or is compacted again and again, the
 /// backup is committed without the expired messages or without that topic.
@@ -110,7 +112,6 @@ pub async fn create(
         }
         None => (1, Vec::new()),
     };
-    location.prepare().await?;
 
     let mut bases = BTreeMap::new();
     if let Some(&previous) = retained.last().filter(|_| !options.full) {
@@ -125,9 +126,19 @@ pub async fn create(
 
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
-    let (missing, skipped, omitted) = Default::default();
-    let mut run =
-        Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped, omitted };
+    let (missing, skipped, omitted, prepared) = Default::default();
+    let mut run = Run {
+        cluster,
+        location,
+        transfer: &transfer,
+        number,
+        cluster_id,
+        bases,
+        missing,
+        skipped,
+        omitted,
+        prepared,
+    };
     let (saved, expired) = run.save_all().await?;
     let topics: Vec<TopicEntry> =
         saved.chunk_by(|a, b| a.topic.topic_id == b.topic.topic_id).map(topic_entry).collect();
@@ -136,7 +147,7 @@ pub async fn create(
     skipped.retain(|name| topics.binary_search_by(|entry| entry.name.cmp(name)).is_err());
     skipped.retain(|name| missing.iter().all(|gap| gap.topic != *name));
     let contents = Contents { policy, topics };
-    let object = location.put(number, "contents", contents.encode_to_vec().into()).await?;
+    let object = run.put("contents", contents.encode_to_vec().into()).await?;
     // An upgrade may have been finalized during the copy. A node can use a version before the one that responds here knows
     // that it is active, so the required version counts.
     let feature_version = Some(cluster.features().await?.required);
@@ -237,8 +248,8 @@ struct Draft {
     waiting_keys: Vec<DueKey>,
     /// The lowest position of a saved subscription in the partition.
     lowest_position: Option<u64>,
-    /// The number of messages in the partition, if it has been compacted.
-    remaining_messages: Option<u64>,
+    /// The `compacted_below` and `tombstones_removed_below` of the partition's latest compaction.
+    compaction: (u64, u64),
 }
 
 impl Draft {
@@ -265,6 +276,8 @@ struct Run<'a, C> {
     skipped: RefCell<BTreeSet<String>>,
     /// The IDs of the topics of which the current pass cannot save a partition. It then saves none.
     omitted: RefCell<BTreeSet<u64>>,
+    /// Set once [`Location::prepare`] has succeeded.
+    prepared: OnceCell<()>,
 }
 
 impl<C: Cluster> Run<'_, C> {
@@ -427,7 +440,9 @@ impl<C: Cluster> Run<'_, C> {
         let unfinished = draft.lowest_position.map_or(u64::MAX, |position| position + 1);
         index.first_id = range.first_id.min(unfinished).max(index.first_id);
         index.last_id = range.last_id;
-        draft.remaining_messages = (range.compacted_below > 0).then_some(range.messages);
+        draft.compaction = (range.compacted_below, range.tombstones_removed_below);
+        index.removed_ids =
+            if range.compacted_below > 0 { range.last_id.saturating_sub(range.messages) } else { 0 };
         index.released = released_numbers(&keys, &range.released.unwrap_or_default());
         (index.cluster_id, index.topic) = (self.cluster_id, range.topic.unwrap_or_default());
         index.partition = draft.topic.partition;
@@ -442,7 +457,8 @@ impl<C: Cluster> Run<'_, C> {
         if let Some(object) = self.bases.get(&key(&draft.topic)) {
             let earlier: TopicIndex = self.location.decode(object).await?;
             base = Some((object, earlier.clone()));
-            reuse(&mut draft.index, earlier, draft.remaining_messages);
+            reuse(&mut draft.index, earlier);
+            self.drop_expired(&mut draft.index).await?;
         }
         let mut attempts = CopyAttempts::new();
         while !self.copy_new_messages(&mut draft).await? {
@@ -454,11 +470,28 @@ impl<C: Cluster> Run<'_, C> {
             }
             // The options stay, because they have decided how many partitions are saved.
             let (first_id, topic) = (draft.index.first_id, mem::take(&mut draft.index.topic));
+            let removed_ids = draft.index.removed_ids;
             draft = self.read_last_id(self.read_producers_and_waiting(draft).await?).await?;
-            (draft.index.first_id, draft.index.topic) = (first_id, topic);
+            (draft.index.first_id, draft.index.topic, draft.index.removed_ids) =
+                (first_id, topic, removed_ids);
         }
         let index = TopicIndex { producers: draft.producers.into_saved(), ..draft.index };
         self.put_index(index, base, wanted_id).await
+    }
+
+    /// Replaces the first object of `index` if some of its messages have expired.
+    async fn drop_expired(&self, index: &mut TopicIndex) -> Result<(), Error> {
+        let first_id = index.first_id;
+        let Some(first) = index.ranges.first_mut().filter(|first| first.first_id < first_id) else {
+            return Ok(());
+        };
+        let mut messages = self.location.decode::<Messages>(&first.object).await?.messages;
+        messages.retain(|message| id_of(message) >= first_id);
+        let rest = self
+            .put_batch(Batch { messages, payloads: first.payloads.split_off(&first_id), bytes: 0 })
+            .await?;
+        *first = rest.ok_or_else(|| Error::damaged(&first.object.name, "its last message is missing"))?;
+        Ok(())
     }
 
     /// Copies the messages that the draft's objects lack. Returns `false` if a compaction has overtaken the copy.
@@ -468,6 +501,7 @@ impl<C: Cluster> Run<'_, C> {
         // A compacted message has no deduplication key, so the producer state must cover it.
         let mut reader = Reader::new(self.cluster, self.transfer, draft.topic.clone(), from, index.last_id)
             .with_uncompacted_id(covered_id + 1)
+            .after_compaction(draft.compaction)
             .continuing(index.ranges.last().map(|_| index.compacted_below));
         let (mut batch, mut is_complete) = (Batch::default(), true);
         while let Some(item) = reader.next().await? {
@@ -561,7 +595,7 @@ impl<C: Cluster> Run<'_, C> {
             written = self.put_batch(mem::take(batch)).await?;
         }
         if let Some(payload) = payload {
-            batch.payloads.insert(id_of(&message), self.location.put(self.number, "payload", payload).await?);
+            batch.payloads.insert(id_of(&message), self.put("payload", payload).await?);
         }
         batch.bytes += bytes;
         batch.messages.push(message);
@@ -581,6 +615,12 @@ impl<C: Cluster> Run<'_, C> {
         }
     }
 
+    /// Writes a data object. Only the first one fixes the recipients of a new location, so a run that fails earlier has no effect.
+    async fn put(&self, kind: &str, content: Bytes) -> Result<ObjectReference, Error> {
+        self.prepared.get_or_try_init(|| self.location.prepare()).await?;
+        self.location.put(self.number, kind, content).await
+    }
+
     /// Writes the messages of `batch`, unless it is empty.
     async fn put_batch(&self, batch: Batch) -> Result<Option<MessageRange>, Error> {
         let Batch { messages, payloads, .. } = batch;
@@ -592,7 +632,7 @@ impl<C: Cluster> Run<'_, C> {
         let gaps_below = finder.compacted().map_or(0, |part| part.below);
         let removed = id_count(first_id, last_id) - messages.len() as u64;
         let content = Messages { messages }.encode_to_vec();
-        let object = self.location.put(self.number, "messages", content.into()).await?;
+        let object = self.put("messages", content.into()).await?;
         Ok(Some(MessageRange { first_id, last_id, object, payloads, removed, gaps_below }))
     }
 
@@ -605,7 +645,7 @@ impl<C: Cluster> Run<'_, C> {
     ) -> Result<Saved, Error> {
         let object = match base {
             Some((object, earlier)) if earlier == index => object.clone(),
-            _ => self.location.put(self.number, "topic", index.encode_to_vec().into()).await?,
+            _ => self.put("topic", index.encode_to_vec().into()).await?,
         };
         let objects = || index.objects().chain([&object]);
         let bytes = objects().map(|object| object.bytes).sum();
@@ -648,23 +688,19 @@ fn first_uncopied(index: &TopicIndex) -> u64 {
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired.
-/// Gives it none if they have over twice the `remaining_messages` of a compacted partition, so that backups shrink too.
-fn reuse(index: &mut TopicIndex, base: TopicIndex, remaining_messages: Option<u64>) {
+/// Gives it none if a compaction has removed messages since, because any object may have one of those.
+fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     // A topic never shrinks, unless the whole cluster was reset to a copy of its disks.
     if base.last_id > index.last_id || base.topic.name != index.topic.name {
         return;
     }
-    let saved: u64 = base.ranges.iter().map(MessageRange::message_count).sum();
-    if remaining_messages.is_some_and(|remaining| saved / 2 > remaining) {
+    if index.removed_ids > base.removed_ids {
         return;
     }
     index.first_id = index.first_id.max(base.first_id);
     index.compacted_below = base.compacted_below;
     index.ranges = base.ranges;
     index.ranges.retain(|range| range.last_id >= index.first_id);
-    if let Some(first) = index.ranges.first_mut() {
-        first.payloads = first.payloads.split_off(&index.first_id);
-    }
 }
 
 #[cfg(test)]

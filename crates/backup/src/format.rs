@@ -197,6 +197,9 @@ pub(crate) struct TopicIndex {
     /// Below this ID, `ranges` has only messages that a compaction had kept. See `ReadResponse.tombstones_removed_below`.
     #[prost(uint64, tag = "18")]
     pub(crate) compacted_below: u64,
+    /// The number of IDs that the latest compaction before the copy had left without a message. A restore does not need it.
+    #[prost(uint64, tag = "19")]
+    pub(crate) removed_ids: u64,
 }
 
 impl TopicIndex {

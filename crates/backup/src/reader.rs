@@ -67,6 +67,8 @@ pub(crate) struct Reader<'a, C> {
     compacted_below_max: u64,
     /// The lowest `compacted_below` of the responses. `None` before the first one.
     compacted_below: Option<u64>,
+    /// See [`Self::after_compaction`].
+    compaction_min: (u64, u64),
     /// The next messages.
     page: VecDeque<v1::SavedMessage>,
 }
@@ -88,6 +90,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
             last_id,
             compacted_below_max: last_id.saturating_add(1),
             compacted_below: None,
+            compaction_min: (0, 0),
             page: VecDeque::new(),
         }
     }
@@ -96,6 +99,12 @@ impl<'a, C: Cluster> Reader<'a, C> {
     /// its last one, because that message may have replaced an earlier one.
     pub(crate) fn with_uncompacted_id(self, id: u64) -> Self {
         Self { compacted_below_max: id.min(self.compacted_below_max), ..self }
+    }
+
+    /// Makes the reader wait for a store that has applied the compaction with this `compacted_below` and
+    /// `tombstones_removed_below`, so that it returns no message that the compaction has removed.
+    pub(crate) fn after_compaction(self, compaction_min: (u64, u64)) -> Self {
+        Self { compaction_min, ..self }
     }
 
     /// Continues an earlier reader, whose [`Self::compacted_below`] was this value.
@@ -123,6 +132,12 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 waiting: false,
             };
             let response = self.cluster.read_saved_messages(request).await?;
+            if from.max(response.earliest) < self.compaction_min.0
+                && (response.compacted_below, response.tombstones_removed_below) < self.compaction_min
+            {
+                self.wait_for_store(since).await?;
+                continue;
+            }
             // A store that lags behind returns messages that a later compaction has removed.
             let kept_below = self.compacted_below.unwrap_or(u64::MAX).min(response.compacted_below);
             self.compacted_below = Some(kept_below);
@@ -144,12 +159,16 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 return Ok(Some(self.skip_to(response.earliest).await));
             }
             if self.page.is_empty() {
-                // This read needs a quorum, so it moves the client out of a datacenter that is cut off.
-                topic_range(self.cluster, &self.topic).await?;
-                pause(since, &self.topic, from).await?;
+                self.wait_for_store(since).await?;
             }
         }
         Ok(None)
+    }
+
+    async fn wait_for_store(&self, since: Instant) -> Result<(), Error> {
+        // This read needs a quorum, so it moves the client out of a datacenter that is cut off.
+        topic_range(self.cluster, &self.topic).await?;
+        pause(since, &self.topic, self.next_id).await
     }
 
     async fn with_payload(&mut self, mut message: v1::SavedMessage) -> Result<Item<'a>, Error> {

@@ -117,7 +117,11 @@ async fn second_backup_copies_only_new_messages() {
     cluster.topic("orders").trim(6);
     let backup = back_up(&cluster, &location).await.unwrap();
     assert_eq!((cluster.messages_read.get(), backup.messages), (2, 5));
-    assert_eq!(store.names(&format!("data/{:020}", 2)).await.len(), 3, "contents, one index, and messages");
+    assert_eq!(
+        store.names(&format!("data/{:020}", 2)).await.len(),
+        4,
+        "contents, one index, and two of messages"
+    );
     assert_eq!(restored(&location, Some(1)).await, before);
     prune(&location, &KEEP_ONE).await.unwrap();
     assert_eq!(restored(&location, None).await, cluster.contents());

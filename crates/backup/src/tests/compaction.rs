@@ -80,7 +80,7 @@ async fn removed_tombstone_discards_the_earlier_objects() {
     assert_eq!(restored_ids(&location).await, [4, 5, 6, 7, 8, 10]);
     cluster.topic("orders").compact(&[4, 5, 6, 7], 10);
     back_up(&cluster, &location).await.unwrap();
-    assert_eq!(restored_ids(&location).await, [8, 10], "most of the saved messages were replaced");
+    assert_eq!(restored_ids(&location).await, [8, 10]);
 }
 
 #[tokio::test]
@@ -135,4 +135,33 @@ async fn export_fails_if_a_compaction_passes_its_last_id() {
     let cluster = changing_source(replace_message_7);
     let result = export(&cluster, "orders", &[partitioned(0, 8)], Vec::new(), QUIET).await;
     assert!(matches!(result, Err(Error::Compacted(_))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_backup_has_no_deleted_message_and_the_next_copies_nothing() {
+    for is_trim in [true, false] {
+        let (cluster, store, location) = backed_up().await;
+        let behind = cluster.topic("orders").clone();
+        if is_trim {
+            cluster.topic("orders").trim(2)
+        } else {
+            cluster.topic("orders").compact(&[1], 0)
+        }
+        let (current, mut reads) = (cluster.topic("orders").clone(), 0_usize);
+        cluster.before_calls(move |cluster, method| {
+            reads += usize::from(method == "read");
+            *cluster.topic("orders") =
+                if method == "read" && reads == 1 { &behind } else { &current }.clone();
+            Ok(())
+        });
+        back_up(&cluster, &location).await.unwrap();
+        prune(&location, &KEEP_ONE).await.unwrap();
+        for name in store.names("data").await {
+            let content = store.objects.get(&name).await.unwrap().bytes().await.unwrap();
+            assert!(!String::from_utf8_lossy(&content).contains("payload 1"), "{name}");
+        }
+        let number = back_up(&cluster, &location).await.unwrap().number;
+        assert_eq!(store.names(&format!("data/{number:020}")).await.len(), 1, "only the contents");
+        assert_eq!(restored_ids(&location).await, Vec::from_iter(2..=8));
+    }
 }

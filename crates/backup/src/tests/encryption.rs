@@ -61,7 +61,7 @@ async fn each_recipient_can_prune_and_restore() {
 #[tokio::test]
 async fn other_keys_change_nothing() {
     let (cluster, job, other) = (source(), KeyPair::new(), KeyPair::new());
-    // A first backup that has failed decides too, because it may have left objects.
+    // A first backup that has failed decides too, if it has begun to write objects.
     for is_committed in [false, true] {
         let (plain, encrypted) = (Store::default(), Store::default());
         for location in [plain.location(), job.open(&encrypted, &[])] {
@@ -88,6 +88,14 @@ async fn other_keys_change_nothing() {
         assert!(matches!(result, Err(Error::OtherRecipients)), "{result:?}");
         assert_eq!((plain.names("").await, encrypted.names("").await), names);
     }
+}
+
+#[tokio::test]
+async fn backup_that_saves_nothing_leaves_the_location_empty() {
+    let (cluster, store) = (source(), Store::default());
+    cluster.before_calls(|_, _| Err(Status::permission_denied("no grant")));
+    back_up(&cluster, &store.location()).await.unwrap_err();
+    assert!(store.names("").await.is_empty());
 }
 
 #[tokio::test]
