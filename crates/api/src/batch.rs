@@ -32,7 +32,7 @@ use bytes::{BufMut as _, Bytes};
 use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
-pub use self::records::{Record, Records};
+pub use self::records::{Record, Records, ShownTimestamp};
 pub use self::selection::{empty_batch, header_timestamp_ms};
 pub use self::stopped::StoppedBatches;
 pub use self::summary::Summary;
@@ -193,7 +193,8 @@ impl RecordBatch {
         let data = compression::decompress(self.compression, self.bytes.slice(HEADER_BYTES..))?;
         let has_timestamps = attributes(&self.bytes) & LOG_APPEND_TIME == 0;
         let base = i64::from_be_bytes(field(&self.bytes, BASE_TIMESTAMP_AT));
-        Records::new(data, self.count(), has_timestamps.then_some(base))
+        let highest = i64::from_be_bytes(field(&self.bytes, HIGHEST_TIMESTAMP_AT));
+        Records::new(data, self.count(), has_timestamps.then_some(base), highest)
             .ok_or(BatchError::Malformed("record"))
     }
 

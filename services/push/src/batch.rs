@@ -336,6 +336,7 @@ impl<'a, 'p> Encoder<'a, 'p> {
                 .map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
             due_ms: due_ms.unwrap_or(0),
             relative_times,
+            original_timestamp: None,
         };
         let key = producer_seq(&message.producer_id, message.producer_sequence)
             .expect("the caller has validated the message");

@@ -19,6 +19,28 @@ const NULL: i64 = -1;
 /// The longest varint that Kafka's clients read as a length, an offset or a count.
 const INT_BYTES_MAX: usize = 5;
 
+/// The timestamp of a record as Kafka's clients show it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShownTimestamp {
+    /// Milliseconds since the Unix epoch, or -1 if there is none.
+    pub ms: i64,
+    /// Whether the type is `LogAppendTime` instead of `CreateTime`. All records of such a batch have the same timestamp.
+    pub is_append_time: bool,
+}
+
+impl ShownTimestamp {
+    /// Returns the record's own timestamp if it has one, and otherwise `self`.
+    #[must_use]
+    pub fn unless_own(self, own_ms: Option<u64>) -> Self {
+        own_ms.map_or(self, |ms| Self { ms: ms.cast_signed(), is_append_time: false })
+    }
+
+    /// Returns whether one batch can have records with both timestamps.
+    pub fn shares_batch_with(self, other: Self) -> bool {
+        self == other || !(self.is_append_time || other.is_append_time)
+    }
+}
+
 /// The decompressed records of a batch, with a checked structure. Finds a record by its offset in constant time.
 #[derive(Clone, Debug)]
 pub struct Records {
@@ -29,6 +51,7 @@ pub struct Records {
     has_all_timestamps: bool,
     /// `None` if the records have no timestamps.
     base_timestamp: Option<i64>,
+    header_timestamp: i64,
     timestamp_range: Option<(i64, i64)>,
 }
 
@@ -61,7 +84,12 @@ impl Records {
     pub const ENTRY_BYTES: usize = size_of::<Entry>();
 
     /// Returns `None` unless `data` consists of `count` valid records.
-    pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Option<Self> {
+    pub(super) fn new(
+        data: Bytes,
+        count: u32,
+        base_timestamp: Option<i64>,
+        header_timestamp: i64,
+    ) -> Option<Self> {
         let (mut reader, mut entries) = (Reader(&data), Vec::with_capacity(data.len().min(count as usize)));
         let (mut has_keys, mut has_headers, mut timestamp_range) = (false, false, None::<(i64, i64)>);
         let mut has_all_timestamps = true;
@@ -96,6 +124,7 @@ impl Records {
             has_headers,
             has_all_timestamps,
             base_timestamp,
+            header_timestamp,
             timestamp_range,
         })
     }
@@ -154,6 +183,15 @@ impl Records {
     pub fn get(&self, offset: u32) -> Record<'_> {
         let start = self.entries[offset as usize].start as usize;
         Reader(&self.data[start..]).record(self.base_timestamp).expect("`new` has checked the records")
+    }
+
+    /// Returns the timestamp that Kafka's clients show for the record at `offset`.
+    ///
+    /// # Panics
+    /// If `offset` is not below [`Self::count`].
+    pub fn shown_timestamp(&self, offset: u32) -> ShownTimestamp {
+        let own = self.base_timestamp.map(|base| base.wrapping_add(self.get(offset).timestamp_delta));
+        ShownTimestamp { ms: own.unwrap_or(self.header_timestamp), is_append_time: own.is_none() }
     }
 
     /// Appends the record at `offset` to `buffer`, with `new_offset` as its offset. `new_delta` replaces its distance from the

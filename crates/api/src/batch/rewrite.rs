@@ -22,6 +22,12 @@ impl RecordBatch {
     #[must_use]
     pub fn with_correct_timestamp(self, opened: &Records) -> Self {
         let highest = self.timestamp_range(opened).map_or(NO_TIMESTAMP, |(_, highest)| highest);
+        self.with_highest_timestamp(highest)
+    }
+
+    /// Sets the header's highest timestamp, in milliseconds since the Unix epoch. Copies the batch only if it differs.
+    #[must_use]
+    pub fn with_highest_timestamp(self, highest: i64) -> Self {
         if highest == i64::from_be_bytes(field(&self.bytes, HIGHEST_TIMESTAMP_AT)) {
             return self;
         }

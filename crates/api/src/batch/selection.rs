@@ -4,11 +4,13 @@ use bytes::Bytes;
 
 use super::{
     ATTRIBUTES_AT, BASE_TIMESTAMP_AT, COMPRESSION_BITS, COUNT_AT, HEADER_BYTES, HIGHEST_TIMESTAMP_AT,
-    LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch, Records, VERSION, VERSION_AT, attributes,
+    LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch, Records, ShownTimestamp, VERSION, VERSION_AT, attributes,
 };
 use crate::v1::Compression;
 
 const PRODUCER_AT: usize = 43;
+/// A smaller part of a compacted batch is not compressed, because a batch can have thousands of parts.
+const COMPRESSED_PART_BYTES_MIN: usize = 1 << 10;
 
 /// Returns the highest timestamp in the header of an encoded batch, in milliseconds since the Unix epoch, or `None` if it
 /// has none. Does not verify the batch.
@@ -54,42 +56,47 @@ impl RecordBatch {
             highest = highest.max(self.shown_timestamp_ms(records, offset));
             count += 1;
         }
-        self.seal_copy(bytes, count, count.saturating_sub(1), highest)
+        Self::seal_copy(bytes, count, count.saturating_sub(1), highest.map_or(-1, u64::cast_signed))
+            .compress(self.compression)
     }
 
     /// Returns a batch whose offset deltas have gaps, as Kafka's do after compaction. It is not a valid [`RecordBatch`].
     ///
-    /// `kept` has the offset of each record, its new offset delta, and the timestamp that it gets if it has none, in
-    /// milliseconds since the Unix epoch. The deltas must ascend. `records` must come from [`Self::open`].
+    /// `kept` has the offset of each record, its position in the log, and its timestamp. The positions must ascend, and the
+    /// timestamps must [fit into one batch](ShownTimestamp::shares_batch_with). `records` must come from [`Self::open`].
     ///
     /// # Panics
     /// As [`Self::select`].
-    pub fn with_gaps(&self, records: &Records, kept: impl IntoIterator<Item = (u32, u32, u64)>) -> Bytes {
-        let mut bytes = Vec::with_capacity(records.uncompressed_bytes());
+    pub fn with_gaps(&self, records: &Records, kept: &[(u32, u32, ShownTimestamp)]) -> Bytes {
+        let mut bytes = Vec::with_capacity(
+            HEADER_BYTES + records.uncompressed_bytes() * kept.len() / self.count() as usize,
+        );
         bytes.extend_from_slice(&self.bytes[..HEADER_BYTES]);
-        let (mut count, mut last_delta, mut base, mut highest) = (0_u32, 0_u32, None::<u64>, None);
-        for (offset, delta, push_time_ms) in kept {
-            let at_ms = records.get(offset).timestamp_ms.unwrap_or(push_time_ms);
-            let since_base = at_ms.wrapping_sub(*base.get_or_insert(at_ms)).cast_signed();
-            records.copy_record(offset, delta, Some(since_base), &mut bytes);
-            (count, last_delta, highest) = (count + 1, delta, highest.max(Some(at_ms)));
+        let (_, first, base) = kept[0];
+        let (mut count, mut last_delta, mut highest) = (0_u32, 0_u32, base.ms);
+        for &(offset, position, at) in kept {
+            (count, last_delta, highest) = (count + 1, position - first, highest.max(at.ms));
+            records.copy_record(offset, last_delta, Some(at.ms.wrapping_sub(base.ms)), &mut bytes);
         }
-        bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].fill(0);
-        bytes[BASE_TIMESTAMP_AT..HIGHEST_TIMESTAMP_AT].copy_from_slice(&base.unwrap_or(0).to_be_bytes());
-        self.seal_copy(bytes, count, last_delta, highest).into_bytes()
+        let kind = if base.is_append_time { LOG_APPEND_TIME } else { 0 };
+        bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&kind.to_be_bytes());
+        bytes[BASE_TIMESTAMP_AT..HIGHEST_TIMESTAMP_AT].copy_from_slice(&base.ms.to_be_bytes());
+        let is_small_part = count < self.count() && bytes.len() < COMPRESSED_PART_BYTES_MIN;
+        let compression = if is_small_part { Compression::Unspecified } else { self.compression };
+        Self::seal_copy(bytes, count, last_delta, highest).compress(compression).into_bytes()
     }
 
-    /// Completes the header of `bytes`, which has `count` uncompressed records, and compresses them like this batch.
-    fn seal_copy(&self, mut bytes: Vec<u8>, count: u32, last_delta: u32, highest: Option<u64>) -> Self {
+    /// Completes the header of `bytes`, which has `count` uncompressed records.
+    fn seal_copy(mut bytes: Vec<u8>, count: u32, last_delta: u32, highest: i64) -> Self {
         assert!(count > 0, "a batch needs a record");
         let uncompressed = attributes(&bytes) & !COMPRESSION_BITS;
         let mut set = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
         set(ATTRIBUTES_AT, &uncompressed.to_be_bytes());
         set(LAST_OFFSET_AT, &last_delta.to_be_bytes());
-        set(HIGHEST_TIMESTAMP_AT, &highest.map_or(-1, u64::cast_signed).to_be_bytes());
+        set(HIGHEST_TIMESTAMP_AT, &highest.to_be_bytes());
         set(PRODUCER_AT, &[0xff; COUNT_AT - PRODUCER_AT]);
         set(COUNT_AT, &count.to_be_bytes());
-        Self::seal(bytes, Compression::Unspecified).compress(self.compression)
+        Self::seal(bytes, Compression::Unspecified)
     }
 }
 
@@ -107,8 +114,9 @@ mod tests {
             let whole = RecordBatch::encode(&[message(None), message(own), message(None)], 7);
             let records = whole.open().unwrap();
             assert!(!records.has_all_timestamps());
-            let dated = [message(own.or(Some(40))), message(Some(30))];
-            let consecutive = whole.with_gaps(&records, [(1, 0, 40), (2, 1, 30)]);
+            let dated = [message(Some(40)), message(Some(30))];
+            let at = |ms| ShownTimestamp { ms, is_append_time: false };
+            let consecutive = whole.with_gaps(&records, &[(1, 0, at(40)), (2, 1, at(30))]);
             assert_eq!(consecutive, RecordBatch::encode(&dated, 0).into_bytes());
 
             // The last record ends with its offset delta in zigzag form, a null key, an empty value and no headers.
@@ -116,7 +124,7 @@ mod tests {
             let delta_at = expected.len() - 4;
             (expected[delta_at], expected[LAST_OFFSET_AT + 3]) = (2 * 9, 9);
             let expected = RecordBatch::seal(expected, Compression::Unspecified).into_bytes();
-            assert_eq!(whole.with_gaps(&records, [(1, 0, 40), (2, 9, 30)]), expected);
+            assert_eq!(whole.with_gaps(&records, &[(1, 5, at(40)), (2, 14, at(30))]), expected);
         }
     }
 

@@ -1,12 +1,16 @@
 //! The result of a compaction, and the batches of a compacted log.
 
+use trunkline_api::batch::{RecordBatch, ShownTimestamp};
+use trunkline_api::convert::timestamp;
 use trunkline_api::{Message as _, v1};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId};
 
 use super::malformed::{Malformed, number};
-use super::stored_batch::StoredMessage;
-use crate::internal::{self, BatchProperties, CompactedIds, StoredBatch};
+use super::stored_batch::{OpenedBatch, StoredMessage};
+use crate::internal::{
+    self, BatchProperties, CompactedIds, OriginalTimestamp, RecordProperties, StoredBatch,
+};
 
 /// The identity of a message that a compaction has kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +28,31 @@ pub struct KeptIds {
     pub from: MessageId,
     /// One entry per record, with ascending IDs from `from` on.
     pub kept: Vec<KeptId>,
+}
+
+impl RecordProperties {
+    /// Returns the timestamp that Kafka's clients show for a record of a compacted log that has none of its own.
+    pub fn shown_timestamp(&self) -> ShownTimestamp {
+        match self.original_timestamp {
+            Some(OriginalTimestamp { ms, is_append_time }) => ShownTimestamp { ms, is_append_time },
+            None => ShownTimestamp { ms: self.push_time_ms.cast_signed(), is_append_time: true },
+        }
+    }
+}
+
+impl OpenedBatch {
+    /// Like [`Self::message`], for its first copy into a compacted log. Keeps a timestamp that only this batch shows.
+    pub fn message_to_compact(&self, offset: u32) -> StoredMessage {
+        let mut message = self.message(offset);
+        if message.content.timestamp.is_none() {
+            let shown = self.records().shown_timestamp(offset);
+            if shown != message.properties.shown_timestamp() {
+                let ShownTimestamp { ms, is_append_time } = shown;
+                message.properties.original_timestamp = Some(OriginalTimestamp { ms, is_append_time });
+            }
+        }
+        message
+    }
 }
 
 impl StoredBatch {
@@ -46,6 +75,13 @@ impl StoredBatch {
             (next, previous_ms) = (kept.id.0 + 1, kept.commit_time_ms);
         }
         let mut batch = Self::encode(log, messages, compression);
+        // A lookup by timestamp reads only the header.
+        let shown = messages.iter().map(|message| {
+            let own_ms = message.content.timestamp.as_ref().and_then(timestamp::to_ms);
+            message.properties.shown_timestamp().unless_own(own_ms).ms
+        });
+        let records = RecordBatch::parse(batch.records.clone()).expect("they were just encoded");
+        batch.records = records.with_highest_timestamp(shown.fold(-1, i64::max)).into_bytes();
         let encoded = BatchProperties::decode(batch.properties.clone()).expect("they were just encoded");
         batch.set_batch_properties(&BatchProperties { compacted: Some(compacted), ..encoded });
         batch

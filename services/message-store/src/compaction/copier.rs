@@ -75,7 +75,7 @@ pub(super) async fn copy(
                     if selection.removes(kept.id).await? {
                         removed += 1;
                     } else {
-                        writer.add(kept, detached(batch.opened.message(offset))).await?;
+                        writer.add(kept, detached(batch.message(offset))).await?;
                     }
                 }
             }

@@ -6,7 +6,7 @@ use tokio::task::yield_now;
 use trunkline_api::v1::Compression;
 use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::convert::{KeptId, OpenedBatch};
+use trunkline_wire::convert::{KeptId, OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{
     CommitTimeRow, ReadRequest, ReadResponse, SelectedBatch, StoreFindTimeRequest,
 };
@@ -31,6 +31,14 @@ pub(super) struct SourceBatch {
     pub(super) compression: Compression,
     /// The offset in the batch and the identity of each message.
     pub(super) messages: Vec<(u32, KeptId)>,
+    is_compacted: bool,
+}
+
+impl SourceBatch {
+    /// Returns the message at `offset` as a compacted log stores it.
+    pub(super) fn message(&self, offset: u32) -> StoredMessage {
+        if self.is_compacted { self.opened.message(offset) } else { self.opened.message_to_compact(offset) }
+    }
 }
 
 /// The result of one read.
@@ -137,7 +145,7 @@ fn open(
     };
     let is_compressed = batch.records.len() < batch.uncompressed_bytes as usize;
     let compression = if is_compressed { batch.verify()?.compression() } else { Compression::Unspecified };
-    Ok(SourceBatch { opened, compression, messages })
+    Ok(SourceBatch { opened, compression, messages, is_compacted: first_id.is_none() })
 }
 
 /// Returns the ID of the first message of a read, or `None` if it has no message.

@@ -86,6 +86,7 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
         due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,
         relative_times: None,
+        original_timestamp: None,
     };
     let headers: usize =
         content.all_headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len)).sum();

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use trunkline_api::batch::{RecordBatch, Records, header_timestamp_ms};
+use trunkline_api::batch::{RecordBatch, Records, ShownTimestamp, header_timestamp_ms};
 use trunkline_api::{Code, v1};
 use trunkline_delivery::dispatcher::pack;
 use trunkline_types::limits::COMPACTED_BATCH_SPAN_MAX;
@@ -31,8 +31,9 @@ pub(crate) struct UnopenedBatch {
     records: RecordBatch,
     /// The positions of the messages in `records`.
     offsets: Vec<Range<u32>>,
-    /// In a batch of a compacted log, replaces `offsets`. See [`RecordBatch::with_gaps`].
-    kept: Vec<(u32, u32, u64)>,
+    /// In a batch of a compacted log, replaces `offsets`. See [`RecordBatch::with_gaps`]. A timestamp applies only if its
+    /// record has none.
+    kept: Vec<(u32, u32, ShownTimestamp)>,
 }
 
 impl UnopenedBatch {
@@ -41,20 +42,33 @@ impl UnopenedBatch {
         if self.kept.is_empty() { self.ids.end - self.ids.start } else { self.kept.len() as u64 }
     }
 
-    /// Returns a record batch with exactly these messages. These are the stored bytes, unless those have others too,
-    /// or are from a compacted log and need gaps or timestamps.
-    pub(crate) fn encoded(&self) -> Result<Bytes, PopError> {
+    /// Returns record batches with exactly these messages, each with its first ID. These are the stored bytes, unless those
+    /// have others too, or are from a compacted log and need gaps or timestamps. Only different append times need several.
+    pub(crate) fn encoded(&self) -> Result<Vec<(MessageId, Bytes)>, PopError> {
         let is_whole = self.count() == u64::from(self.records.count());
         if !self.kept.is_empty() {
             let (records, has_gaps) = (self.open()?, self.ids.end - self.ids.start > self.count());
             if !is_whole || has_gaps || !records.has_all_timestamps() {
-                return Ok(self.records.with_gaps(&records, self.kept.iter().copied()));
+                let kept = self.kept_with_timestamps(&records);
+                let parts = kept.chunk_by(|one, next| one.2.shares_batch_with(next.2));
+                return Ok(parts
+                    .map(|part| {
+                        (self.ids.start + u64::from(part[0].1), self.records.with_gaps(&records, part))
+                    })
+                    .collect());
             }
         }
         if is_whole {
-            return Ok(self.records.as_bytes().clone());
+            return Ok(vec![(self.ids.start, self.records.as_bytes().clone())]);
         }
-        Ok(self.records.select(&self.open()?, self.offsets.iter().cloned().flatten()).into_bytes())
+        let selected = self.records.select(&self.open()?, self.offsets.iter().cloned().flatten());
+        Ok(vec![(self.ids.start, selected.into_bytes())])
+    }
+
+    fn kept_with_timestamps(&self, records: &Records) -> Vec<(u32, u32, ShownTimestamp)> {
+        let kept = self.kept.iter();
+        kept.map(|&(offset, delta, at)| (offset, delta, at.unless_own(records.get(offset).timestamp_ms)))
+            .collect()
     }
 
     /// Returns the highest timestamp of the whole batch, in milliseconds since the Unix epoch.
@@ -66,10 +80,10 @@ impl UnopenedBatch {
     pub(crate) fn timestamps(&self) -> Result<Vec<(MessageId, u64)>, PopError> {
         let records = self.open()?;
         if !self.kept.is_empty() {
-            let timestamp = |&(offset, delta, push_time_ms): &(u32, u32, u64)| {
-                (self.ids.start + u64::from(delta), records.get(offset).timestamp_ms.unwrap_or(push_time_ms))
+            let timestamp = |(_, delta, at): (u32, u32, ShownTimestamp)| {
+                Some((self.ids.start + u64::from(delta), u64::try_from(at.ms).ok()?))
             };
-            return Ok(self.kept.iter().map(timestamp).collect());
+            return Ok(self.kept_with_timestamps(&records).into_iter().filter_map(timestamp).collect());
         }
         let timestamp = |(offset, id): (u32, u64)| {
             Some((MessageId(id), self.records.shown_timestamp_ms(&records, offset)?))
@@ -140,7 +154,7 @@ impl ReadBatch {
             let delta = u32::try_from(id - first)
                 .ok()
                 .filter(|delta| u64::from(*delta) <= COMPACTED_BATCH_SPAN_MAX)?;
-            kept.push((offset, delta, properties.push_time_ms));
+            kept.push((offset, delta, properties.shown_timestamp()));
             (span, large) = (Some(first..end), properties.large.as_ref().map(ChunkedPayload::to_public));
         }
         (self.end, self.unopened_count) = (end, self.unopened_count + selected.count());
@@ -200,5 +214,63 @@ impl StoreClient {
             }
             sleep(PAUSE).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::convert::timestamp;
+    use trunkline_wire::convert::{KeptId, KeptIds, StoredMessage};
+
+    use super::*;
+
+    #[test]
+    fn compaction_changes_nothing_in_a_record() {
+        let message = |own_ms: Option<u64>, push_time_ms: u64| StoredMessage {
+            content: v1::Message {
+                timestamp: own_ms.map(timestamp::from_ms),
+                binary_key: Some(Bytes::new()),
+                null_payload: own_ms.is_some(),
+                headers: Vec::from(
+                    [None, Some(Bytes::new())].map(|value| v1::Header { name: "h".to_owned(), value }),
+                ),
+                ..Default::default()
+            },
+            properties: RecordProperties { push_time_ms, ..Default::default() },
+            producer_seq: None,
+        };
+        let view = |records: &Records| {
+            Vec::from_iter((0..records.count()).map(|at| (records.message(at), records.shown_timestamp(at))))
+        };
+        let (topic, compression) = (TopicId(1 << 16), v1::Compression::Lz4);
+        let (mut before, mut copies) = (Vec::new(), Vec::new());
+        for pair in [[(None, 70), (None, 71)], [(None, 90), (None, 90)], [(Some(5), 95), (None, 95)]] {
+            let messages = pair.map(|(own_ms, push_time_ms)| message(own_ms, push_time_ms));
+            let opened = StoredBatch::encode(topic, &messages, compression).open().unwrap();
+            before.extend(view(opened.records()));
+            copies.extend([0, 1].map(|offset| opened.message_to_compact(offset)));
+        }
+        let kept = (1..=6).map(|id| KeptId { id: MessageId(id), commit_time_ms: 1 }).collect();
+        let ids = KeptIds { from: MessageId::FIRST, kept };
+        let stored = StoredBatch::encode_compacted(topic.compacted_log(), &ids, &copies, compression);
+        let batch = UnopenedBatch {
+            ids: MessageId(1)..MessageId(7),
+            from: MessageId(1),
+            uncompressed_bytes: 0,
+            large: None,
+            partition: Partition::FIRST,
+            records: stored.verify().unwrap(),
+            offsets: Vec::new(),
+            kept: (0..6)
+                .map(|at| (at, at, stored.open().unwrap().properties(at).shown_timestamp()))
+                .collect(),
+        };
+        let parts = batch.encoded().unwrap();
+        assert!(parts.iter().map(|(id, _)| id.0).eq([1, 3, 5]));
+        let after = parts
+            .into_iter()
+            .flat_map(|(_, bytes)| view(&RecordBatch::parse(bytes).unwrap().open().unwrap()));
+        assert_eq!(Vec::from_iter(after), before);
+        assert_eq!((batch.header_timestamp_ms(), batch.timestamps().unwrap().len()), (Some(90), 5));
     }
 }

@@ -271,8 +271,8 @@ impl Response {
         if self.is_full() || (batch.large.is_some() && !self.cursors[index].sizes.is_empty()) {
             return self.close(index);
         }
-        let records = match batch.encoded() {
-            Ok(records) => records,
+        let parts = match batch.encoded() {
+            Ok(parts) => parts,
             Err(error) => {
                 self.fail(index, error.into());
                 return false;
@@ -280,7 +280,7 @@ impl Response {
         };
         // This also bounds the work for batches that are encoded again and then do not fit.
         self.room.uncompressed_bytes = self.room.uncompressed_bytes.saturating_sub(batch.uncompressed_bytes);
-        let bytes = records.len() as u64;
+        let bytes: u64 = parts.iter().map(|(_, records)| records.len() as u64).sum();
         if !self.is_empty() && bytes > self.room.bytes {
             self.room.uncompressed_bytes = 0;
             return self.close(index);
@@ -291,9 +291,11 @@ impl Response {
         self.room.bytes = self.room.bytes.saturating_sub(bytes);
         self.room.messages = self.room.messages.saturating_sub(batch.count());
         self.missing_bytes = self.missing_bytes.saturating_sub(bytes);
-        self.batch_count += 1;
+        self.batch_count += parts.len();
         let cursor = &mut self.cursors[index];
-        cursor.result.batches.push(v1::LogBatch { first_id: batch.ids.start.0, records, large: batch.large });
+        for (first, records) in parts {
+            cursor.result.batches.push(v1::LogBatch { first_id: first.0, records, large: batch.large });
+        }
         cursor.sizes.push((batch.count(), batch.uncompressed_bytes));
         (cursor.next, cursor.ratio) = (batch.ids.end, (batch.uncompressed_bytes / bytes).max(1));
         cursor.bytes_left = cursor.bytes_left.saturating_sub(bytes);
