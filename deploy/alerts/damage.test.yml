@@ -110,6 +110,24 @@ tests:
               summary: nyc-store-1 is late in erasing deleted data
               runbook: docs/operations/alerts.md#trunklineerasurelate
 
+  - name: an unreachable datacenter may use the other sixth
+    interval: 1m
+    input_series:
+      - series: trunkline_storage_erasure_deadline_seconds{node="nyc-store-1"}
+        values: 604800x30
+      - series: trunkline_message_store_replication_lag_seconds{node="nyc-store-1", from="sea"}
+        values: 101000+60x30
+      - series: trunkline_message_store_replication_lag_seconds{node="nyc-store-1", from="mci"}
+        values: 90000+60x30
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TrunklineErasureLate
+        exp_alerts:
+          - exp_labels: { severity: ticket, from: sea }
+            exp_annotations:
+              summary: sea is late in erasing deleted data
+              runbook: docs/operations/alerts.md#trunklineerasurelate
+
   - name: a purge that waits is reported, and a long one is not
     interval: 1m
     input_series:

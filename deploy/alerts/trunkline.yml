@@ -388,10 +388,11 @@ groups:
       - alert: TrunklineErasureLate
         expr: >-
           trunkline_storage_unerased_age_seconds > 0.9 * trunkline_storage_erasure_deadline_seconds
+          or max by (from) (trunkline_message_store_replication_lag_seconds) > scalar(min(trunkline_storage_erasure_deadline_seconds)) / 6
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.node }} is late in erasing deleted data"
+          summary: "{{ or $labels.node $labels.from }} is late in erasing deleted data"
           runbook: docs/operations/alerts.md#trunklineerasurelate
       - alert: TrunklinePurgeStalled
         expr: >-

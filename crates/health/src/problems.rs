@@ -57,7 +57,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
-    problems.extend(cluster.erasure());
+    problems.extend([cluster.erasure(), cluster.erasure_in_outage()].into_iter().flatten());
     problems.extend([cluster.producer_tables(), cluster.producer_quotas()].into_iter().flatten());
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
@@ -477,6 +477,25 @@ impl<'a> Cluster<'a> {
         let next_step = "Their new clients push without deduplication. Restart producers less often, or raise the \
                          quota with `trunkline quota set --principal NAME --producers COUNT`.";
         (!names.is_empty()).then(|| problem(Notice, "producer_quota_full", summary, next_step))
+    }
+
+    /// An unreachable store reports nothing itself, and the others do not start their deadline while a datacenter is away.
+    fn erasure_in_outage(&self) -> Option<Problem> {
+        let mut away = BTreeSet::new();
+        for status in self.running() {
+            let Some(deadline) = status.stats.get("storage_erasure_deadline_seconds") else { continue };
+            for stream in status.replication.iter().filter(|stream| !stream.connected) {
+                if Duration::from_millis(stream.behind_ms).as_secs_f64() > *deadline {
+                    away.insert(stream.from_datacenter.as_str());
+                }
+            }
+        }
+        let names = Vec::from_iter(away).join(", ");
+        let summary = format!(
+            "stores in {names} have been unreachable for longer than the deadline for erasing deleted data"
+        );
+        let next_step = "Bring them back, or remove them and wipe their disks (docs/operations/erasure.md).";
+        (!names.is_empty()).then(|| problem(Warning, "erasure_overdue", summary, next_step))
     }
 
     fn erasure(&self) -> Option<Problem> {

@@ -419,6 +419,18 @@ fn missed_erasure_deadline_is_reported() {
 }
 
 #[test]
+fn outage_beyond_the_erasure_deadline_is_reported() {
+    let deadline = ("storage_erasure_deadline_seconds".to_owned(), 59.0);
+    Fixture::seen_from("nyc")
+        .lag("mci", "sea", false)
+        .edit("sea-message-store-1", |status| status.stats.extend([deadline.clone()]))
+        .assert_problems(&[
+            "Warning: stores in mci have been unreachable for longer than the deadline for erasing deleted data",
+            "Warning: replication from mci to sea has been disconnected for 60 s",
+        ]);
+}
+
+#[test]
 fn first_bottleneck_is_reported() {
     Fixture::seen_from("nyc")
         .edit("nyc-message-store-1", |status| status.bottleneck = "wan".to_owned())

@@ -149,6 +149,8 @@ impl Metrics {
             let worst = lags.entry(&peer.from_datacenter).or_default();
             *worst = (*worst).max(peer.behind_ms);
         }
+        // A datacenter that was removed must not keep its last value.
+        self.lag.clear();
         for (from, ms) in lags {
             let origin = OriginLabels { from: from.to_owned() };
             self.lag.get_or_create(&origin).set(ms as f64 / 1_000.0);

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import uuid
 
 import pytest
@@ -127,3 +128,17 @@ def test_full_disk_misses_the_deadline_and_reports_it(small_disk, processes):
     (small_disk / "filler").unlink()
     wait_until(lambda: "erasure_overdue" not in problems(processes))
     assert not found(processes.directory, markers)
+
+
+@pytest.mark.slow
+def test_outage_reports_a_pending_trim_and_the_missed_deadline(processes):
+    client = processes.launch(["nyc", "mci", "sea"], SETTINGS).client("nyc")
+    for name in processes.nodes_in("sea"):
+        processes.signal(name, signal.SIGSTOP)
+    wait_until(lambda: client.push(b"a", level="ACK_LEVEL_ORDERED"))
+    assert "committed and pending" in processes.cli("topics", "trim", "t", "--below", "2", "--yes", check=False).stderr
+    wait_until(lambda: "erasure_overdue" in problems(processes), 60)
+
+    for name in processes.nodes_in("sea"):
+        processes.signal(name, signal.SIGCONT)
+    wait_until(lambda: client.GetTopic().earliest == 2 and "erasure_overdue" not in problems(processes), 60)
