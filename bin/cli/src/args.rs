@@ -342,6 +342,25 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     }
 }
 
+/// The flags of an update that change single labels.
+#[derive(Clone, Debug, clap::Args)]
+pub struct LabelChanges {
+    /// Set a label, and keep the others; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    pub(crate) labels: Vec<(String, String)>,
+    /// Remove a label; can be repeated
+    #[arg(long, value_name = "NAME")]
+    remove_label: Vec<String>,
+}
+
+impl LabelChanges {
+    /// Returns the paths for an update mask.
+    pub(crate) fn paths(&self) -> Vec<String> {
+        let names = self.labels.iter().map(|(name, _)| name).chain(&self.remove_label);
+        names.map(|name| format!("labels.{name}")).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

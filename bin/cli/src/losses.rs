@@ -265,16 +265,14 @@ pub(crate) async fn of_update(
                 .to_owned(),
         );
     }
-    if paths.contains(&"declared_lost_below") {
-        lines.extend(raised_declarations(&old, new).map(|(partition, id)| {
-            let below = part_of_messages(&found, messages_below(&found, partition as usize, id));
-            let id = output::message_id(partition, id);
-            format!(
-                "This lets consumers of {topic} skip each message below ID {id} ({below}) that is corrupt on \
+    lines.extend(raised_declarations(&old, new).map(|(partition, id)| {
+        let below = part_of_messages(&found, messages_below(&found, partition as usize, id));
+        let id = output::message_id(partition, id);
+        format!(
+            "This lets consumers of {topic} skip each message below ID {id} ({below}) that is corrupt on \
                  every replica. Intact messages are still delivered."
-            )
-        }));
-    }
+        )
+    }));
     lines.extend(compaction_warnings(&old, new, paths).map(str::to_owned));
     let (from, to) = (old.partition_count(), new.partition_count());
     if paths.contains(&"partitions") && to > from {

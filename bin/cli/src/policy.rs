@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use trunkline_types::TopicName;
 use trunkline_wire::convert::permission;
-use trunkline_wire::internal::{AccessChangeResponse, AccessGrant};
+use trunkline_wire::internal::{AccessChangeResponse, AccessGrant, StoppedOption};
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -40,6 +40,8 @@ struct Line<'a> {
     policy_version: u64,
     overlapping: Vec<Value>,
     unconfirmed_datacenters: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stopped: Vec<Value>,
 }
 
 /// Prints the result of a change, which `message` describes, and notes where it is not in effect.
@@ -49,14 +51,34 @@ pub(crate) fn print_change(
     message: &str,
 ) -> Result<(), Failure> {
     let grant = |grant: &AccessGrant| json!({ "permission": permission(grant.permission), "prefix": grant.prefix, "exact": grant.exact });
+    let stopped = |one: &StoppedOption| json!({ "topic": one.topic, "consumer": one.consumer, "option": one.option, "destination": one.destination });
     let line = Line {
         message,
         changed: response.changed,
         policy_version: response.policy_version,
         overlapping: response.overlapping.iter().map(grant).collect(),
         unconfirmed_datacenters: &response.unconfirmed_datacenters,
+        stopped: response.stopped.iter().map(stopped).collect(),
     };
-    context.out.print(&line, |line, out| writeln!(out, "{}", line.message))?;
+    context.out.print(&line, |line, out| {
+        writeln!(out, "{}", line.message)?;
+        response.stopped.iter().try_for_each(|StoppedOption { topic, consumer, option, destination }| {
+            let kind = if option == "webhook" { "webhook" } else { "dead-letter policy" };
+            writeln!(
+                out,
+                "stopped the {kind} of subscription {consumer} of {topic}, which sends to {destination}"
+            )
+        })
+    })?;
+    if !response.stopped.is_empty() {
+        context.note(
+            "note: their messages wait. To resume one whose destination is right, run `trunkline subscriptions update TOPIC \
+             CONSUMER --take-ownership` as its new owner",
+        );
+    }
+    if response.stopped_incomplete {
+        context.note("warning: more webhooks or dead-letter policies may have stopped; repeat the command, or see `trunkline status`");
+    }
     if !response.unconfirmed_datacenters.is_empty() {
         context.note(&format!(
             "warning: the change is committed, but not confirmed in {}; a server that is cut off uses the previous \

@@ -6,7 +6,12 @@ use trunkline_client::api::{
 };
 use trunkline_delivery::filter::{Filter, FilterError};
 
-use crate::args::{StartAt, api_duration, pair};
+use crate::args::{LabelChanges, StartAt, api_duration, pair};
+
+/// The flags that have no meaning without a dead-letter policy.
+const POLICY_FIELDS: [&str; 2] = ["attempts", "dead_letter_ttl_expired"];
+/// The flags that have no meaning without a webhook.
+const WEBHOOK_FIELDS: [&str; 3] = ["webhook_concurrency", "webhook_format", "webhook_audience"];
 
 /// The flags of the options that can be changed later. Both commands have them.
 #[derive(Clone, Debug, clap::Args)]
@@ -24,11 +29,11 @@ struct ChangeableFlags {
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<String>,
     /// Number of delivery attempts before a message is dead-lettered [initially: 5]
-    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// Also dead-letter the messages whose TTL has passed. With --dead-letter alone, they are skipped
-    #[arg(long, requires = "dead_letter")]
-    dead_letter_ttl_expired: bool,
+    /// Also dead-letter the messages whose TTL has passed, instead of skipping them
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dead_letter_ttl_expired: Option<bool>,
     /// The longest time for which a client can keep a message by extending its ack deadline [initially: 1h]
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     processing_time_max: Option<prost_types::Duration>,
@@ -38,21 +43,18 @@ struct ChangeableFlags {
     /// Deliver only the messages whose attributes match this filter, and skip the others. '' selects all messages
     #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
     filter: Option<String>,
-    /// Make the server send each message to this URL. An update replaces the whole webhook
+    /// Make the server send each message to this URL
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
-    /// The maximum number of the webhook's requests in flight [default: 16]
-    #[arg(long, value_name = "N", requires = "webhook", value_parser = clap::value_parser!(u32).range(1..))]
+    /// The maximum number of the webhook's requests in flight [initially: 16]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     webhook_concurrency: Option<u32>,
-    /// The form of the webhook's requests [default: raw]
-    #[arg(long, value_enum, value_name = "FORMAT", requires = "webhook")]
+    /// The form of the webhook's requests [initially: raw]
+    #[arg(long, value_enum, value_name = "FORMAT")]
     webhook_format: Option<WebhookFormatArg>,
-    /// The audience of the webhook's tokens [default: its URL]
-    #[arg(long, value_name = "TEXT", requires = "webhook")]
+    /// The audience of the webhook's tokens [initially: its URL]
+    #[arg(long, value_name = "TEXT")]
     webhook_audience: Option<String>,
-    /// Set a label; can be repeated. An update replaces all existing labels
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
-    labels: Vec<(String, String)>,
 }
 
 impl ChangeableFlags {
@@ -62,37 +64,42 @@ impl ChangeableFlags {
             ("ack_deadline", self.ack_deadline.is_some()),
             ("ack_mode", self.ack_mode.is_some()),
             ("retry", self.retry.is_some()),
-            ("dead_letter", self.dead_letter.is_some()),
+            ("dead_letter.topic", self.dead_letter.is_some()),
+            ("dead_letter.attempts", self.attempts.is_some()),
+            ("dead_letter.ttl_expired", self.dead_letter_ttl_expired.is_some()),
             ("processing_time_max", self.processing_time_max.is_some()),
             ("delete_after_idle", self.delete_after_idle.is_some()),
             ("filter", self.filter.is_some()),
-            ("webhook", self.webhook.is_some()),
-            ("labels", !self.labels.is_empty()),
+            ("webhook.url", self.webhook.is_some()),
+            ("webhook.concurrency_max", self.webhook_concurrency.is_some()),
+            ("webhook.format", self.webhook_format.is_some()),
+            ("webhook.audience", self.webhook_audience.is_some()),
         ];
         options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
     }
 
     /// Returns the options. Those whose flags are omitted are not set.
     fn into_options(self) -> SubscriptionOptions {
+        let paths = self.paths();
+        let sets = |policy: &str| paths.iter().any(|path| path.starts_with(policy));
         SubscriptionOptions {
             ack_deadline: self.ack_deadline,
             ack_mode: self.ack_mode.map_or(AckMode::Unspecified, AckMode::from).into(),
             retry: self.retry,
-            dead_letter: self.dead_letter.map(|topic| DeadLetterPolicy {
-                topic,
+            dead_letter: sets("dead_letter.").then(|| DeadLetterPolicy {
+                topic: self.dead_letter.unwrap_or_default(),
                 attempts: self.attempts.unwrap_or_default(),
-                ttl_expired: self.dead_letter_ttl_expired,
+                ttl_expired: self.dead_letter_ttl_expired.unwrap_or_default(),
             }),
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,
             filter: self.filter.unwrap_or_default(),
-            webhook: self.webhook.map(|url| Webhook {
-                url,
+            webhook: sets("webhook.").then(|| Webhook {
+                url: self.webhook.unwrap_or_default(),
                 concurrency_max: self.webhook_concurrency.unwrap_or_default(),
                 format: self.webhook_format.map_or(WebhookFormat::Unspecified, WebhookFormat::from).into(),
                 audience: self.webhook_audience.unwrap_or_default(),
             }),
-            labels: self.labels.into_iter().collect(),
             ..SubscriptionOptions::default()
         }
     }
@@ -100,12 +107,17 @@ impl ChangeableFlags {
 
 /// The options of a new subscription.
 #[derive(Clone, Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("policy_fields").args(POLICY_FIELDS).multiple(true).requires("dead_letter")))]
+#[command(group(clap::ArgGroup::new("webhook_fields").args(WEBHOOK_FIELDS).multiple(true).requires("webhook")))]
 pub(crate) struct CreateFlags {
     /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h [default: latest]
     #[arg(long, value_name = "ID|TIME")]
     from: Option<StartAt>,
     #[command(flatten)]
     changeable: ChangeableFlags,
+    /// Add a label; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    labels: Vec<(String, String)>,
     /// How messages with the same key are delivered. It cannot be changed later [default: in-order]
     #[arg(long, value_enum, value_name = "MODE")]
     key_delivery: Option<KeyDeliveryArg>,
@@ -123,6 +135,7 @@ impl CreateFlags {
         SubscriptionOptions {
             start: self.from.map(|from| from.start(now_ms)),
             key_delivery: self.key_delivery.map_or(KeyDelivery::Unspecified, KeyDelivery::from).into(),
+            labels: self.labels.into_iter().collect(),
             ..self.changeable.into_options()
         }
     }
@@ -130,17 +143,24 @@ impl CreateFlags {
 
 /// The changes to a subscription's options. An option whose flag is omitted keeps its value.
 #[derive(Clone, Debug, clap::Args)]
-// An update replaces the whole dead-letter policy, so it would otherwise reset the number of attempts.
-#[command(mut_arg("dead_letter", |flag| flag.requires("attempts")))]
 pub struct UpdateFlags {
     #[command(flatten)]
     changeable: ChangeableFlags,
+    #[command(flatten)]
+    labels: LabelChanges,
+    /// Remove the dead-letter policy
+    #[arg(long, conflicts_with = "dead_letter", conflicts_with_all = POLICY_FIELDS)]
+    no_dead_letter: bool,
     /// Keep the subscription however long it is idle
     #[arg(long, conflicts_with = "delete_after_idle")]
     keep_when_idle: bool,
     /// Remove the webhook, so that clients can pop the messages
-    #[arg(long, conflicts_with = "webhook")]
+    #[arg(long, conflicts_with = "webhook", conflicts_with_all = WEBHOOK_FIELDS)]
     no_webhook: bool,
+    /// Become the owner of the webhook and the dead-letter policy. This resumes them after a revocation, so check their
+    /// destinations first
+    #[arg(long)]
+    pub(crate) take_ownership: bool,
     /// The first message to which the new filter applies: earliest, latest, a message ID, a timestamp, or an age such as
     /// 2h. Messages that the old filter has skipped from there on are delivered if they match [default: latest]
     #[arg(long, value_name = "ID|TIME", requires = "filter")]
@@ -158,7 +178,10 @@ impl UpdateFlags {
         let mut paths = self.changeable.paths();
         paths.extend(self.keep_when_idle.then(|| "delete_after_idle".to_owned()));
         paths.extend(self.no_webhook.then(|| "webhook".to_owned()));
-        (self.changeable.into_options(), paths)
+        paths.extend(self.no_dead_letter.then(|| "dead_letter".to_owned()));
+        paths.extend(self.labels.paths());
+        let labels = self.labels.labels.into_iter().collect();
+        (SubscriptionOptions { labels, ..self.changeable.into_options() }, paths)
     }
 }
 

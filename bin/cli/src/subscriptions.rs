@@ -145,15 +145,22 @@ async fn update(
     context: &mut Context,
 ) -> Result<(), Failure> {
     let filter_from = changes.filter_from(context.process.wall_clock_ms());
+    let take_ownership = changes.take_ownership;
     let (options, paths) = changes.into_update();
-    if paths.is_empty() {
+    if paths.is_empty() && !take_ownership {
         let problem =
             "give at least one option to change; `trunkline subscriptions update --help` lists them";
         return Err(Failure::Usage(problem.to_owned()));
     }
     let update_mask = Some(prost_types::FieldMask { paths: paths.clone() });
-    let request =
-        UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask, filter_from };
+    let request = UpdateSubscriptionRequest {
+        topic,
+        consumer,
+        options: Some(options),
+        update_mask,
+        filter_from,
+        take_ownership,
+    };
     let client = context.client(connection)?;
     let updated = client.update_subscription(&request).await?;
     let line = Updated { subscription: Line::with_partitions(&client, updated).await, updated: paths };

@@ -7,7 +7,6 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_client::Client;
 use trunkline_client::api::{
     AckLevel, Compression, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats,
 };
@@ -15,7 +14,7 @@ use trunkline_health::unfenced_warning;
 use trunkline_types::{ByteSize, Partition, PartitionCount, PartitionedId};
 
 use self::compaction::{Compaction, CompactionArgs};
-use crate::args::{AckArgs, CompressionArg, Connection, duration, pair, partition_count, size};
+use crate::args::{AckArgs, CompressionArg, Connection, LabelChanges, duration, pair, partition_count, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -94,9 +93,8 @@ pub enum Command {
         /// the gap; 0 turns this off. It applies to one partition, by default 0
         #[arg(long, value_name = "[PARTITION:]ID")]
         declare_lost_below: Option<PartitionedId>,
-        /// Set a label, replacing all existing labels; can be repeated
-        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
-        labels: Vec<(String, String)>,
+        #[command(flatten)]
+        labels: LabelChanges,
         /// Whether to acknowledge Kafka's producers in their own datacenter. They then learn no offsets, and the loss of that
         /// datacenter can lose their records
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -353,6 +351,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             confirm,
             connection,
         } => {
+            let mut entries = labels.paths();
             let (mut options, mut paths) = (TopicOptions::default(), Vec::new());
             if acks.ack.is_some() {
                 options.default_ack_level = acks.level().into();
@@ -370,14 +369,13 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 options.partitions = count.get();
                 paths.push("partitions");
             }
-            if !labels.is_empty() {
-                options.labels = labels.into_iter().collect();
-                paths.push("labels");
-            }
+            options.labels = labels.labels.into_iter().collect();
+            entries.extend(declare_lost_below.map(|below| declare_lost(below, &mut options)));
+            paths.extend(entries.iter().map(String::as_str));
             options.kafka_local_acks = kafka_local_acks.unwrap_or_default();
             paths.extend(kafka_local_acks.map(|_| "kafka_local_acks"));
             retention.apply(&mut options, &mut paths);
-            update(&topic, options, paths, declare_lost_below, confirm, &connection, context).await
+            update(&topic, options, paths, confirm, &connection, context).await
         }
         Command::Describe { topic, connection } => {
             let response = context.client(&connection)?.current_topic(&topic).await?;
@@ -392,24 +390,19 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     }
 }
 
-/// Sets the fields of `options` that `paths` names, and declares the messages below `lost_below` lost.
+/// Sets the fields of `options` that `paths` names.
 async fn update(
     topic: &str,
-    mut options: TopicOptions,
-    mut paths: Vec<&str>,
-    lost_below: Option<PartitionedId>,
+    options: TopicOptions,
+    paths: Vec<&str>,
     confirm: Confirm,
     connection: &Connection,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    if paths.is_empty() && lost_below.is_none() {
+    if paths.is_empty() {
         return Err(Failure::Usage("give at least one option to change".to_owned()));
     }
     let client = context.client(connection)?;
-    if let Some(below) = lost_below {
-        declare_lost(&client, topic, below, &mut options).await?;
-        paths.push("declared_lost_below");
-    }
     if confirm.is_needed()
         && let Some(consequences) = losses::of_update(&client, topic, &options, &paths).await?
     {
@@ -419,24 +412,16 @@ async fn update(
     describe(context, &topic, None)
 }
 
-/// Adds `below` to `options`. An update replaces the declarations of all partitions, so this copies the current ones.
-async fn declare_lost(
-    client: &Client,
-    topic: &str,
-    below: PartitionedId,
-    options: &mut TopicOptions,
-) -> Result<(), Failure> {
-    let current =
-        client.current_topic(topic).await?.topic.and_then(|topic| topic.options).unwrap_or_default();
-    options.declared_lost_below = current.declared_lost_below;
-    options.partitions_lost_below = current.partitions_lost_below;
+/// Adds `below` to `options`, and returns its path for the update mask.
+fn declare_lost(below: PartitionedId, options: &mut TopicOptions) -> String {
     if below.partition == Partition::FIRST {
         options.declared_lost_below = below.id.0;
-    } else {
-        options.partitions_lost_below.insert(below.partition.get(), below.id.0);
-        options.partitions_lost_below.retain(|_, id| *id > 0);
+        return "declared_lost_below".to_owned();
     }
-    Ok(())
+    if below.id.0 > 0 {
+        options.partitions_lost_below.insert(below.partition.get(), below.id.0);
+    }
+    format!("partitions_lost_below.{}", below.partition.get())
 }
 
 async fn trim(

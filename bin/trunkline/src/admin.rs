@@ -7,6 +7,7 @@ mod fan_out;
 mod operator;
 mod pages;
 mod state;
+mod stopped;
 mod upgrade;
 
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Short English names of enum values, shared by the CLI, the console and the logs.
+//! Short English names of enum values and fields, shared by the CLI, the console and the logs.
 
-use crate::v1::{ClientState, StallReason};
+use crate::v1::{ClientState, StallReason, Subscription};
 
 impl StallReason {
     /// Returns the name that tables and logs show, such as `no consumer`.
@@ -37,5 +37,21 @@ impl ClientState {
             Self::NotReading => "not reading",
             Self::Throttled => "throttled",
         }
+    }
+}
+
+impl Subscription {
+    /// Returns the owners and editors that the subscription has, each after a name such as `webhook owner`.
+    pub fn owners(&self) -> Vec<(&'static str, String)> {
+        let all = [
+            ("webhook owner", &self.webhook_owner),
+            ("webhook editor", &self.webhook_editor),
+            ("dead-letter owner", &self.dead_letter_owner),
+            ("dead-letter editor", &self.dead_letter_editor),
+        ];
+        all.into_iter()
+            .filter(|(_, name)| !name.is_empty())
+            .map(|(label, name)| (label, name.clone()))
+            .collect()
     }
 }

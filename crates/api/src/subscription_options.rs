@@ -28,8 +28,8 @@ use crate::v1::{
     AckMode, DeadLetterPolicy, KeyDelivery, Latest, RetryPolicy, StartPosition, SubscriptionOptions, Webhook,
 };
 
-/// The options that an update may state only with their current values. It may not state `start` at all.
-pub const IMMUTABLE: &[&str] = &["key_delivery"];
+/// The options that an update may state only with their current values.
+pub const IMMUTABLE: &[&str] = &["start", "key_delivery"];
 
 /// The start of the year 10000, in milliseconds since the Unix epoch. Later timestamps have no JSON form, and the
 /// protobuf libraries of clients cannot convert them.

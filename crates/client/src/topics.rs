@@ -39,8 +39,8 @@ impl Client {
 
     /// Changes a topic's options, and returns the updated topic.
     ///
-    /// `paths` names the fields of `options` to apply, as in a protobuf field mask. If it is empty, all options are
-    /// replaced.
+    /// `paths` names the fields of `options` to apply, as in a protobuf field mask. A path such as `labels.team`
+    /// names one entry. Without paths, the options and entries that are set are changed.
     ///
     /// # Errors
     /// Returns the status of the failed call: `NOT_FOUND` if the topic does not exist, and `FAILED_PRECONDITION` if it is
@@ -147,9 +147,12 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn delete_topic(&self, topic: &str) -> Result<bool, Status> {
-        self.call_idempotent(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
-            .await
-            .map(|response| response.deleted)
+        self.call_idempotent(
+            topic_service::DELETE_TOPIC,
+            &DeleteTopicRequest { topic: topic.to_owned(), if_drained: false },
+        )
+        .await
+        .map(|response| response.deleted)
     }
 
     /// Makes the messages of a partition below the ID `below` expire, even if they are not acknowledged. Returns the lowest

@@ -286,7 +286,7 @@ pub fn dead_letter_target(topic: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::v1::DeleteTopicRequest;
+    use trunkline_api::v1::GetTopicRequest;
 
     use super::*;
 
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn all_fields_of_a_request_are_its_target() {
-        assert_eq!(all_fields(&DeleteTopicRequest { topic: "sea".into() }), r#"topic: "sea""#);
-        assert!(all_fields(&DeleteTopicRequest { topic: "x".repeat(100_000) }).len() > 100_000);
+        assert_eq!(all_fields(&GetTopicRequest { topic: "sea".into() }), r#"topic: "sea""#);
+        assert!(all_fields(&GetTopicRequest { topic: "x".repeat(100_000) }).len() > 100_000);
     }
 }

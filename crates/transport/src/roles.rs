@@ -60,7 +60,8 @@ const RULES: &[Rule] = &[
     (position::FIND_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::ACQUIRE.path(), &[POP], &[POSITION]),
     (position::COMMIT_ALL.path(), &[POP], &[POSITION]),
-    (position::LIST_SUBSCRIPTIONS.path(), &[POP], &[POSITION]),
+    // A revocation lists the webhooks that it stops.
+    (position::LIST_SUBSCRIPTIONS.path(), &[POP, ID], &[POSITION]),
     (position::SEEK_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::UPDATE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::DELETE_SUBSCRIPTION.path(), &[POP], &[POSITION]),

@@ -3,6 +3,7 @@
 //! The policy is part of the cluster map, so every node has a copy and decides about a call without asking another
 //! node.
 
+mod authority;
 mod change;
 mod revocation;
 
@@ -21,6 +22,7 @@ use crate::ids::{ProducerId, ProducerOwner};
 use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName};
 
+pub use authority::{Authority, AuthorityHolder, InvalidAuthority};
 pub use change::{InvalidPolicy, LimitChange, PolicyAuthor, PolicyChange};
 pub use revocation::{
     CredentialId, InvalidCredentialId, IssuedCredential, Revocation, Revocations, UNIX_SECONDS_MAX,

@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value,
+    DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value,
 };
 use trunkline_api::subscription_options::IMMUTABLE;
-use trunkline_api::{DESCRIPTORS, Message, Status};
+use trunkline_api::{Message, Status};
 use trunkline_client::api::start_position::At;
 use trunkline_client::api::{StartPosition, SubscriptionOptions, TopicOptions};
 use trunkline_client::{StartAt, prost_types};
 use trunkline_types::ByteSize;
 use trunkline_wire::convert::duration;
+use trunkline_wire::update_mask::{Options, differences, reflect};
 
 use crate::format;
 use crate::layout::with_code;
@@ -27,17 +28,14 @@ use crate::layout::with_code;
 const DURATION: &str = "google.protobuf.Duration";
 const START_POSITION: &str = "trunkline.v1.StartPosition";
 
-pub(crate) static TOPIC: LazyLock<OptionForm<TopicOptions>> =
-    LazyLock::new(|| OptionForm::new("trunkline.v1.TopicOptions"));
-pub(crate) static SUBSCRIPTION: LazyLock<OptionForm<SubscriptionOptions>> =
-    LazyLock::new(|| OptionForm::new("trunkline.v1.SubscriptionOptions"));
+pub(crate) static TOPIC: LazyLock<OptionForm<TopicOptions>> = LazyLock::new(OptionForm::new);
+pub(crate) static SUBSCRIPTION: LazyLock<OptionForm<SubscriptionOptions>> = LazyLock::new(OptionForm::new);
 
 /// The content of a form, by the names of its fields. An empty text stands for an option that is not set.
 pub(crate) type Values = BTreeMap<String, String>;
 
 /// The fields of the options message `T`.
 pub(crate) struct OptionForm<T> {
-    descriptor: MessageDescriptor,
     /// Each option and its fields. An option has several if it is a message, such as `retry`.
     options: Vec<(FieldDescriptor, Vec<Field>)>,
     message: PhantomData<T>,
@@ -52,10 +50,9 @@ struct Field {
     descriptor: FieldDescriptor,
 }
 
-impl<T: Message + Default> OptionForm<T> {
-    fn new(name: &str) -> Self {
-        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
-        let descriptor = pool.get_message_by_name(name).expect("the public API has this message");
+impl<T: Options> OptionForm<T> {
+    fn new() -> Self {
+        let descriptor = T::schema();
         let mut options = Vec::new();
         for option in
             descriptor.fields().filter(|option| !TopicOptions::SET_BY_SERVER.contains(&option.name()))
@@ -75,20 +72,16 @@ impl<T: Message + Default> OptionForm<T> {
             };
             options.push((option, fields));
         }
-        Self { descriptor, options, message: PhantomData }
+        Self { options, message: PhantomData }
     }
 
     fn fields(&self) -> impl Iterator<Item = &Field> {
         self.options.iter().flat_map(|(_, fields)| fields)
     }
 
-    fn reflect(&self, options: &T) -> DynamicMessage {
-        dynamic(self.descriptor.clone(), options)
-    }
-
     /// Returns a list of all options and their values.
     pub(crate) fn facts(&self, options: &T) -> Markup {
-        let options = self.reflect(options);
+        let options = reflect(options);
         html! {
             dl.facts {
                 @for (option, fields) in &self.options {
@@ -104,7 +97,7 @@ impl<T: Message + Default> OptionForm<T> {
 
     /// Returns the content of a form that edits `options`.
     pub(crate) fn values(&self, options: &T) -> Values {
-        let (options, mut values) = (self.reflect(options), Values::new());
+        let (options, mut values) = (reflect(options), Values::new());
         for field in self.fields() {
             values.insert(field.name.clone(), field.text(&options));
             values.insert(field.shown_name(), field.text(&options));
@@ -114,7 +107,7 @@ impl<T: Message + Default> OptionForm<T> {
 
     /// Returns the inputs of a form. Unless it `is_new`, it leaves out the options that cannot be changed.
     pub(crate) fn inputs(&self, values: &Values, is_new: bool) -> Markup {
-        let is_offered = |name: &str| is_new || !(name == "start" || IMMUTABLE.contains(&name));
+        let is_offered = |name: &str| is_new || !IMMUTABLE.contains(&name);
         html! {
             @for (option, fields) in self.options.iter().filter(|(option, _)| is_offered(option.name())) {
                 @if let [Field { parent: Some(_), name, .. }, ..] = fields.as_slice() {
@@ -130,7 +123,7 @@ impl<T: Message + Default> OptionForm<T> {
         }
     }
 
-    /// Returns `current` with the changes that the user has made in `values`, and the names of the changed options.
+    /// Returns `current` with the changes that the user has made in `values`, and their update mask.
     /// `now_ms` is the time since the Unix epoch.
     ///
     /// # Errors
@@ -141,9 +134,8 @@ impl<T: Message + Default> OptionForm<T> {
         values: &Values,
         now_ms: u64,
     ) -> Result<(T, Vec<String>), Status> {
-        let (mut options, mut changed) = (self.reflect(current), Vec::new());
+        let mut options = reflect(current);
         for (option, fields) in &self.options {
-            let mut is_changed = false;
             for (index, field) in fields.iter().enumerate() {
                 let old = normalized(values.get(&field.shown_name()).map_or("", String::as_str));
                 let Some(new) =
@@ -151,7 +143,6 @@ impl<T: Message + Default> OptionForm<T> {
                 else {
                     continue;
                 };
-                is_changed = true;
                 if index == 0 && new.is_empty() && !option.is_map() {
                     options.clear_field(option);
                     break;
@@ -160,11 +151,10 @@ impl<T: Message + Default> OptionForm<T> {
                     |problem| Status::invalid_argument(format!("{}: {problem}", label(&field.name)));
                 field.set(&mut options, &old, &new, now_ms).map_err(invalid)?;
             }
-            if is_changed {
-                changed.push(option.name().to_owned());
-            }
         }
-        Ok((options.transcode_to().expect("the types have the same descriptor"), changed))
+        let options: T = options.transcode_to().expect("the types have the same descriptor");
+        let paths = differences(current, &options);
+        Ok((options, paths))
     }
 }
 
@@ -406,7 +396,7 @@ mod tests {
 
     use super::*;
 
-    fn assert_every_field_works<T: Message + Default>(form: &OptionForm<T>) {
+    fn assert_every_field_works<T: Options>(form: &OptionForm<T>) {
         for field in form.fields() {
             let mut texts =
                 ["5 min", "2.0 MiB", "7", "yes", "a=b", "1=2", "earliest"].map(str::to_owned).to_vec();
@@ -460,7 +450,7 @@ mod tests {
             SubscriptionOptions { ack_deadline: second, dead_letter: policy("other", 5), ..shown };
         current.labels.insert("theirs".to_owned(), "3".to_owned());
         let (options, changed) = SUBSCRIPTION.apply(&current, &values, 0).unwrap();
-        assert_eq!(changed, ["retry", "dead_letter", "labels"]);
+        assert_eq!(changed, ["retry", "dead_letter.attempts", "labels.new", "labels.old"]);
         let labels = labels(&[("odd=", " x\ny "), ("new", "2"), ("theirs", "3")]);
         assert_eq!(
             options,

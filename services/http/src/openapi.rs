@@ -23,7 +23,7 @@ const PUSH: &str = "Pushes the body as one message of up to 100,000,000 bytes, w
 const POP: &str = "Returns the next messages of a subscription, or no deliveries if none is available within `wait`. A message \
     is delivered again unless its token is acknowledged before the ack deadline, with `ack` or in `ackTokens` of a later pop.\n\n\
     Needs the consume permission.";
-const UPDATE: &str = "Changes only the options in the body. To reset an option, name it in `updateMask` and leave it out of \
+const UPDATE: &str = "Changes only the options, fields and labels in the body. To reset one, name it in `updateMask` and leave it out of \
     the body.";
 const DOWNLOAD: &str = "Returns the payload of one message, of any size. Fails with 404 if the message has expired, or does \
     not exist within `wait`.\n\nNeeds the consume permission.";

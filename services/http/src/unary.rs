@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, Value as Field};
 use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
@@ -40,11 +40,19 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
         return Err(invalid("body", "must be an object"));
     }
     let (input, mut object) = (route.descriptor.input(), parse_body(&body)?);
+    let mut mask = None;
     if matches!(route.action, Action::Create | Action::Update) {
         json::normalize(&mut object, &route.options(), "")?;
-        // An empty mask would reset all other options of a topic.
         if route.action == Action::Update && request.text("updateMask").trim_matches(',').is_empty() {
-            request.fields.insert("updateMask".to_owned(), mask_of(&object, &route.options())?.into());
+            request.fields.remove("updateMask");
+            let paths = mask_of(&object, &route.options());
+            if paths.is_empty() && request.fields.get("takeOwnership") != Some(&Value::Bool(true)) {
+                return Err(invalid(
+                    "body",
+                    "must have an option to change, unless updateMask names one to reset",
+                ));
+            }
+            mask = Some(paths);
         }
         // Without a mask, an option that the body states with its default value would not be compared.
         if input.get_field_by_name("compare_mask").is_some() && !object.is_empty() {
@@ -72,26 +80,31 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
         request.fields.entry("delivery").or_insert_with(|| json!({}));
     }
     let wait = request.duration("wait").unwrap_or_default();
-    Ok((encode(decode(input, Value::Object(request.fields))?), wait))
+    let mut message = decode(input, Value::Object(request.fields))?;
+    // The JSON form of a mask cannot express the name of every label.
+    if let Some(paths) = mask
+        && let Some(Field::Message(mask)) = message.get_field_by_name_mut("update_mask")
+    {
+        mask.set_field_by_name("paths", Field::List(paths.into_iter().map(Field::String).collect()));
+    }
+    Ok((encode(message), wait))
 }
 
-/// Returns the update mask that names each of `options` that a client can set.
-fn mask_of(options: &Map<String, Value>, descriptor: &MessageDescriptor) -> Result<String, Status> {
-    // A mask includes these options in other ones.
-    let is_included = |name: &str| match name {
-        "retainWithinLimits" => options.contains_key("retainUntilAcknowledged"),
-        "partitionsLostBelow" => options.contains_key("declaredLostBelow"),
-        _ => false,
-    };
-    let is_set_by_server = |name: &str| {
-        descriptor
-            .get_field_by_json_name(name)
-            .is_some_and(|field| TopicOptions::SET_BY_SERVER.contains(&field.name()))
-    };
-    let names = options.keys().map(String::as_str);
-    let names: Vec<&str> = names.filter(|&name| !is_included(name) && !is_set_by_server(name)).collect();
-    if names.is_empty() {
-        return Err(invalid("body", "must have an option to change, unless updateMask names one to reset"));
+/// Returns the paths of the options, fields of policies and entries of maps in `options` that a client can set.
+fn mask_of(options: &Map<String, Value>, descriptor: &MessageDescriptor) -> Vec<String> {
+    let mut paths = Vec::new();
+    for option in descriptor.fields().filter(|option| !TopicOptions::SET_BY_SERVER.contains(&option.name())) {
+        let name = option.name();
+        match (options.get(option.json_name()), option.kind()) {
+            (Some(Value::Object(entries)), _) if option.is_map() => {
+                paths.extend(entries.keys().map(|key| format!("{name}.{key}")));
+            }
+            (Some(Value::Object(given)), Kind::Message(policy)) if name != "start" => {
+                let fields = policy.fields().filter(|field| given.contains_key(field.json_name()));
+                paths.extend(fields.map(|field| format!("{name}.{}", field.name())));
+            }
+            (value, _) => paths.extend(value.map(|_| name.to_owned())),
+        }
     }
-    Ok(names.join(","))
+    paths
 }

@@ -297,7 +297,9 @@ pub(crate) async fn delete_topics(
 }
 
 async fn delete_topic(call: &Call, topics: &Topics, name: String) -> Result<(), AdminError> {
-    let result = call.native(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: name.clone() }).await;
+    let result = call
+        .native(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: name.clone(), if_drained: false })
+        .await;
     topics.evict(&name);
     if result?.deleted { Ok(()) } else { Err(not_found(format!("there is no topic {name}")).into()) }
 }

@@ -124,7 +124,7 @@ fn config(name: &str, kind: Kind, value: &str, source: i8) -> DescribedConfig {
     DescribedConfig { name, value, source, synonyms, config_type: kind.code(), ..DescribedConfig::default() }
 }
 
-/// Replaces all settings of each topic. Those that the request omits, or gives no value, get their defaults.
+/// Replaces all settings of each topic. Those that the request omits get their defaults, unless another API has set them.
 pub(crate) async fn alter_configs(
     call: &Call,
     topics: &Topics,
@@ -191,8 +191,12 @@ async fn alter(call: &Call, topics: &Topics, changes: ResourceChanges, mode: Mod
     if options.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
         changed(Settings::default(), &changes.configs)?;
     }
-    let old = Settings::of(&options?);
-    let new = changed(if mode.replaces_all { Settings::default() } else { old.clone() }, &changes.configs)?;
+    let options = options?;
+    let old = Settings::of(&options);
+    let new = changed(
+        if mode.replaces_all { Settings::of_other_apis(&options) } else { old.clone() },
+        &changes.configs,
+    )?;
     let paths = new.update_mask(&old);
     if !mode.validate_only && !paths.is_empty() {
         update(call, topics, &changes.resource_name, new.options(), paths).await?;

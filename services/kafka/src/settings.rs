@@ -91,7 +91,16 @@ impl Settings {
             let named = COMPRESSIONS[1..].iter().find(|(_, known)| *known == options.compression());
             settings.put(COMPRESSION_TYPE, named.map(|(name, _)| (*name).to_owned()));
         }
-        settings.put(LOCAL_ACKS, options.kafka_local_acks.then(|| "true".to_owned()));
+        if implied.kafka_local_acks != options.kafka_local_acks {
+            settings.put(LOCAL_ACKS, options.kafka_local_acks.then(|| "true".to_owned()));
+        }
+        settings
+    }
+
+    /// Returns the settings of a topic whose current values were not set through Kafka's protocol.
+    pub(crate) fn of_other_apis(options: &TopicOptions) -> Self {
+        let mut settings = Self::of(options);
+        settings.0.retain(|name, value| options.kafka_settings.get(name) != Some(&*value));
         settings
     }
 
@@ -138,8 +147,8 @@ impl Settings {
         let retain_forever = !self.deletes() || self.number(RETENTION_MS).is_none();
         let age = own_number(RETENTION_MS).filter(|_| !retain_forever).map(Duration::from_millis);
         let bytes = own_number(RETENTION_BYTES).filter(|_| self.deletes());
-        let mut kafka_settings = self.0.clone();
-        let kafka_local_acks = kafka_settings.remove(LOCAL_ACKS).is_some_and(|value| value == "true");
+        let kafka_settings = self.0.clone();
+        let kafka_local_acks = self.own(LOCAL_ACKS) == Some("true");
         let cleanup_policy = match (self.compacts(), self.deletes()) {
             (false, _) => CleanupPolicy::Unspecified,
             (true, false) => CleanupPolicy::Compact,

@@ -123,6 +123,13 @@ pub(crate) enum TopicError {
          confirm_moved_keys to add them anyway"
     )]
     KeysWouldMove(String),
+    #[error(
+        "topic {0} has unacknowledged messages, which deleting it would drop; consume them, or first delete its \
+         subscriptions and consumer groups, which `trunkline lag` lists"
+    )]
+    HasBacklog(String),
+    #[error("topic {0} was not deleted, because a position group did not report its backlog; try again")]
+    BacklogUnknown(String),
 }
 
 impl From<TopicError> for Status {
@@ -143,8 +150,10 @@ impl From<TopicError> for Status {
             | TopicError::MessagesMissing { .. }
             | TopicError::CompactedMessagesMissing { .. }
             | TopicError::KeysWouldMove(_)
+            | TopicError::HasBacklog(_)
             | TopicError::TooManyCancelled => status::failed_precondition(reason::REFUSED, message),
             TopicError::Outdated(_) => Self::aborted(message),
+            TopicError::BacklogUnknown(_) => status::unavailable(reason::NO_QUORUM, message),
             TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
         }
     }

@@ -3,7 +3,6 @@
 
 mod commit_clock;
 mod location;
-mod positions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +31,7 @@ use crate::convert;
 use crate::member::Member;
 use crate::metrics::{GaugeContribution, Metrics};
 use crate::options::Options;
+use crate::positions;
 use crate::routing::{RestartRequest, RoutedReport};
 use crate::topology::replicas;
 

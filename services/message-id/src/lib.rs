@@ -33,6 +33,7 @@ mod map;
 mod member;
 mod metrics;
 mod options;
+mod positions;
 mod releases;
 mod routing;
 mod session;

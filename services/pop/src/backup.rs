@@ -31,6 +31,7 @@ use self::offsets::OffsetCopier;
 use self::restore::Restorer;
 use self::save::Saver;
 use crate::calls::access::AccessControl;
+use crate::calls::access::owners::holder_names;
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::positions::PositionClient;
@@ -94,7 +95,7 @@ fn restore_subscription_target(request: &v1::RestoreSubscriptionRequest) -> Stri
     for (name, owner) in
         [("dead_letter_owner", &saved.dead_letter_owner), ("webhook_owner", &saved.webhook_owner)]
     {
-        fields.extend((!owner.is_empty()).then(|| target(name, owner)));
+        fields.extend((!owner.is_empty()).then(|| target(name, &holder_names(owner).0)));
     }
     fields.join(" ")
 }
@@ -145,7 +146,12 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::ListSavedSubscriptionsRequest,
     ) -> Result<v1::ListSavedSubscriptionsResponse, PopError> {
-        self.saver.subscriptions(request, validate::deadline(&context)).await
+        let mut page = self.saver.subscriptions(request, validate::deadline(&context)).await?;
+        for saved in &mut page.subscriptions {
+            self.access.owners.mark_revoked(&mut saved.dead_letter_owner);
+            self.access.owners.mark_revoked(&mut saved.webhook_owner);
+        }
+        Ok(page)
     }
 
     async fn list_saved_offsets(

@@ -52,8 +52,10 @@ use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 pub(crate) struct DeadLetterBatch {
     /// The dead letter topic.
     pub(crate) to: TopicName,
-    /// The caller that set the dead-letter policy. The push needs its permissions, and counts toward its rates.
+    /// The owner of the dead-letter policy. The push counts toward its rates.
     pub(crate) owner: Caller,
+    /// See [`StoredSubscription::dead_letter_owner`].
+    pub(crate) authority: String,
     /// The subscription in which the messages failed.
     pub(crate) subscription: FailedSubscription,
     /// The messages, by their packed IDs. A message with a large payload must be alone in its batch.
@@ -167,8 +169,11 @@ impl DeadLetterPublisher {
         let mut outcome = PushOutcome::new(batch.messages.keys().copied().collect());
         let spans = self.start_spans(batch);
         let append = Box::pin(self.append(batch, &mut outcome, deadline));
-        let result =
-            self.access.while_copying(&batch.owner, &batch.subscription.topic, &batch.to, append).await;
+        let result = self
+            .access
+            .owners
+            .while_allowed(&batch.authority, &batch.subscription.topic, Some(&batch.to), append)
+            .await;
         if let Err(error) = result {
             outcome.error = error;
         }

@@ -60,9 +60,9 @@ pub(crate) struct NewSubscription {
     pub(crate) partitions: Vec<(MessageId, History)>,
 }
 
-/// The names of the principals on whose behalf the server moves a subscription's messages. The position group ignores the
+/// The authorities under which the server moves a subscription's messages. The position group ignores the
 /// owner of an option that is not set.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Owners {
     /// See [`StoredSubscription::dead_letter_owner`].
     pub(crate) dead_letter: String,
@@ -75,9 +75,9 @@ impl Owners {
         Self { dead_letter: stored.dead_letter_owner.clone(), webhook: stored.webhook_owner.clone() }
     }
 
-    /// Returns the owners of a subscription that the principal `name` creates.
-    pub(crate) fn both(name: &str) -> Self {
-        Self { dead_letter: name.to_owned(), webhook: name.to_owned() }
+    /// Returns the owners of a subscription whose options have the same `authority`.
+    pub(crate) fn both(authority: String) -> Self {
+        Self { dead_letter: authority.clone(), webhook: authority }
     }
 }
 

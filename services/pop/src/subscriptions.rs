@@ -28,9 +28,10 @@ use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, 
 use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 
 use crate::calls::access::AccessControl;
+use crate::calls::access::owners::{holder_names, owned_by};
 use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
-use crate::positions::ownership::{dead_letter_topic, owner_name};
+use crate::positions::ownership::dead_letter_topic;
 use crate::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
 };
@@ -128,7 +129,7 @@ impl SubscriptionHandler {
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         let existing = self.positions.find_confirmed(&key, deadline).await?.ok_or(PopError::Contended)?;
         requested.compare(&existing)?;
-        self.record_use(&key, &existing, deadline).await?;
+        self.record_use(caller, requested, &key, &existing, deadline).await?;
         Ok(subscribed((existing, false)))
     }
 
@@ -176,7 +177,7 @@ impl SubscriptionHandler {
             && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
         {
             requested.compare(&existing)?;
-            if self.record_use(key, &existing, deadline).await? {
+            if self.record_use(caller, requested, key, &existing, deadline).await? {
                 return Ok(subscribed((existing, false)));
             }
         }
@@ -206,7 +207,7 @@ impl SubscriptionHandler {
             (prepared, _) => prepared?,
         };
         let (key, owners) =
-            (SubscriptionKey { topic, consumer: consumer.clone() }, Owners::both(owner_name(caller)));
+            (SubscriptionKey { topic, consumer: consumer.clone() }, Owners::both(owned_by(caller)));
         let new = NewSubscription { key, topic: name.clone(), options, owners, partitions };
         let created = self.create(new, lock, deadline).await?;
         self.dispatch.webhooks().on_changed(&created.0);
@@ -260,18 +261,29 @@ impl SubscriptionHandler {
         created
     }
 
-    /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes nothing.
+    /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes no option. An
+    /// owner that states the current destination of its webhook or dead letters also renews their credential.
     /// Returns `false` if the subscription has changed since `seen` was read.
     async fn record_use(
         &self,
+        caller: &Caller,
+        requested: &RequestedOptions,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         deadline: Instant,
     ) -> Result<bool, PopError> {
-        let Some(options) = seen.options.clone().filter(|options| options.delete_after_idle.is_some()) else {
+        let (options, mut owners) = (seen.options.clone().unwrap_or_default(), Owners::of(seen));
+        for (path, authority) in
+            [("dead_letter.topic", &mut owners.dead_letter), ("webhook.url", &mut owners.webhook)]
+        {
+            if requested.states(path) && self.access.owners.needs_renewal(authority, caller) {
+                *authority = owned_by(caller);
+            }
+        }
+        if options.delete_after_idle.is_none() && owners == Owners::of(seen) {
             return Ok(true);
-        };
-        let outcome = self.positions.update(key, seen, options, Owners::of(seen), &[], deadline).await?;
+        }
+        let outcome = self.positions.update(key, seen, options, owners, &[], deadline).await?;
         Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
@@ -449,7 +461,7 @@ impl SubscriptionHandler {
     async fn dead_letters_blocked(&self, stored: &StoredSubscription, deadline: Instant) -> Option<String> {
         let (from, to) = (TopicName::new(stored.topic.as_str()).ok()?, dead_letter_topic(stored)?);
         let owner = self.access.owner(&stored.dead_letter_owner);
-        let Err(denied) = self.access.check_copy(&owner, &from, &to) else {
+        let Err(denied) = self.access.owners.check(&stored.dead_letter_owner, &from, Some(&to)) else {
             let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
             let checked = reject_compacted(&self.topics, &to, &owner, until).await;
             return matches!(checked, Err(PopError::Compacted(_))).then(|| {
@@ -460,8 +472,8 @@ impl SubscriptionHandler {
             });
         };
         Some(format!(
-            "Messages cannot move to topic {to} on behalf of the principal that set the dead-letter policy: {denied}. \
-             To use another principal, set the policy again with `trunkline subscriptions update`."
+            "Messages cannot move to topic {to} under the dead-letter policy: {denied}. If that topic is right, you can \
+             resume them with `trunkline subscriptions update --take-ownership`."
         ))
     }
 
@@ -650,6 +662,8 @@ fn subscribed((stored, created): (StoredSubscription, bool)) -> v1::SubscribeRes
 
 /// Converts the committed state to the public API's message.
 pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
+    let (webhook_owner, webhook_editor) = holder_names(&stored.webhook_owner);
+    let (dead_letter_owner, dead_letter_editor) = holder_names(&stored.dead_letter_owner);
     v1::Subscription {
         topic: stored.topic.clone(),
         consumer: stored.consumer.clone(),
@@ -657,6 +671,10 @@ pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
         position: stored.partitions.first().map_or(0, position),
         generation: stored.generation,
         filter_from: stored.partitions.first().map_or(0, |progress| progress.filter_from),
+        webhook_owner,
+        webhook_editor,
+        dead_letter_owner,
+        dead_letter_editor,
     }
 }
 

@@ -113,10 +113,11 @@ impl Webhooks {
         self.check_destination(webhook).map(drop)
     }
 
-    /// Runs [`Self::check`] for the webhook of a subscription and its owner. Succeeds if there is no webhook.
+    /// Like [`Self::check`], for the webhook of a subscription and its owner. Succeeds if there is no webhook.
     pub(crate) fn check_stored(&self, stored: &StoredSubscription) -> Result<(), PopError> {
         let Some(webhook) = webhook_of(stored) else { return Ok(()) };
-        self.check(&self.access.owner(&stored.webhook_owner), &validate::topic(&stored.topic)?, webhook)
+        self.access.owners.check(&stored.webhook_owner, &validate::topic(&stored.topic)?, None)?;
+        self.check_destination(webhook).map(drop)
     }
 
     /// Starts the webhook of a subscription that has been created, updated or moved, without waiting for the next scan.
@@ -139,8 +140,8 @@ impl Webhooks {
         let (reason, cause, advice) = match self.check_stored(stored) {
             Err(denied @ PopError::Access(_)) => (
                 StallReason::WebhookBlocked,
-                format!("Messages cannot be sent on behalf of the principal that set the webhook: {denied}."),
-                "Grant the permission, or set the webhook again as another principal with `trunkline subscriptions update`.",
+                format!("Messages cannot be sent to the webhook: {denied}."),
+                "Check its URL. Then grant a missing permission, or run `trunkline subscriptions update --take-ownership`.",
             ),
             Err(error) => (
                 StallReason::WebhookBlocked,

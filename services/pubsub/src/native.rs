@@ -20,7 +20,7 @@ use trunkline_types::limits::PAGE_SIZE_MAX;
 const QUOTA_JITTER: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(25));
 
 /// The start of the labels that store fields without a native option. Google does not allow it in the name of a label.
-pub(crate) const LABEL_PREFIX: &str = "pubsub/";
+pub(crate) const LABEL_PREFIX: &str = trunkline_wire::update_mask::GOOGLE_LABEL_PREFIX;
 
 /// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.
 const FIELDS: [(&str, &str); 15] = [

@@ -41,12 +41,17 @@ fn config_of(subscription: &pubsub::Subscription) -> Option<&pubsub::PushConfig>
     subscription.push_config.as_ref().filter(|config| !config.push_endpoint.is_empty())
 }
 
+/// Fails if `subscription` combines a push endpoint with exactly-once delivery, as Google does.
+pub(crate) fn check_delivery(subscription: &pubsub::Subscription) -> Result<(), Status> {
+    if subscription.enable_exactly_once_delivery && config_of(subscription).is_some() {
+        return Err(invalid("enable_exactly_once_delivery", "cannot be combined with a push endpoint"));
+    }
+    Ok(())
+}
+
 /// Returns the webhook of `subscription`, or `None` if clients pull its messages.
 pub(crate) fn to_webhook(subscription: &pubsub::Subscription) -> Result<Option<v1::Webhook>, Status> {
     let Some(config) = config_of(subscription) else { return Ok(None) };
-    if subscription.enable_exactly_once_delivery {
-        return Err(invalid("enable_exactly_once_delivery", "cannot be combined with a push endpoint"));
-    }
     for (name, value) in &config.attributes {
         if name != VERSION_ATTRIBUTE || !matches!(value.as_str(), "v1" | "v1beta2") {
             return Err(invalid("push_config.attributes", "may only set x-goog-version, to v1 or v1beta2"));

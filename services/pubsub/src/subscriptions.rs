@@ -14,6 +14,7 @@ use trunkline_api::v1::{self, KeyDelivery, pop_service};
 use trunkline_api::{Code, Status, pubsub};
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PEER_NUMBER_MAX};
+use trunkline_wire::update_mask::differences;
 
 use crate::cache::Cache;
 use crate::names::{self, Names};
@@ -98,6 +99,7 @@ impl Subscriptions {
         context: CallContext,
         subscription: pubsub::Subscription,
     ) -> Result<pubsub::Subscription, Status> {
+        push::check_delivery(&subscription)?;
         let request = v1::SubscribeRequest {
             consumer: self.names.consumer("name", &subscription.name)?,
             topic: self.names.topic("topic", &subscription.topic)?,
@@ -180,13 +182,18 @@ impl Subscriptions {
         request: pubsub::UpdateSubscriptionRequest,
     ) -> Result<pubsub::Subscription, Status> {
         let (new, mask) = (request.subscription.unwrap_or_default(), mask_paths(request.update_mask)?);
-        let current = self.find(&context, "subscription.name", &new.name).await?;
-        let (topic, consumer) = (current.topic.clone(), current.consumer.clone());
-        let webhook = current.options.as_ref().and_then(|options| options.webhook.as_ref());
-        let concurrency_max = webhook.map_or(0, |webhook| webhook.concurrency_max);
-        let dead_letter = current.options.as_ref().and_then(|options| options.dead_letter.as_ref());
-        let ttl_expired = dead_letter.is_some_and(|policy| policy.ttl_expired);
-        let mut merged = self.to_resource(current);
+        let v1::Subscription { topic, consumer, .. } =
+            self.find(&context, "subscription.name", &new.name).await?;
+        // Only a call that returns the status also has the latest changes from other datacenters.
+        let get = v1::GetSubscriptionRequest {
+            topic: topic.clone(),
+            consumer: consumer.clone(),
+            ..Default::default()
+        };
+        let current =
+            self.native.call(&admitted(&context), pop_service::GET_SUBSCRIPTION, get).await?.subscription;
+        let shown = self.to_resource(current.unwrap_or_default());
+        let mut merged = shown.clone();
         // As at Google, the filter is immutable, because the request cannot state from which message a new one applies.
         if mask.iter().any(|path| path == "filter") && new.filter != merged.filter {
             return Err(invalid(
@@ -194,20 +201,17 @@ impl Subscriptions {
                 "cannot be changed in this API; use `trunkline subscriptions update --filter`",
             ));
         }
-        let paths = mask.iter().map(|path| copy_field(path, &new, &mut merged).map(String::from));
-        let mut paths: Vec<String> = paths.collect::<Result<_, _>>()?;
-        if paths.iter().any(|path| path == "webhook") {
-            // The labels hold a part of `push_config`.
-            paths.push("labels".to_owned());
+        mask.iter().try_for_each(|path| copy_field(path, &new, &mut merged))?;
+        if push::check_delivery(&shown).is_ok() {
+            push::check_delivery(&merged)?;
         }
-        let mut options = self.to_options(&merged)?;
-        // This API has no fields for these options.
-        options.dead_letter =
-            options.dead_letter.take().map(|policy| v1::DeadLetterPolicy { ttl_expired, ..policy });
-        options.webhook = options.webhook.take().map(|webhook| v1::Webhook { concurrency_max, ..webhook });
-        let (options, update_mask) = (Some(options), Some(prost_types::FieldMask { paths }));
+        // The options that this API cannot express are the same on both sides, so the update does not name them.
+        let options = self.to_options(&merged)?;
+        let paths = differences(&self.to_options(&shown)?, &options);
+        let options = (!paths.is_empty()).then_some(options);
+        let update_mask = Some(prost_types::FieldMask { paths });
         let update =
-            v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, filter_from: None };
+            v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, ..Default::default() };
         let response = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await?;
         self.bindings.on_changed(&new.name);
         Ok(self.to_resource(response.subscription.unwrap_or_default()))
@@ -391,12 +395,8 @@ fn to_labels(subscription: &pubsub::Subscription) -> Result<BTreeMap<String, Str
     Ok(subscription.labels.clone().into_iter().chain(stored).collect())
 }
 
-/// Copies the field that `path` of an update mask names, and returns the native option that holds it.
-fn copy_field(
-    path: &str,
-    from: &pubsub::Subscription,
-    to: &mut pubsub::Subscription,
-) -> Result<&'static str, Status> {
+/// Copies the field that `path` of an update mask names.
+fn copy_field(path: &str, from: &pubsub::Subscription, to: &mut pubsub::Subscription) -> Result<(), Status> {
     let (retry, dead_letter) =
         (from.retry_policy.unwrap_or_default(), from.dead_letter_policy.clone().unwrap_or_default());
     let (field, part) = path.split_once('.').unwrap_or((path, ""));
@@ -441,18 +441,5 @@ fn copy_field(
         ("filter", "") | ("tags", _) => {}
         _ => return Err(not_updatable(path)),
     }
-    Ok(match field {
-        "ack_deadline_seconds" => "ack_deadline",
-        "expiration_policy" => "delete_after_idle",
-        "retry_policy" => "retry",
-        "dead_letter_policy" => "dead_letter",
-        "push_config" => "webhook",
-        "labels"
-        | "enable_exactly_once_delivery"
-        | "retain_acked_messages"
-        | "message_retention_duration" => "labels",
-        // This option holds `enable_message_ordering`. It is immutable, so it also stands for the fields that an update
-        // does not store.
-        _ => "key_delivery",
-    })
+    Ok(())
 }

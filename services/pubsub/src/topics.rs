@@ -1,5 +1,9 @@
 //! The calls that create, get, list, update and delete topics.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, AckLevel, topic_service};
@@ -12,8 +16,8 @@ use trunkline_types::limits::{
 use crate::cache::Cache;
 use crate::names::{self, Names};
 use crate::native::{
-    LABEL_PREFIX, Native, admitted, check_labels, is_permanent, mask_paths, not_updatable, page_size,
-    reject_unsupported, seconds,
+    LABEL_PREFIX, Native, admitted, check_labels, halfway, is_permanent, mask_paths, not_updatable,
+    page_size, reject_unsupported, seconds,
 };
 
 /// The label that selects the ack level of `Publish`.
@@ -22,6 +26,8 @@ const ACK_LEVEL_LABEL: &str = "trunkline-ack-level";
 const STORAGE_POLICY_LABEL: &str = "pubsub/message-storage-policy";
 /// The longest time for which a subscription at Google keeps an unacknowledged message: 31 days.
 const BACKLOG_SECONDS_MAX: i64 = 31 * 86_400;
+/// The time within which a dispatcher commits an acknowledgement after `Acknowledge` has returned.
+const ACK_COMMIT_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The settings of a topic that `Publish` needs.
 #[derive(Clone, Copy, Debug)]
@@ -143,22 +149,22 @@ impl Topics {
         let (new, mut changes) = (request.topic.unwrap_or_default(), pubsub::Topic::default());
         let topic = self.names.topic("topic.name", &new.name)?;
         let (mask, mut paths) = (mask_paths(request.update_mask)?, Vec::new());
-        // The native option `labels` holds both of these fields, so an update of one must keep the other.
-        if mask.iter().any(|path| path == "labels" || path == "message_storage_policy") {
-            let current = self.to_resource(self.find(&context, &topic, true).await?.unwrap_or_default());
-            (changes.labels, changes.message_storage_policy) =
-                (current.labels, current.message_storage_policy);
-            paths.push("labels".to_owned());
-        }
-        for path in mask {
+        for path in BTreeSet::from_iter(mask) {
             match path.split_once('.').map_or(path.as_str(), |(field, _)| field) {
-                "labels" if path == "labels" => changes.labels.clone_from(&new.labels),
+                "labels" if path == "labels" => {
+                    changes.labels.clone_from(&new.labels);
+                    paths.push("labels".to_owned());
+                }
                 "message_storage_policy" if path == "message_storage_policy" => {
                     changes.message_storage_policy.clone_from(&new.message_storage_policy);
+                    paths.push(format!("labels.{STORAGE_POLICY_LABEL}"));
                 }
-                "message_retention_duration" => {
+                "message_retention_duration" if path == "message_retention_duration" => {
                     changes.message_retention_duration = new.message_retention_duration;
-                    paths.extend(["retention_age", "retain_until_acknowledged"].map(String::from));
+                    let current = self.find(&context, &topic, true).await?.and_then(|found| found.options);
+                    let changed =
+                        retention_paths(&current.unwrap_or_default(), new.message_retention_duration);
+                    paths.extend(changed.iter().map(|&name| name.to_owned()));
                 }
                 "kms_key_name" => changes.kms_key_name.clone_from(&new.kms_key_name),
                 "schema_settings" => changes.schema_settings = new.schema_settings,
@@ -170,11 +176,8 @@ impl Topics {
                 _ => return Err(not_updatable(&path)),
             }
         }
-        let options = Some(to_options(&changes)?);
-        if paths.is_empty() {
-            // An empty mask would reset all options.
-            return self.get(context, pubsub::GetTopicRequest { topic: new.name }).await;
-        }
+        // An empty mask would name all options that are set.
+        let options = Some(to_options(&changes)?).filter(|_| !paths.is_empty());
         let update_mask = Some(prost_types::FieldMask { paths });
         let request =
             v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask, confirm_moved_keys: false };
@@ -183,14 +186,20 @@ impl Topics {
         Ok(self.to_resource(response.topic.unwrap_or_default()))
     }
 
+    /// Fails while the topic has a backlog, which would outlive the topic at Google.
     pub(crate) async fn delete(
         &self,
         context: CallContext,
         request: pubsub::DeleteTopicRequest,
     ) -> Result<pubsub::Empty, Status> {
         let topic = self.names.topic("topic", &request.topic)?;
-        let delete = v1::DeleteTopicRequest { topic: topic.clone() };
-        if !self.native.call(&context, topic_service::DELETE_TOPIC, delete).await?.deleted {
+        let delete = v1::DeleteTopicRequest { topic: topic.clone(), if_drained: true };
+        let mut result = self.native.call(&context, topic_service::DELETE_TOPIC, delete.clone()).await;
+        if result.as_ref().is_err_and(|error| error.code() == Code::FailedPrecondition) {
+            sleep_until(halfway(&context).min(Instant::now() + ACK_COMMIT_WAIT)).await;
+            result = self.native.call(&context, topic_service::DELETE_TOPIC, delete).await;
+        }
+        if !result?.deleted {
             return Err(status::not_found(format!("there is no topic {}", request.topic)));
         }
         self.settings.on_changed(&topic);
@@ -209,11 +218,29 @@ impl Topics {
             message_storage_policy: policy.map(|(allowed_persistence_regions, enforce_in_transit)| {
                 pubsub::MessageStoragePolicy { allowed_persistence_regions, enforce_in_transit }
             }),
-            message_retention_duration: options
-                .retention_age
-                .filter(|age| to_std(*age) != Some(RETENTION_AGE_DEFAULT)),
+            message_retention_duration: shown_retention(options.retention_age),
             ..pubsub::Topic::default()
         }
+    }
+}
+
+fn shown_retention(age: Option<prost_types::Duration>) -> Option<prost_types::Duration> {
+    age.filter(|age| to_std(*age) != Some(RETENTION_AGE_DEFAULT))
+}
+
+/// Returns the options that change if the `message_retention_duration` of a topic is set to `new`.
+fn retention_paths(
+    current: &v1::TopicOptions,
+    new: Option<prost_types::Duration>,
+) -> &'static [&'static str] {
+    let has_native_protection = current.retain_until_acknowledged.is_some() && !current.retain_within_limits;
+    if new == shown_retention(current.retention_age) {
+        // This keeps `retain_forever`, which is shown as no retention.
+        &[]
+    } else if has_native_protection || current.is_compacted() {
+        &["retention_age"]
+    } else {
+        &["retention_age", "retain_until_acknowledged", "retain_within_limits"]
     }
 }
 

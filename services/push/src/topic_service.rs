@@ -218,7 +218,7 @@ impl TopicService for TopicHandlers {
     ) -> Result<DeleteTopicResponse, Status> {
         let _call = self.0.admission.enter()?;
         let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
-        let response = self.0.topics.client().delete(&name, until).await?;
+        let response = self.0.topics.client().delete(&name, request.if_drained, until).await?;
         if response.deleted {
             tracing::info!(topic = %name, "deleted a topic");
         }

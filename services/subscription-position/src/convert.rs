@@ -8,7 +8,7 @@ use trunkline_delivery::position::{
     AttemptCounts, DispatcherNode, History, HistoryLimits, Options, PartitionCommit, Progress, RetryDelay,
     StoredErrors, Subscription,
 };
-use trunkline_types::access::PrincipalName;
+use trunkline_types::access::Authority;
 use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
     SUBSCRIPTION_OPTIONS_BYTES_MAX,
@@ -29,7 +29,7 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
 }
 
 /// Checks that the options which this version knows are valid and normalized, and keeps all options as they are encoded.
-/// Each owner is the name of a principal, or empty.
+/// Each owner is the text of an [`Authority`], or empty.
 pub(crate) fn options(
     values: Option<StoredOptions>,
     dead_letter_owner: &str,
@@ -42,7 +42,7 @@ pub(crate) fn options(
     }
     let owner = |field: &'static str, name: &str, is_needed: bool| {
         (is_needed && !name.is_empty())
-            .then(|| PrincipalName::new(name))
+            .then(|| name.parse::<Authority>())
             .transpose()
             .map_err(|_| Malformed(field))
     };

@@ -44,14 +44,6 @@ def test_delete_reports_whether_it_deleted(cluster_of_client, client):
     assert cluster_of_client.cli("topics", "delete", "--yes", client.topic, check=False).returncode == 1
 
 
-def test_update_changes_masked_options_or_all(client):
-    client.CreateTopic(options={"labels": {"team": "a"}, "message_bytes_max": 10})
-    masked = client.UpdateTopic(options={"message_bytes_max": 20}, update_mask={"paths": ["message_bytes_max"]}).topic.options
-    assert (dict(masked.labels), masked.message_bytes_max) == ({"team": "a"}, 20)
-    replaced = client.UpdateTopic(options={"message_bytes_max": 30}).topic.options
-    assert (dict(replaced.labels), replaced.message_bytes_max) == ({}, 30)
-
-
 def test_list_pages_in_byte_order(client):
     names = [client.topic + suffix for suffix in ("a", "_", "B", "0", "-")]
     began = time.time()

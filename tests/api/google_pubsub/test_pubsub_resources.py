@@ -52,7 +52,10 @@ def test_existing_and_missing_resources(pubsub):
         with pytest.raises(exceptions.AlreadyExists):
             create()
     pubsub.publish(topic, b"m")
+    with pytest.raises(exceptions.FailedPrecondition, match="unacknowledged messages"):
+        pubsub.publisher.delete_topic(topic=topic)
     [received] = pubsub.pull(subscription)
+    pubsub.ack(subscription, [received])
     pubsub.publisher.delete_topic(topic=topic)
     for call in [
         lambda: pubsub.publish(topic, b"m"),
@@ -109,19 +112,9 @@ def test_restore_keeps_a_subscription_unless_its_name_is_taken(dev):
     pubsub.publish(topic, b"m")
     dev.cli("backup", "create", "--to", dev.directory / "backup")
     assert "skipped the subscription @billing" in dev.cli("backup", "restore", *backup, "--as", "copy").stderr
-    pubsub.publisher.delete_topic(topic=topic)
+    dev.client(topic="orders").DeleteTopic()
     dev.cli("backup", "restore", *backup)
     assert pubsub.subscriber.get_subscription(subscription=subscription) == before and data(pubsub.pull(subscription)) == [b"m"]
-
-
-def test_update_keeps_dead_letters_of_expired_messages(pubsub, nyc):
-    name = pubsub.subscription(pubsub.topic(nyc.topic))
-    native = nyc.using(consumer="@" + name.rsplit("/", 1)[1])
-    native.UpdateSubscription(options={"dead_letter": {"topic": unique("dead"), "ttl_expired": True}}, update_mask={"paths": ["dead_letter"]})
-    changes = {"name": name, "dead_letter_policy": {"max_delivery_attempts": 9}}
-    pubsub.subscriber.update_subscription({"subscription": changes, "update_mask": {"paths": ["dead_letter_policy.max_delivery_attempts"]}})
-    policy = native.GetSubscription().subscription.options.dead_letter
-    assert (policy.attempts, policy.ttl_expired) == (9, True)
 
 
 def test_subscription_fields_round_trip(pubsub):

@@ -46,7 +46,8 @@ INTERNAL = {
     **rows(
         "PositionService",
         {POSITION},
-        ("CreateSubscription FindSubscription Acquire CommitAll ListSubscriptions", {POP}),
+        ("CreateSubscription FindSubscription Acquire CommitAll", {POP}),
+        ("ListSubscriptions", {POP, ID}),
         ("SeekSubscription UpdateSubscription DeleteSubscription RecordRedrives", {POP}),
         ("LowestPositions", {ID}),
     ),

@@ -224,7 +224,7 @@ def test_dead_letters_stop_when_their_owner_may_no_longer_consume(secured, tenan
     workers.push(b"later")
     workers.Nack(tokens=tokens(workers.pop()))
     stays(lambda: not workers.poll() and dead.GetTopic().watermark == 0, 1.5)
-    workers.UpdateSubscription(options={"dead_letter": policy})
+    workers.UpdateSubscription(take_ownership=True)
     wait_until(lambda: not workers.poll() and workers.position() == 1)
     assert (blocked(), payloads(dead.read(1))) == ("", [b"later"])
 
@@ -249,7 +249,7 @@ def test_dead_letters_wait_while_a_permission_is_revoked(secured, tenant, neighb
     if missing == "manage":
         dead.DeleteTopic()
     tenant.admin.push(b"poison")
-    # The permissions of the principal that set the policy count, and not those of the consumer.
+    # The permissions of the policy's owner count, and not those of the consumer.
     tenant.admin.Nack(tokens=tokens(tenant.admin.pop()))
 
     wait_until(lambda: not user.poll() and failures() > before)

@@ -207,6 +207,7 @@ impl Detail {
             ("seeks", self.generation.to_string()),
             ("options", options.to_string()),
         ]);
+        rows.extend(self.subscription.owners.iter().cloned());
         if let Some(filter) = options.filter() {
             rows.extend([("filter", filter.to_owned()), ("skipped by the filter", recent(self.filtered))]);
         }

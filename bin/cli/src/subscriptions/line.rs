@@ -26,6 +26,8 @@ pub(crate) struct Line {
     pub(crate) position: u64,
     #[serde(flatten)]
     pub(super) options: Options,
+    #[serde(flatten, serialize_with = "serialize_owners")]
+    pub(super) owners: Vec<(&'static str, String)>,
     /// The first ID to which the filter applies, if earlier messages have another one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) filter_from: Option<u64>,
@@ -34,9 +36,14 @@ pub(crate) struct Line {
     pub(crate) partition_count: Option<u32>,
 }
 
+fn serialize_owners<S: Serializer>(owners: &[(&str, String)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(owners.iter().map(|(label, name)| (label.replace([' ', '-'], "_"), name)))
+}
+
 impl Line {
     pub(crate) fn new(subscription: Subscription) -> Self {
         Self {
+            owners: subscription.owners(),
             topic: subscription.topic,
             consumer: subscription.consumer,
             position: subscription.position,

@@ -19,7 +19,7 @@ fn subscription(consumer: &str, position: u64) -> Subscription {
         options: Some(SubscriptionOptions { ack_deadline, ..Default::default() }),
         position,
         generation: 2,
-        filter_from: 0,
+        ..Subscription::default()
     }
 }
 
@@ -212,7 +212,7 @@ async fn json_has_the_options_as_the_flags_spell_them() {
         "topic": "orders", "consumer": "billing", "position": 7, "ack_mode": "on-next-pop",
         "retry": { "min_seconds": 1.5, "max_seconds": 300.0 },
         "dead_letter": { "topic": "dead", "attempts": 9, "ttl_expired": false },
-        "labels": { "team": "mail" }, "updated": ["ack_mode", "retry", "dead_letter", "labels"],
+        "labels": { "team": "mail" }, "updated": ["ack_mode", "retry", "dead_letter.topic", "dead_letter.attempts", "labels.team"],
     });
     assert_eq!(serde_json::from_str::<serde_json::Value>(&out).expect(&out), expected);
 }

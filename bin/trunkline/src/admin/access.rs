@@ -35,6 +35,7 @@ use trunkline_wire::internal::{
 };
 
 use super::state::{AdminState, administrative};
+use super::stopped;
 use crate::map_voters;
 use crate::node_query::NodeInfo;
 
@@ -215,7 +216,15 @@ impl AccessService for AdminState {
         request: AddRevocationRequest,
     ) -> Result<AccessChangeResponse, Status> {
         let entry = access::Revocation::try_from(request.revocation.unwrap_or_default())?;
-        submit(self, &context, PolicyChange::AddRevocation(entry)).await
+        let response = submit(self, &context, PolicyChange::AddRevocation(entry.clone())).await?;
+        let (stopped, mut is_complete) =
+            stopped::find(self, entry.clone(), respond_by(context.deadline)).await;
+        if let access::Revocation::Credential(id) = entry
+            && !stopped.is_empty()
+        {
+            is_complete &= submit(self, &context, PolicyChange::KeepRevocation(id)).await.is_ok();
+        }
+        Ok(AccessChangeResponse { stopped, stopped_incomplete: !is_complete, ..response })
     }
 
     async fn delete_revocation(
@@ -266,6 +275,7 @@ async fn submit(
         overlapping: committed.overlapping,
         unconfirmed_datacenters: unconfirmed_datacenters(state, &map, committed.policy_version, until).await,
         unauthenticated: context.caller.authentication == Authentication::Disabled,
+        ..AccessChangeResponse::default()
     })
 }
 

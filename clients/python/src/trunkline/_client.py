@@ -24,9 +24,7 @@ from ._message import AsyncMessage, M, Message, OnExpired, StoredMessage, conten
 from ._options import (
     SubscriptionOptions,
     TopicOptions,
-    decode_options,
     encode_options,
-    options_to_keep,
     path_of,
     update_paths,
 )
@@ -376,15 +374,13 @@ class _Calls(_State[M, TailT]):
     ) -> Topic:
         """Changes the options that you pass. None resets an option to its default, except for `partitions`.
 
+        Of a mapping such as `labels`, only the given entries change, and the value None removes one.
+
         Args:
             confirm_moved_keys: Allows adding partitions to a compacted topic. A key that moves leaves its old value
                 behind, until it is deleted by a tombstone that names no partition.
         """
-        changes, paths = dict(options), update_paths(options)
-        if kept := options_to_keep(options):
-            current = decode_options(TopicOptions, (await self._call("GetTopic", topic=topic)).topic.options)
-            changes |= {name: current[name] for name in kept}
-        encoded = encode_options(TopicOptions, changes)
+        encoded, paths = encode_options(TopicOptions, options, is_update=True), update_paths(options)
         fields = {"options": encoded, "update_mask": {"paths": paths}, "confirm_moved_keys": confirm_moved_keys}
         response = await self._call("UpdateTopic", topic=topic, **fields)
         return Topic(*topic_fields(response.topic))
@@ -404,27 +400,32 @@ class _Calls(_State[M, TailT]):
         return SubscriptionDescription(*subscription_fields(response.subscription), decode(response.status))
 
     async def update_subscription(
-        self, topic: str, consumer: str, *, filter_from: Position | None = None, **options: Unpack[SubscriptionOptions]
+        self,
+        topic: str,
+        consumer: str,
+        *,
+        filter_from: Position | None = None,
+        take_ownership: bool = False,
+        **options: Unpack[SubscriptionOptions],
     ) -> Subscription:
         """Changes the options that you pass. None resets an option to the server's default.
 
-        `labels` and `webhook` are replaced as a whole. `start` and `key_delivery` cannot be changed. Use `seek` to move
-        the subscription.
+        Of `labels` and `webhook`, only the given entries change, and the value None removes one. `start` and
+        `key_delivery` cannot be changed. Use `seek` to move the subscription.
 
         Args:
             filter_from: The first message to which a new `filter` applies. Defaults to "latest".
+            take_ownership: Makes you the owner of the webhook and the dead-letter policy. This resumes them after a
+                revocation, so check their destinations first.
         """
-        changes, paths, names = dict(options), update_paths(options), {"topic": topic, "consumer": consumer}
-        if kept := options_to_keep(options):
-            response = await self._call("GetSubscription", **names)
-            current = decode_options(SubscriptionOptions, response.subscription.options)
-            changes |= {name: current[name] for name in kept}
         response = await self._call(
             "UpdateSubscription",
-            options=encode_options(SubscriptionOptions, changes),
-            update_mask={"paths": paths},
+            topic=topic,
+            consumer=consumer,
+            options=encode_options(SubscriptionOptions, options, is_update=True),
+            update_mask={"paths": [] if take_ownership and not options else update_paths(options)},
             filter_from=filter_from,
-            **names,
+            take_ownership=take_ownership,
         )
         if "ack_mode" in options:
             self._session.popper.record_ack_mode(response.subscription, is_stated=options["ack_mode"] is not None)

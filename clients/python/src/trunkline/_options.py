@@ -39,7 +39,7 @@ class TopicOptions(TypedDict, total=False):
     partitions: int | None
     default_ack_level: AckLevel | None
     message_bytes_max: int | None
-    labels: Mapping[str, str] | None
+    labels: Mapping[str, str | None] | None
     retention_age: Seconds | None
     retain_forever: bool | None
     retention_bytes: int | None
@@ -102,7 +102,7 @@ class SubscriptionOptions(TypedDict, total=False):
     dead_letter_ttl_expired: bool | None
     key_delivery: Literal["in-order", "one-at-a-time", "unordered"] | None
     delete_after_idle: Seconds | None
-    labels: Mapping[str, str] | None
+    labels: Mapping[str, str | None] | None
     webhook: str | Webhook | None
 
 
@@ -112,19 +112,13 @@ _PATHS = {
     "max_attempts": "dead_letter.attempts",
     "dead_letter_ttl_expired": "dead_letter.ttl_expired",
 }
-# The options that one path of an update mask replaces together. Resetting the first resets the others.
-_GROUPS = {
-    "dead_letter": ("dead_letter_topic", "max_attempts", "dead_letter_ttl_expired"),
-    "declared_lost_below": ("declared_lost_below", "partitions_lost_below"),
-    "retain_until_acknowledged": ("retain_until_acknowledged", "retain_within_limits"),
-}
 
 
 def path_of(name: str) -> str:
     return _PATHS.get(name, name)
 
 
-def encode_options(kind: type, options: Mapping[str, Any]) -> Any:
+def encode_options(kind: type, options: Mapping[str, Any], is_update: bool = False) -> Any:
     """Returns the protobuf message for `TopicOptions` or `SubscriptionOptions`."""
     message = message_class(kind.__name__)()
     for name, value in options.items():
@@ -140,9 +134,12 @@ def encode_options(kind: type, options: Mapping[str, Any]) -> Any:
                 raise ValueError("max_attempts must be at least 1; for no limit, set no dead_letter_topic")
             case "webhook", str():
                 value = {"url": value}
+            case _, Mapping() if is_update:
+                value = {key: entry for key, entry in value.items() if entry is not None}
         policy, _, field = path_of(name).rpartition(".")
         set_field(getattr(message, policy) if policy else message, field, value, name)
-    if kind is SubscriptionOptions and message.HasField("dead_letter") and not message.dead_letter.topic:
+    needs_topic = kind is SubscriptionOptions and (not is_update or "dead_letter_topic" in options)
+    if needs_topic and message.HasField("dead_letter") and not message.dead_letter.topic:
         raise ValueError("dead_letter_topic must name a topic, also to use max_attempts or dead_letter_ttl_expired")
     return message
 
@@ -163,11 +160,15 @@ def update_paths(changes: Mapping[str, Any]) -> list[str]:
     """Returns the update mask for `changes`."""
     if not changes:
         raise ValueError("options must name at least one option to change")
-    grouped = {name: path for path, names in _GROUPS.items() for name in names}
-    return sorted({grouped.get(name) or path_of(name) for name in changes})
-
-
-def options_to_keep(changes: Mapping[str, Any]) -> list[str]:
-    """Returns the options that the update mask for `changes` would reset, although they are not meant to change."""
-    groups = [names for names in _GROUPS.values() if changes.keys() & names and changes.get(names[0], "") is not None]
-    return [name for names in groups for name in names if name not in changes]
+    paths = []
+    for name, value in changes.items():
+        match name, value:
+            case "dead_letter_topic", None:
+                paths.append("dead_letter")
+            case "webhook", str():
+                paths.append("webhook.url")
+            case _, Mapping():
+                paths += [f"{name}.{key}" for key in value]
+            case _:
+                paths.append(path_of(name))
+    return paths

@@ -42,12 +42,16 @@ class TopicDescription(Topic):
 
 @dataclass(frozen=True)
 class Subscription:
-    """A subscription. All messages of partition 0 up to the ID `position` are acknowledged or skipped."""
+    """A subscription. All messages of partition 0 up to the ID `position` are acknowledged or skipped.
+
+    `owners` has those of "webhook_owner", "webhook_editor", "dead_letter_owner" and "dead_letter_editor" that are set.
+    """
 
     topic: str
     consumer: str
     options: SubscriptionOptions
     position: int
+    owners: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -126,6 +130,7 @@ def topic_fields(topic: Any) -> tuple[str, int, TopicOptions]:
     return topic.name, topic.topic_id, decode_options(TopicOptions, topic.options)
 
 
-def subscription_fields(subscription: Any) -> tuple[str, str, SubscriptionOptions, int]:
+def subscription_fields(subscription: Any) -> tuple[str, str, SubscriptionOptions, int, dict[str, str]]:
     options = decode_options(SubscriptionOptions, subscription.options)
-    return subscription.topic, subscription.consumer, options, subscription.position
+    owners = {one.name: value for one, value in subscription.ListFields() if one.name.endswith(("_owner", "_editor"))}
+    return subscription.topic, subscription.consumer, options, subscription.position, owners

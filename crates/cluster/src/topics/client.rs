@@ -28,6 +28,7 @@ use trunkline_wire::internal::{
     OrderRestoreProducersRequest, OrderTrimPartitionRequest, OrderUpdateTopicRequest,
     OrderUpdateTopicResponse, PartitionRange, TopicDescription, TopicQuery,
 };
+use trunkline_wire::update_mask::{merge_topic, named};
 
 use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
@@ -626,9 +627,9 @@ impl TopicClient {
     }
 
     /// Changes a topic's options to the values in `options`. Changes only the fields that `update_mask` names, or
-    /// all fields if the mask is empty.
+    /// those that are set if the mask is empty.
     ///
-    /// Prefix quotas apply to the fields that the mask names or, if it is empty, to those whose values change. The
+    /// Prefix quotas apply to only the fields whose values change. The
     /// other options of a topic that exceeds a newer quota can therefore still be updated.
     ///
     /// # Errors
@@ -643,6 +644,7 @@ impl TopicClient {
         confirm_moved_keys: bool,
         deadline: Instant,
     ) -> Result<OrderUpdateTopicResponse, Status> {
+        let update_mask = named(&options, update_mask);
         let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
         let mut request = OrderUpdateTopicRequest {
             envelope,
@@ -692,6 +694,7 @@ impl TopicClient {
             let topic = topic.ok_or_else(|| status::not_found(format!("there is no topic {name}")))?;
             let (current, options) =
                 (topic.options.unwrap_or_default(), request.options.get_or_insert_default());
+            *options = merge_topic(&current, options, &request.update_mask)?;
             if let Some(partitions) = limits.apply_to_update(&current, options, &mut request.update_mask)? {
                 let locks = Box::pin(self.reserve(&limits, name, partitions, deadline)).await?;
                 let committed_at = |response: &OrderUpdateTopicResponse| response.index;
@@ -703,18 +706,20 @@ impl TopicClient {
         Ok(response)
     }
 
-    /// Deletes a topic if it exists.
+    /// Deletes a topic if it exists. With `if_drained`, fails with `FAILED_PRECONDITION` while it has a backlog.
     ///
     /// # Errors
     /// See [`TopicClient`].
     pub async fn delete(
         &self,
         name: &TopicName,
+        if_drained: bool,
         deadline: Instant,
     ) -> Result<OrderDeleteTopicResponse, Status> {
         let (group, envelope) = (self.group(name), Some(self.ctx().envelope()));
         let index_seen = Some(self.index_seen(group));
-        let mut request = OrderDeleteTopicRequest { envelope, name: name.as_str().to_owned(), index_seen };
+        let mut request =
+            OrderDeleteTopicRequest { envelope, name: name.as_str().to_owned(), if_drained, index_seen };
         let response = loop {
             match self.peers.call_voters(group, DELETE_TOPIC, &request, deadline).await {
                 Ok(response) => break response,

@@ -89,39 +89,39 @@ impl TopicLimits {
         self.counts.is_empty() && self.age.is_none() && self.bytes.is_none()
     }
 
-    /// Like [`Self::apply`], for an update of a topic that has the `current` options. Returns the new number of partitions
-    /// if the update raises it.
+    /// Like [`Self::apply`], for an update with `mask` that changes a topic from `current` to `options`. Returns the new number
+    /// of partitions if the update raises it.
     pub(super) fn apply_to_update(
         &self,
         current: &TopicOptions,
         options: &mut TopicOptions,
         mask: &mut Vec<String>,
     ) -> Result<Option<u32>, PrefixQuotaError> {
-        if mask.iter().any(|path| path == "retain_forever")
-            && (options.retain_forever || current.retain_forever)
-        {
-            mask.push("retention_age".to_owned());
-        }
-        let sets = |field: &str| mask.is_empty() || mask.iter().any(|path| path == field);
-        let before = current.partition_count().get();
-        let partitions =
-            if sets("partitions") && options.partitions > 0 { options.partitions } else { before };
-        if !sets("retention_bytes") {
-            options.retention_bytes = current.retention_bytes;
-        }
+        let (before, partitions) = (current.partition_count().get(), options.partitions.max(1));
         let requested = options.clone();
         let is_changed = |field: &str| match field {
             "partitions" => partitions > before,
-            _ if mask.is_empty() => differs(field, current, &requested),
-            _ => sets(field),
+            "retention_bytes" if partitions > before => mask.iter().any(|path| path == field),
+            _ => differs(field, current, &requested),
         };
         self.apply(options, partitions, is_changed)?;
-        if self.bytes.is_some() && (is_changed("partitions") || is_changed("retention_bytes")) {
-            // The update sets both factors. Otherwise two concurrent updates could each raise one, and exceed the limit.
-            options.partitions = partitions;
-            if !mask.is_empty() {
-                mask.extend(["partitions", "retention_bytes"].map(str::to_owned));
+        if options.retention_age != requested.retention_age {
+            mask.push("retention_age".to_owned());
+        }
+        // The limits apply to these pairs, so an update sets both. Two concurrent updates could otherwise each change one.
+        for (pair, is_limited) in [
+            (["partitions", "retention_bytes"], self.bytes.is_some()),
+            (
+                ["retain_until_acknowledged", "retain_within_limits"],
+                self.bytes.is_some() || self.age.is_some(),
+            ),
+        ] {
+            if is_limited && mask.iter().any(|path| pair.contains(&path.as_str())) {
+                mask.extend(pair.map(str::to_owned));
             }
+        }
+        if self.bytes.is_some() {
+            options.partitions = partitions;
         }
         Ok((partitions > before).then_some(partitions))
     }

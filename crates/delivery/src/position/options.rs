@@ -4,7 +4,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use trunkline_api::Message as _;
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_types::access::PrincipalName;
+use trunkline_types::access::Authority;
 
 /// The options of a subscription, and the principals on whose authority they move messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,11 +14,11 @@ pub struct Options {
     /// dead-letter topic in the history.
     #[serde(serialize_with = "serialize", deserialize_with = "deserialize")]
     pub values: StoredOptions,
-    /// The principal that set the dead-letter policy. Dead letters are pushed with its permissions. `None` if there is no
+    /// The authority under which the dead-letter policy moves messages. `None` if there is no
     /// such policy, or if it was set without authentication.
-    pub dead_letter_owner: Option<PrincipalName>,
+    pub dead_letter_owner: Option<Authority>,
     /// Like `dead_letter_owner`, for the webhook.
-    pub webhook_owner: Option<PrincipalName>,
+    pub webhook_owner: Option<Authority>,
 }
 
 impl Options {

@@ -335,21 +335,11 @@ impl FakeTopics {
         Ok(OrderCreateTopicResponse { topic, created, index: *self.index.borrow(), ..Default::default() })
     }
 
-    /// Updates a topic. In a mask, supports only `labels`, `partitions`, `retention_age` and `retention_bytes`.
     fn serve_update(&self, request: OrderUpdateTopicRequest) -> Result<OrderUpdateTopicResponse, Status> {
         let id = self.find(&request.name).ok_or_else(|| status::not_found("there is no such topic"))?;
         let requested = request.options.unwrap_or_default();
-        let current = self.describe(&request.name, id).options.filter(|_| !request.update_mask.is_empty());
-        let mut options = current.unwrap_or_else(|| requested.clone());
-        for field in &request.update_mask {
-            match field.as_str() {
-                "labels" => options.labels.clone_from(&requested.labels),
-                "partitions" => options.partitions = requested.partitions,
-                "retention_age" => options.retention_age = requested.retention_age,
-                "retention_bytes" => options.retention_bytes = requested.retention_bytes,
-                _ => return Err(status::invalid("update_mask", "is not supported by the fake voter")),
-            }
-        }
+        let current = self.describe(&request.name, id).options.unwrap_or_default();
+        let options = trunkline_wire::update_mask::merge_topic(&current, &requested, &request.update_mask)?;
         self.create_partitioned(&request.name, options.partitions);
         self.state().own_options.insert(id, options);
         let topic = Some(self.describe(&request.name, id));

@@ -94,7 +94,10 @@ async fn delete(
         socket.take(bytes as u64).read_to_string(&mut topic).await.unwrap();
         call.set_target(|| target("topic", &topic));
         let context = in_flight.context(Instant::now() + Duration::from_secs(20), None);
-        in_flight.run(public.call(DELETE_TOPIC, &context, DeleteTopicRequest { topic })).await.map(drop)
+        in_flight
+            .run(public.call(DELETE_TOPIC, &context, DeleteTopicRequest { topic, if_drained: false }))
+            .await
+            .map(drop)
     };
     call.finish(handle.await)
 }

@@ -83,6 +83,8 @@ pub enum PolicyChange {
     DeletePrefixQuota(TopicPrefix),
     /// Revokes credentials.
     AddRevocation(Revocation),
+    /// See [`Revocations::keep`](super::Revocations::keep).
+    KeepRevocation(super::CredentialId),
     /// Deletes a revocation, whatever its time. Its credentials are valid again.
     DeleteRevocation(Revocation),
 }
@@ -211,6 +213,7 @@ impl AccessPolicy {
             }
             PolicyChange::DeletePrefixQuota(prefix) => self.prefix_quotas.remove(prefix).is_some(),
             PolicyChange::AddRevocation(revocation) => self.revocations.add(revocation),
+            PolicyChange::KeepRevocation(id) => self.revocations.keep(*id),
             PolicyChange::DeleteRevocation(revocation) => self.revocations.remove(revocation),
         };
         self.version += u64::from(is_changed);

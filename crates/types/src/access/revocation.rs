@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use super::PrincipalName;
+use super::{AuthorityHolder, PrincipalName};
 use crate::limits::{REVOCATION_KEPT_AFTER_EXPIRY, REVOCATIONS_MAX};
 
 /// The end of the year 9999, which is the last time that RFC 3339 can express.
@@ -91,6 +91,14 @@ pub struct IssuedCredential {
     pub id: CredentialId,
     /// The time at which it was issued, or at which its user signed in if that is earlier. 0 if it states neither.
     pub issued_at: u64,
+    /// A hash of the token key, the CA or the identity provider that has signed it, or 0 if that is unknown.
+    #[serde(skip)]
+    pub signer: u64,
+}
+
+impl IssuedCredential {
+    /// A signer that no server trusts. A backup uses it to mark a revoked credential.
+    pub const REVOKED_SIGNER: u64 = 1;
 }
 
 /// One entry of [`Revocations`].
@@ -136,12 +144,28 @@ pub struct Revocations {
     credentials: BTreeSet<CredentialId>,
     principals: BTreeMap<PrincipalName, u64>,
     expired_until: Option<u64>,
+    /// The entries of `credentials` that pruning keeps. See [`Self::keep`].
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    kept: BTreeSet<CredentialId>,
 }
 
 impl Revocations {
     /// Returns whether `credential`, which names `principal`, is revoked.
     pub fn rejects(&self, principal: &PrincipalName, credential: &IssuedCredential) -> bool {
         self.includes_id(credential.id) || self.includes_principal(principal, credential.issued_at)
+    }
+
+    /// Returns whether the webhooks and dead-letter policies of `holder` must stop. They outlast the expiry of its
+    /// credential, so the entry for expired credentials does not count.
+    pub fn stops(&self, holder: &AuthorityHolder) -> bool {
+        holder.credential.is_some_and(|one| self.credentials.contains(&one.id))
+            || self.includes_principal(&holder.principal, holder.credential.map_or(0, |one| one.issued_at))
+    }
+
+    /// Revokes `id` with an entry that is never pruned, because it [stops](Self::stops) something. Returns whether that is new.
+    pub fn keep(&mut self, id: CredentialId) -> bool {
+        self.credentials.insert(id);
+        self.kept.insert(id)
     }
 
     /// Returns whether adding `revocation` would have no effect.
@@ -179,7 +203,7 @@ impl Revocations {
             }
             Revocation::Expired(until) => {
                 self.expired_until = Some(*until);
-                self.credentials.retain(|id| id.expires_at > *until);
+                self.credentials.retain(|id| id.expires_at > *until || self.kept.contains(id));
             }
         }
         true
@@ -188,7 +212,7 @@ impl Revocations {
     /// Removes the entry like `revocation`, whatever its [time](Revocation::until). Returns whether there was one.
     pub fn remove(&mut self, revocation: &Revocation) -> bool {
         match revocation {
-            Revocation::Credential(id) => self.credentials.remove(id),
+            Revocation::Credential(id) => self.kept.remove(id) | self.credentials.remove(id),
             Revocation::Principal(principal, _) => self.principals.remove(principal).is_some(),
             Revocation::Expired(_) => self.expired_until.take().is_some(),
         }
@@ -215,7 +239,10 @@ impl Revocations {
         if self.count() < REVOCATIONS_MAX {
             return None;
         }
-        let newest = self.credentials.iter().rfind(|id| id.expires_at <= long_before(now))?;
+        let newest = self
+            .credentials
+            .iter()
+            .rfind(|id| id.expires_at <= long_before(now) && !self.kept.contains(*id))?;
         Some(Revocation::Expired(newest.expires_at))
     }
 }
@@ -242,7 +269,7 @@ mod tests {
     }
 
     fn credential(number: usize, issued_at: u64, expires_at: u64) -> IssuedCredential {
-        IssuedCredential { id: CredentialId::new(&number.to_be_bytes(), expires_at), issued_at }
+        IssuedCredential { id: CredentialId::new(&number.to_be_bytes(), expires_at), issued_at, signer: 0 }
     }
 
     #[test]
@@ -283,6 +310,17 @@ mod tests {
         }
         assert!(entries.iter().all(|entry| revocations.remove(entry)));
         assert_eq!(revocations, Revocations::default());
+    }
+
+    #[test]
+    fn pruning_neither_stops_nor_resumes_an_owner() {
+        let [stolen, expired] = [1, 2].map(|number| credential(number, 0, NOW));
+        let mut revocations = Revocations::default();
+        revocations.keep(stolen.id);
+        revocations.add(&Revocation::Expired(NOW));
+        let stops =
+            |one| revocations.stops(&AuthorityHolder { principal: name("alice"), credential: Some(one) });
+        assert_eq!([stolen, expired].map(stops), [true, false]);
     }
 
     #[test]

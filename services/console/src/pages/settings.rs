@@ -86,6 +86,13 @@ impl Editor {
                         input type="hidden" name="consumer" value=(consumer);
                     }
                     (inputs)
+                    @if self == Self::Subscription {
+                        label {
+                            "Take ownership"
+                            select name="take_ownership" { option value="" { "no" } option value="yes" { "yes" } }
+                            small { "Makes you the owner of the webhook and the dead-letter policy, which resumes them after a revocation." }
+                        }
+                    }
                     div.row {
                         @if values.contains_key(CONFIRMED) {
                             input type="hidden" name=(CONFIRMED) value="yes";
@@ -186,16 +193,8 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
     if !warnings.is_empty() {
         return Ok(warnings);
     }
-    let mut paths = Vec::new();
-    for name in &changed {
-        // An update mask has one path for each of these pairs of options.
-        paths.push(match name.as_str() {
-            "retain_within_limits" => "retain_until_acknowledged",
-            "partitions_lost_below" => "declared_lost_below",
-            name => name,
-        });
-    }
-    // An empty mask would replace all options.
+    let paths = Vec::from_iter(changed.iter().map(String::as_str));
+    // An empty mask would state every option that is set.
     if !paths.is_empty() {
         session.client()?.update_topic_moving_keys(topic, options, &paths).await?;
     }
@@ -279,14 +278,16 @@ pub(super) async fn update_subscription(
 async fn save_subscription(session: &Session, names: &Names, values: &Values) -> Result<(), Status> {
     let current = subscription_options(session, names).await?;
     let (options, paths) = SUBSCRIPTION.apply(&current, values, session.now_ms())?;
-    // An empty mask would state every option that is set.
-    if paths.is_empty() {
+    let take_ownership = values.get("take_ownership").is_some_and(|value| value == "yes");
+    if paths.is_empty() && !take_ownership {
         return Ok(());
     }
     let request = UpdateSubscriptionRequest {
         topic: names.topic.clone(),
         consumer: names.consumer.clone(),
-        options: Some(options),
+        take_ownership,
+        // An empty mask would state every option that is set.
+        options: (!paths.is_empty()).then_some(options),
         update_mask: Some(FieldMask { paths }),
         ..UpdateSubscriptionRequest::default()
     };

@@ -86,7 +86,9 @@ fn seek(topic: &str, consumer: &str, partition_count: u32) -> Markup {
     }
 }
 
-fn options(Subscription { topic, consumer, options, .. }: &Subscription) -> Markup {
+fn options(subscription: &Subscription) -> Markup {
+    let Subscription { topic, consumer, options, .. } = subscription;
+    let owners = subscription.owners();
     let options = options.clone().unwrap_or_default();
     let url = |path: &str| urls::with_query(path, &[("topic", topic), ("consumer", consumer)]);
     html! {
@@ -100,6 +102,9 @@ fn options(Subscription { topic, consumer, options, .. }: &Subscription) -> Mark
                 }
             }
             (option_form::SUBSCRIPTION.facts(&options))
+            @if !owners.is_empty() {
+                dl.facts { @for (label, name) in &owners { dt { (format::capitalized(label)) } dd { (name) } } }
+            }
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Applies an update mask to topic options.
 
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
+use trunkline_wire::update_mask::merge_topic;
 
-use crate::error::InvalidField;
+use crate::error::{InvalidField, TopicError};
 
-/// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields except
-/// those that only the server sets. If `requested.partitions` is 0, their number stays. If it rises, the result has
+/// Returns `current` with the paths in `mask` taken from `requested`. If the number of partitions rises, the result has
 /// `partitions_added`.
 ///
 /// # Errors
@@ -14,72 +14,15 @@ pub(super) fn merge(
     current: TopicOptions,
     requested: &TopicOptions,
     mask: &[String],
-) -> Result<TopicOptions, InvalidField> {
+) -> Result<TopicOptions, TopicError> {
     let before = current.partition_count().get();
-    let mut merged = current;
-    if mask.is_empty() {
-        let TopicOptions { restore, restored_partitions, partitions, partitions_added, .. } = merged;
-        merged =
-            TopicOptions { restore, restored_partitions, partitions, partitions_added, ..requested.clone() };
+    let mut merged = merge_topic(&current, requested, mask).map_err(TopicError::InvalidOptions)?;
+    if (1..before).contains(&merged.partitions) {
+        let problem =
+            format!("is {}, but the topic has {before}, and partitions cannot be removed", merged.partitions);
+        return Err(InvalidField::new("options.partitions", problem).into());
     }
-    if requested.partitions > 0 && (mask.is_empty() || mask.iter().any(|name| name == "partitions")) {
-        if requested.partitions < before {
-            let problem = format!(
-                "is {}, but the topic has {before}, and partitions cannot be removed",
-                requested.partitions
-            );
-            return Err(InvalidField::new("options.partitions", problem));
-        }
-        merged.partitions = requested.partitions;
-        merged.partitions_added |= requested.partitions > before;
-    }
-    for name in mask {
-        match name.as_str() {
-            "default_ack_level" => merged.default_ack_level = requested.default_ack_level,
-            "message_bytes_max" => merged.message_bytes_max = requested.message_bytes_max,
-            "labels" => merged.labels.clone_from(&requested.labels),
-            "retention_age" => {
-                merged.retention_age = requested.retention_age;
-                merged.retain_forever = requested.retain_forever;
-            }
-            "retain_forever" => {
-                merged.retain_forever = requested.retain_forever;
-                if requested.retain_forever {
-                    merged.retention_age = requested.retention_age;
-                }
-            }
-            "kafka_local_acks" => merged.kafka_local_acks = requested.kafka_local_acks,
-            "kafka_settings" => merged.kafka_settings.clone_from(&requested.kafka_settings),
-            "retention_bytes" => merged.retention_bytes = requested.retention_bytes,
-            "retain_until_acknowledged" => {
-                merged.retain_until_acknowledged = requested.retain_until_acknowledged;
-                merged.retain_within_limits = requested.retain_within_limits;
-            }
-            "declared_lost_below" => {
-                merged.declared_lost_below = requested.declared_lost_below;
-                merged.partitions_lost_below.clone_from(&requested.partitions_lost_below);
-            }
-            "default_ttl" => merged.default_ttl = requested.default_ttl,
-            "compression" => merged.compression = requested.compression,
-            "cleanup_policy" => merged.cleanup_policy = requested.cleanup_policy,
-            "tombstone_retention" => merged.tombstone_retention = requested.tombstone_retention,
-            "compaction_lag_min" => merged.compaction_lag_min = requested.compaction_lag_min,
-            "compaction_lag_max" => merged.compaction_lag_max = requested.compaction_lag_max,
-            "partitions" => {}
-            other => {
-                let Some(setting) = other.strip_prefix("kafka_settings.") else {
-                    return Err(InvalidField::new(
-                        "update_mask",
-                        format!("names {other:?}, which is not an option"),
-                    ));
-                };
-                match requested.kafka_settings.get(setting) {
-                    Some(value) => merged.kafka_settings.insert(setting.to_owned(), value.clone()),
-                    None => merged.kafka_settings.remove(setting),
-                };
-            }
-        }
-    }
+    merged.partitions_added |= merged.partitions > before;
     Ok(with_implied_retention(merged, mask))
 }
 
@@ -104,10 +47,8 @@ pub(super) fn with_implied_retention(options: TopicOptions, mask: &[String]) -> 
 
 /// Returns whether an update with this mask sets the age at which messages expire.
 pub(super) fn sets_age(mask: &[String]) -> bool {
-    mask.is_empty()
-        || mask.iter().any(|name| {
-            matches!(name.as_str(), "retention_age" | "retain_forever" | "retain_until_acknowledged")
-        })
+    mask.iter()
+        .any(|name| matches!(name.as_str(), "retention_age" | "retain_forever" | "retain_until_acknowledged"))
 }
 
 #[cfg(test)]
@@ -127,41 +68,7 @@ mod tests {
     fn no_update_clears_partitions_added() {
         let grown = updated(compacted(1), &compacted(2), &["partitions"]);
         assert!(updated(grown.clone(), &compacted(2), &[]).partitions_added);
-        assert!(merge(grown, &compacted(2), &["partitions_added".to_owned()]).is_err());
-    }
-
-    #[test]
-    fn only_masked_fields_change() {
-        let current = TopicOptions { message_bytes_max: 5, retention_bytes: 6, ..TopicOptions::default() };
-        let requested =
-            TopicOptions { message_bytes_max: 7, default_ack_level: 2, ..TopicOptions::default() };
-        let mask = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
-        let merged = |names| merge(current.clone(), &requested, &mask(names));
-        assert_eq!(merged(&[]).unwrap(), requested);
-        let one_field = TopicOptions { message_bytes_max: 7, ..current.clone() };
-        assert_eq!(merged(&["message_bytes_max"]).unwrap(), one_field);
-        let two_fields = TopicOptions { retention_bytes: 0, default_ack_level: 2, ..current.clone() };
-        assert_eq!(merged(&["retention_bytes", "default_ack_level"]).unwrap(), two_fields);
-        let lost = TopicOptions { declared_lost_below: 9, ..current.clone() };
-        assert_eq!(merge(current.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
-        let compressed = TopicOptions { compression: 2, ..current.clone() };
-        assert_eq!(merge(current.clone(), &compressed, &mask(&["compression"])).unwrap(), compressed);
-        let error = merged(&["retention"]).expect_err("no such option");
-        assert_eq!(error.to_string(), "update_mask names \"retention\", which is not an option");
-    }
-
-    #[test]
-    fn mask_changes_single_kafka_settings() {
-        let with = |settings: &[(&str, &str)]| TopicOptions {
-            kafka_settings: settings
-                .iter()
-                .map(|&(name, value)| (name.to_owned(), value.to_owned()))
-                .collect(),
-            ..TopicOptions::default()
-        };
-        let mask = ["kafka_settings.a.ms", "kafka_settings.b"].map(String::from);
-        let merged = merge(with(&[("b", "1"), ("c", "1")]), &with(&[("a.ms", "2"), ("c", "2")]), &mask);
-        assert_eq!(merged.unwrap(), with(&[("a.ms", "2"), ("c", "1")]));
+        assert!(updated(grown, &compacted(2), &["partitions_added"]).partitions_added);
     }
 
     #[test]
@@ -189,7 +96,10 @@ mod tests {
         let merged = |mask: &[String]| merge(current.clone(), &requested, mask).unwrap();
         let expected = TopicOptions { retain_forever: true, retention_bytes: 0, ..requested.clone() };
         assert_eq!(merged(&["cleanup_policy".to_owned()]), expected);
-        let error = trunkline_api::check::topic_options(&merged(&[])).unwrap_err();
+        let error = trunkline_api::check::topic_options(&merged(
+            &["cleanup_policy", "retention_bytes"].map(String::from),
+        ))
+        .unwrap_err();
         assert!(error.message().starts_with("options.cleanup_policy is COMPACT"), "{error}");
     }
 
@@ -211,7 +121,7 @@ mod tests {
             let mask: Vec<String> = mask.iter().map(|&name| name.to_owned()).collect();
             merge(with(3), &with(partitions), &mask).map(|merged| merged.partitions)
         };
-        for mask in [&["partitions"][..], &[]] {
+        for mask in [&["partitions"][..], &["labels", "partitions"]] {
             assert_eq!([0, 3, 4].map(|requested| merged(requested, mask).unwrap()), [3, 3, 4]);
             assert_eq!(
                 merged(1, mask).unwrap_err().to_string(),

@@ -53,6 +53,7 @@ async fn delete(cluster: &Cluster, datacenter: &str, name: &str) -> Result<Order
         envelope: Some(cluster.caller.ctx.envelope()),
         name: name.to_owned(),
         index_seen: None,
+        if_drained: false,
     };
     cluster.call(datacenter, order_service::DELETE_TOPIC, request).await
 }
@@ -86,7 +87,8 @@ async fn delayed_copy_neither_updates_nor_deletes_a_newer_topic() {
     };
     cluster.call("sea", order_service::UPDATE_TOPIC, update.clone()).await.unwrap();
     let updated = cluster.call("sea", order_service::UPDATE_TOPIC, update).await;
-    let delete = OrderDeleteTopicRequest { envelope: envelope(), name: name(), index_seen };
+    let delete =
+        OrderDeleteTopicRequest { envelope: envelope(), name: name(), index_seen, if_drained: false };
     let deleted = cluster.call("sea", order_service::DELETE_TOPIC, delete).await;
     assert_eq!([updated.unwrap_err().code(), deleted.unwrap_err().code()], [Code::Aborted; 2]);
 }
@@ -295,7 +297,7 @@ async fn compacted_topic_grows_only_with_confirmation() {
         envelope: Some(cluster.caller.ctx.envelope()),
         name: "orders".to_owned(),
         options: Some(options),
-        update_mask: Vec::new(),
+        update_mask: vec!["partitions".to_owned()],
         confirm_moved_keys: true,
         index_seen: None,
     };
@@ -401,8 +403,12 @@ async fn invalid_topic_requests_are_rejected() {
     assert_eq!(error.message(), "options.message_bytes_max is 100000001, at most 100000000 is allowed");
     let mut envelope = cluster.caller.ctx.envelope();
     envelope.cluster += 1;
-    let request =
-        OrderDeleteTopicRequest { envelope: Some(envelope), name: "orders".to_owned(), index_seen: None };
+    let request = OrderDeleteTopicRequest {
+        envelope: Some(envelope),
+        name: "orders".to_owned(),
+        index_seen: None,
+        if_drained: false,
+    };
     let error = cluster.call("nyc", order_service::DELETE_TOPIC, request).await.unwrap_err();
     assert_eq!(reason_of(&error).as_deref(), Some(reason::STALE));
 }

@@ -1,6 +1,8 @@
 //! Applies the access policy to the calls of clients: their permissions, and the quotas of their principals. Reports
 //! their reads to the audit log.
 
+pub(crate) mod owners;
+
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,12 +15,11 @@ use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::access::{
-    AccessPolicy, NamePattern, Permission, Principal, PrincipalName, PrincipalQuota,
-};
+use trunkline_types::access::{AccessPolicy, NamePattern, Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{ConsumerGroupName, TopicId, TopicName};
 
+use self::owners::{OwnerChecks, Trust};
 use crate::error::{AccessError, PopError};
 use crate::stores::sizes::{content_bytes, message_sizes};
 
@@ -26,8 +27,7 @@ use crate::stores::sizes::{content_bytes, message_sizes};
 pub(crate) struct AccessControl {
     ctx: NodeContext,
     authorizer: Authorizer,
-    /// See [`crate::start`].
-    superusers: Option<Vec<String>>,
+    pub(crate) owners: OwnerChecks,
     quotas: QuotaTracker,
     stream_quotas: QuotaTracker,
     storage: StorageQuotas,
@@ -35,14 +35,11 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        superusers: Option<Vec<String>>,
-        quota_rejections: Counter,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: NodeContext, trust: Option<Trust>, quota_rejections: Counter) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
         let (stream_quotas, storage) = (quotas.for_streams(), StorageQuotas::start(&ctx));
-        Arc::new(Self { ctx, authorizer, superusers, quotas, stream_quotas, storage, quota_rejections })
+        let owners = OwnerChecks::new(ctx.map.clone(), trust);
+        Arc::new(Self { ctx, authorizer, owners, quotas, stream_quotas, storage, quota_rejections })
     }
 
     /// Checks that `caller` has `permission` on `topic`.
@@ -224,17 +221,10 @@ impl AccessControl {
         Err(AccessError::Revoked(Box::new(denied)).into())
     }
 
-    /// Returns the caller on whose behalf the server moves a subscription's messages. `name` is the subscription's
-    /// `dead_letter_owner` or `webhook_owner`.
-    ///
-    /// The current configuration decides whether it is a superuser. It has no identity groups.
-    pub(crate) fn owner(&self, name: &str) -> Caller {
-        let Some(superusers) = self.superusers.as_ref().filter(|_| !name.is_empty()) else {
-            return Caller::UNRESTRICTED;
-        };
-        let is_superuser = superusers.iter().any(|superuser| superuser == name);
-        let principal = |name| Authentication::Principal(Arc::new(Principal::new(name, is_superuser)));
-        Caller::new(PrincipalName::new(name).map_or(Authentication::Anonymous, principal))
+    /// Returns the caller to whose quotas and audit records the messages of a webhook or a dead-letter policy belong.
+    /// `authority` is the subscription's `webhook_owner` or `dead_letter_owner`.
+    pub(crate) fn owner(&self, authority: &str) -> Caller {
+        self.owners.callers(authority).into_iter().next().unwrap_or(Caller::UNRESTRICTED)
     }
 
     /// See [`AccessPolicy::subscription_topics`].

@@ -31,6 +31,15 @@ pub(crate) enum AccessError {
         .0.caller, .0.permission, .0.topic
     )]
     NoOwnGrant(Box<PermissionDenied>),
+    #[error(
+        "the credential with which {0} set it is revoked, or its key, CA or identity provider is no longer trusted"
+    )]
+    CredentialRevoked(Authentication),
+    #[error(
+        "{0} owns the dead-letter policy, and may not push to its new topic; grant that, or add --take-ownership to \
+         `trunkline subscriptions update`"
+    )]
+    OwnerMayNotPush(Authentication),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
     #[error("{0} does not have the group permission on any consumer group; see `trunkline acl grant`")]
@@ -49,9 +58,11 @@ impl AccessError {
         let message = self.to_string();
         match self {
             Self::Denied(denied) | Self::NoOwnGrant(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) | Self::NoConsumerGroupGrants(_) | Self::GlobalNameDenied(..) => {
-                status::permission_denied(message)
-            }
+            Self::NoGrants(_)
+            | Self::NoConsumerGroupGrants(_)
+            | Self::GlobalNameDenied(..)
+            | Self::CredentialRevoked(_)
+            | Self::OwnerMayNotPush(_) => status::permission_denied(message),
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => QuotaExceeded::clone(exceeded).into(),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),

@@ -2,7 +2,6 @@
 
 use trunkline_delivery::dispatcher::Policy;
 use trunkline_delivery::position::History;
-use trunkline_rpc::Caller;
 use trunkline_types::TopicName;
 use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
@@ -16,11 +15,6 @@ pub(crate) fn history(progress: &PartitionProgress) -> Result<History, PopError>
 /// Returns the subscription's dead letter topic, if it has one.
 pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<TopicName> {
     subscription.options.as_ref()?.dead_letter_topic()
-}
-
-/// Returns the name that is stored as the owner of a dead-letter policy or a webhook that `caller` sets.
-pub(crate) fn owner_name(caller: &Caller) -> &str {
-    caller.principal().map_or("", |principal| principal.name().as_str())
 }
 
 /// Returns the options that a dispatcher enforces.

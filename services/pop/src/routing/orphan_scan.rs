@@ -16,6 +16,7 @@ use trunkline_types::{GroupId, TopicId};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 
 use super::DispatchRouter;
+use crate::calls::access::owners::holder_names;
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::positions::{ListFilter, SubscriptionKey};
@@ -136,7 +137,7 @@ impl OrphanScanner {
         // The owners take turns, so that one with many subscriptions does not delay the others.
         let mut turns = BTreeMap::<String, usize>::new();
         orphans.sort_by_cached_key(|orphan| {
-            let turn = turns.entry(owner(&orphan.stored).to_owned()).or_default();
+            let turn = turns.entry(holder_names(owner(&orphan.stored)).0).or_default();
             *turn += 1;
             *turn
         });
@@ -159,7 +160,7 @@ impl OrphanScanner {
     }
 }
 
-/// Returns the name of the principal toward whose shares the dispatcher counts.
+/// Returns the authority of the principal toward whose shares the dispatcher counts.
 fn owner(stored: &StoredSubscription) -> &str {
     if stored.webhook_owner.is_empty() { &stored.dead_letter_owner } else { &stored.webhook_owner }
 }

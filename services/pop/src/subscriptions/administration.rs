@@ -19,9 +19,10 @@ use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 
 use crate::calls::access::AccessControl;
-use crate::error::PopError;
+use crate::calls::access::owners::{owned_by, with_destination_by};
+use crate::error::{AccessError, PopError};
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::{history, owner_name};
+use crate::positions::ownership::history;
 use crate::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
 use crate::reading::keys::reject_compacted;
 use crate::reading::starts::StartResolver;
@@ -82,7 +83,7 @@ impl SubscriptionAdmin {
     }
 
     /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and
-    /// auto-creation is on. If the changes set a dead-letter policy or a webhook, `caller` becomes its owner.
+    /// auto-creation is on.
     pub(crate) async fn update(
         &self,
         caller: &Caller,
@@ -91,17 +92,6 @@ impl SubscriptionAdmin {
         changes: &OptionsUpdate,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
-        let new_target = changes.dead_letter_topic();
-        if let Some(to) = &new_target {
-            caller.add_to_record(|| dead_letter_target(to.as_str()));
-            self.access.check_dead_letter_policy(caller, name, to)?;
-        }
-        if let Some(webhook) = changes.webhook() {
-            caller.add_to_record(|| webhook_target(webhook));
-            self.dispatch.webhooks().check(caller, name, webhook)?;
-        }
-        // A principal that keeps the dead-letter policy needs no permission on its topic, and must not create it.
-        let may_create = new_target.is_some() || caller.principal().is_none();
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let current = seen.options.clone().unwrap_or_default();
@@ -112,22 +102,19 @@ impl SubscriptionAdmin {
             if let Some(webhook) = &options.webhook {
                 caller.add_to_record(|| webhook_target(webhook));
             }
+            let owners = self.authorize(caller, name, &seen, &options, changes.take_ownership)?;
             let mut filter_from = Vec::new();
             if options.filter != current.filter || changes.filter_from().is_some() {
                 // The count of filtered messages would otherwise reveal any attribute of any message.
                 self.access.check(caller, Permission::Consume, name)?;
                 filter_from = self.resolve_filter_from(name, &seen, changes, deadline).await?;
             }
-            if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
+            // A caller that keeps the dead-letter policy needs no permission on its topic, and must not create it.
+            if let Some(to) =
+                options.dead_letter_topic().filter(|_| options.dead_letter != current.dead_letter)
+            {
                 self.topics.find_or_create(&to, caller, deadline).await?;
-            }
-            let mut owners = Owners::of(&seen);
-            if let Some(to) = &new_target {
-                reject_compacted(&self.topics, to, caller, deadline).await?;
-                owners.dead_letter = owner_name(caller).to_owned();
-            }
-            if changes.webhook().is_some() {
-                owners.webhook = owner_name(caller).to_owned();
+                reject_compacted(&self.topics, &to, caller, deadline).await?;
             }
             match self.positions.update(&key, &seen, options.into(), owners, &filter_from, deadline).await? {
                 ChangeOutcome::Done(updated) => {
@@ -148,6 +135,42 @@ impl SubscriptionAdmin {
             }
         }
         Err(PopError::Contended)
+    }
+
+    /// Checks that `caller` may change the dead-letter policy and the webhook of `seen` to those of `new`, and returns their
+    /// authorities afterward. Stating an unchanged destination has no effect, because it may be a thief's.
+    fn authorize(
+        &self,
+        caller: &Caller,
+        name: &TopicName,
+        seen: &StoredSubscription,
+        new: &v1::SubscriptionOptions,
+        take_ownership: bool,
+    ) -> Result<Owners, PopError> {
+        let (old, mut owners) = (seen.options.clone().unwrap_or_default(), Owners::of(seen));
+        if take_ownership {
+            caller.add_to_record(|| "take_ownership=true".to_owned());
+            owners = Owners::both(owned_by(caller));
+        }
+        if let Some(to) =
+            new.dead_letter_topic().filter(|_| take_ownership || new.dead_letter != old.dead_letter)
+        {
+            self.access.check_dead_letter_policy(caller, name, &to)?;
+            if old.dead_letter_topic().as_ref() != Some(&to) {
+                owners.dead_letter = with_destination_by(&owners.dead_letter, caller);
+                let owner = self.access.owner(&owners.dead_letter);
+                if self.access.check(&owner, Permission::Push, &to).is_err() {
+                    return Err(AccessError::OwnerMayNotPush(owner.authentication).into());
+                }
+            }
+        }
+        if let Some(webhook) = new.webhook.as_ref().filter(|_| take_ownership || new.webhook != old.webhook) {
+            self.dispatch.webhooks().check(caller, name, webhook)?;
+            if old.webhook.as_ref().is_none_or(|old| old.url != webhook.url) {
+                owners.webhook = with_destination_by(&owners.webhook, caller);
+            }
+        }
+        Ok(owners)
     }
 
     /// Returns, by partition, the first ID to which the filter in `changes` applies.

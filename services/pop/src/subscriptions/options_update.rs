@@ -1,69 +1,41 @@
 //! The changes that an UpdateSubscription request makes to a subscription's options.
 
-use std::sync::LazyLock;
-
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor};
 use trunkline_api::subscription_options::{IMMUTABLE, StoredOptions};
-use trunkline_api::{DESCRIPTORS, v1};
-use trunkline_types::TopicName;
+use trunkline_api::v1;
 use trunkline_types::limits::ACK_DEADLINE_MIN;
+use trunkline_wire::update_mask::{differences, merge, named};
 
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-
-pub(super) static OPTIONS: LazyLock<MessageDescriptor> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
-    pool.get_message_by_name("trunkline.v1.SubscriptionOptions").expect("the public API has this message")
-});
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
 pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
-    /// The options that the request states. Their new values are in `options`.
-    fields: Vec<FieldDescriptor>,
+    /// The paths that the request names. Their new values are in `options`.
+    paths: Vec<String>,
     filter_from: Option<v1::start_position::At>,
+    pub(crate) take_ownership: bool,
 }
 
 impl OptionsUpdate {
-    /// Validates the request. It changes the options in `update_mask`, or, without a mask, the options that
-    /// are set.
+    /// Validates the request. It changes the paths in `update_mask`, or, without a mask, those that are set.
     pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, PopError> {
         let options = request.options.clone().unwrap_or_default();
-        let paths = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths);
-        let fields: Vec<FieldDescriptor> = if paths.is_empty() {
-            if options.start.is_some() {
-                return Err(invalid("options.start", "cannot be updated; use Seek instead"));
-            }
-            reflect(&options).fields().map(|(field, _)| field).collect()
-        } else {
-            let mut fields = paths.iter().map(|path| parse_field(path)).collect::<Result<Vec<_>, _>>()?;
-            // A mask may name an option twice, but its value can be taken only once.
-            fields.sort_by_key(FieldDescriptor::number);
-            fields.dedup();
-            fields
-        };
+        let paths = named(&options, request.update_mask.clone().unwrap_or_default().paths);
         let filter_from = request.filter_from.unwrap_or_default().normalize("filter_from")?;
-        if filter_from.is_some() && !fields.iter().any(|field| field.name() == "filter") {
+        if filter_from.is_some() && !paths.iter().any(|path| path == "filter") {
             return Err(invalid("filter_from", "may be set only if the update states options.filter"));
         }
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let (changes, ack_deadline) =
-            (Self { options, fields, filter_from }, ACK_DEADLINE_MIN.try_into().ok());
-        changes.copy_into(&v1::SubscriptionOptions { ack_deadline, ..Default::default() })?;
-        Ok(changes)
-    }
-
-    /// Returns the dead-letter topic, if the update sets a dead-letter policy.
-    pub(crate) fn dead_letter_topic(&self) -> Option<TopicName> {
-        self.options
-            .dead_letter_topic()
-            .filter(|_| self.fields.iter().any(|field| field.name() == "dead_letter"))
-    }
-
-    /// Returns the webhook, if the update sets one.
-    pub(crate) fn webhook(&self) -> Option<&v1::Webhook> {
-        self.options.webhook.as_ref().filter(|_| self.fields.iter().any(|field| field.name() == "webhook"))
+        let base =
+            v1::SubscriptionOptions { ack_deadline: ACK_DEADLINE_MIN.try_into().ok(), ..Default::default() };
+        let mut stated = merge(&base, &options, &paths)?;
+        // The subscription may already have the destinations.
+        stated.dead_letter = stated.dead_letter.filter(|policy| !policy.topic.is_empty());
+        stated.webhook = stated.webhook.filter(|webhook| !webhook.url.is_empty());
+        validate::options(Some(stated))?;
+        Ok(Self { options, paths, filter_from, take_ownership: request.take_ownership })
     }
 
     /// Returns the point from which the new filter applies, if the request states it.
@@ -76,44 +48,15 @@ impl OptionsUpdate {
         if current.has_unknown_fields() {
             return Err(PopError::UnknownOptions);
         }
-        let updated = self.copy_into(current)?;
-        let (before, after) = (reflect(current), reflect(&updated));
-        let mut immutable = self.fields.iter().filter(|field| IMMUTABLE.contains(&field.name()));
-        match immutable.find(|field| before.get_field(field) != after.get_field(field)) {
-            Some(field) => Err(invalid(
-                format!("options.{}", field.name()),
-                "cannot be changed; create another subscription instead",
-            )),
-            None => Ok(updated),
-        }
+        let current: &v1::SubscriptionOptions = current;
+        let updated = validate::options(Some(merge(current, &self.options, &self.paths)?))?;
+        let is_forbidden = |path: &String| IMMUTABLE.contains(&path.as_str()) && self.paths.contains(path);
+        let Some(name) = differences(current, &updated).into_iter().find(is_forbidden) else {
+            return Ok(updated);
+        };
+        let remedy = if name == "start" { "use Seek" } else { "create another subscription" };
+        Err(invalid(format!("options.{name}"), format!("cannot be changed; {remedy} instead")))
     }
-
-    /// Returns `base` with the stated options replaced, in normalized form.
-    fn copy_into(&self, base: &v1::SubscriptionOptions) -> Result<v1::SubscriptionOptions, PopError> {
-        let (mut stated, mut updated) = (reflect(&self.options), reflect(base));
-        for field in &self.fields {
-            match stated.take_field(field) {
-                Some(value) => updated.set_field(field, value),
-                None => updated.clear_field(field),
-            }
-        }
-        validate::options(Some(updated.transcode_to().expect("the types have the same descriptor")))
-    }
-}
-
-pub(super) fn reflect(options: &v1::SubscriptionOptions) -> DynamicMessage {
-    let mut message = DynamicMessage::new(OPTIONS.clone());
-    message.transcode_from(options).expect("the types have the same descriptor");
-    message
-}
-
-/// Parses a path of the update mask.
-fn parse_field(path: &str) -> Result<FieldDescriptor, PopError> {
-    if path == "start" {
-        return Err(invalid("update_mask", "names start, which cannot be updated; use Seek instead"));
-    }
-    let field = OPTIONS.get_field_by_name(path);
-    field.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is not a subscription option")))
 }
 
 #[cfg(test)]
@@ -190,7 +133,7 @@ mod tests {
             options.normalize().unwrap().encode_to_vec()
         };
         let (in_order, unordered) = (with(v1::KeyDelivery::InOrder), with(v1::KeyDelivery::Unordered));
-        assert_eq!(apply(&["key_delivery"], &in_order), Ok(()));
+        assert_eq!(apply(&["key_delivery", "start"][..], &in_order), Ok(()));
         assert_eq!(apply(&["labels"], &unordered), Ok(()));
         assert!(
             apply(&["key_delivery"], &unordered)
@@ -203,12 +146,8 @@ mod tests {
 
     #[test]
     fn update_rejects_invalid_fields() {
-        let mut start = update(&[], None);
-        start.options = Some(v1::SubscriptionOptions { start: Some(latest()), ..Default::default() });
         for (request, expected) in [
-            (start, "options.start cannot be updated; use Seek instead"),
-            (update(&["start"], None), "update_mask names start, which cannot be updated; use Seek instead"),
-            (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
+            (update(&["hue"], None), "update_mask names \"hue\", which is not an option"),
             (
                 v1::UpdateSubscriptionRequest { filter_from: Some(latest()), ..update(&["labels"], None) },
                 "filter_from may be set only if the update states options.filter",

@@ -7,8 +7,8 @@ use trunkline_api::convert::duration;
 use trunkline_api::subscription_options::IMMUTABLE;
 use trunkline_api::v1;
 use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::update_mask::{Options as _, is_policy, reflect};
 
-use super::options_update::{OPTIONS, reflect};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 
@@ -53,6 +53,11 @@ impl RequestedOptions {
         &self.all
     }
 
+    /// Returns whether the caller has stated `path`, such as `webhook.url`.
+    pub(crate) fn states(&self, path: &str) -> bool {
+        self.stated.contains_key(path)
+    }
+
     /// Fails with the first stated option that has another value in `existing`.
     pub(crate) fn compare(&self, existing: &StoredSubscription) -> Result<(), PopError> {
         let mut current = existing.options.as_deref().cloned().unwrap_or_default();
@@ -89,12 +94,6 @@ impl RequestedOptions {
     }
 }
 
-/// Returns whether the fields of `option` can be stated separately.
-fn is_policy(option: &FieldDescriptor) -> bool {
-    let is_own_message = option.kind().as_message().is_some_and(|kind| kind.package_name() == "trunkline.v1");
-    is_own_message && !option.is_map() && option.name() != "start"
-}
-
 /// Returns the fields that are set in the policy `option`. Returns none for other options.
 fn set_fields(options: &DynamicMessage, option: &FieldDescriptor) -> Vec<FieldDescriptor> {
     match &*options.get_field(option) {
@@ -107,9 +106,9 @@ fn set_fields(options: &DynamicMessage, option: &FieldDescriptor) -> Vec<FieldDe
 fn parse_path(path: &str) -> Result<Path, PopError> {
     let parse = || -> Option<Path> {
         let Some((option, field)) = path.split_once('.') else {
-            return Some((OPTIONS.get_field_by_name(path)?, None));
+            return Some((v1::SubscriptionOptions::schema().get_field_by_name(path)?, None));
         };
-        let option = OPTIONS.get_field_by_name(option).filter(is_policy)?;
+        let option = v1::SubscriptionOptions::schema().get_field_by_name(option).filter(is_policy)?;
         let field = option.kind().as_message()?.get_field_by_name(field)?;
         Some((option, Some(field)))
     };

@@ -296,7 +296,7 @@ async fn dead_letters_use_permissions_of_policy_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn setting_dead_letter_policy_changes_its_owner() {
+async fn dead_letter_policy_changes_its_owner_only_on_request() {
     let mut cluster = TestCluster::new().await;
     cluster.topics.push("t", 1);
     cluster.set_policy(&policy(&[
@@ -312,10 +312,13 @@ async fn setting_dead_letter_policy_changes_its_owner() {
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.expect("nothing is set");
     fail_twice(&cluster, "nyc").await;
     let same = v1::SubscriptionOptions { dead_letter: with_dead_letters().dead_letter, ..Default::default() };
-    assert!(is_denied(cluster.update_to("nyc", same.clone()).await));
+    assert_eq!(cluster.update_to("nyc", same).await.unwrap().dead_letter_owner, "alice");
+    let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+    let take = v1::UpdateSubscriptionRequest { topic, consumer, take_ownership: true, ..Default::default() };
+    assert!(is_denied(cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &take, TIMEOUT).await));
     grants.push(("bob", Push, "dead"));
     cluster.set_policy(&policy(&grants));
-    cluster.update_to("sea", same).await.unwrap();
+    cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &take, TIMEOUT).await.unwrap();
     cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
     assert_eq!(cluster.topics.bodies("dead").len(), 1);
 }

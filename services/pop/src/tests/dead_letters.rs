@@ -343,7 +343,7 @@ async fn removing_dead_letter_topic_resumes_delivery() {
         consumer: "c".to_owned(),
         options: Some(v1::SubscriptionOptions::default()),
         update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter".to_owned()] }),
-        filter_from: None,
+        ..Default::default()
     };
     cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();

@@ -76,6 +76,7 @@ pub(super) async fn change(
         options: Some(v1::SubscriptionOptions { filter: filter.to_owned(), ..Default::default() }),
         update_mask: Some(prost_types::FieldMask { paths: vec!["filter".to_owned()] }),
         filter_from: from.map(|id| v1::StartPosition { at: Some(At::MessageId(id)) }),
+        take_ownership: false,
     };
     let response =
         cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;

@@ -10,7 +10,7 @@ use trunkline_testkit::fakes::{CHUNK_BYTES, WebhookCall};
 use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::ByteSize;
 use trunkline_types::access::Permission::{Consume, Manage};
-use trunkline_types::access::PrincipalQuota;
+use trunkline_types::access::{PrincipalQuota, Revocation};
 
 use super::dead_letters::with_dead_letters;
 use super::modes::options;
@@ -291,6 +291,30 @@ async fn messages_move_only_while_the_owner_may_consume() {
     assert_eq!(cluster.endpoints.calls().len(), 1);
     cluster.set_policy(&policy(&grants));
     assert_eq!(accepted(&cluster, 2).await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoking_the_owner_or_the_editor_stops_a_webhook() {
+    for revoked in ["alice", "bob"] {
+        let mut cluster = cluster().await;
+        let mut policy = policy(&[("alice", Consume, "t"), ("bob", Consume, "t"), ("bob", Manage, "t")]);
+        cluster.topics.create("t");
+        cluster.set_policy(&policy);
+        cluster.act_as(principal("alice"));
+        cluster.subscribe_with("nyc", "t", "c", only(v1::Webhook::new("https://8.8.4.4/"))).await.unwrap();
+        cluster.act_as(principal("bob"));
+        let updated = cluster.update_to("nyc", only(hook())).await.unwrap();
+        assert_eq!([updated.webhook_owner, updated.webhook_editor], ["alice", "bob"]);
+        cluster.topics.push("t", 1);
+        wait_for_position(&cluster, 1).await;
+        assert_eq!(cluster.endpoints.calls()[0].headers["authorization"], format!("Bearer {URL} t/c bob"));
+
+        policy.revocations.add(&Revocation::Principal(revoked.parse().unwrap(), 1));
+        cluster.set_policy(&policy);
+        cluster.topics.push("t", 1);
+        assert_eq!(later_stall(&cluster).await.reason(), StallReason::WebhookBlocked);
+        assert_eq!(cluster.endpoints.calls().len(), 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]

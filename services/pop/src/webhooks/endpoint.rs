@@ -22,6 +22,7 @@ use trunkline_wire::internal::MessageAddress;
 
 use super::request::{self, Attempt, Chunks};
 use super::{WebhookSettings, Webhooks};
+use crate::calls::access::owners::holder_names;
 use crate::calls::access::received_bytes;
 use crate::error::PopError;
 use crate::positions::SubscriptionKey;
@@ -294,7 +295,9 @@ impl Endpoint {
         let fields = request::fields(topic, self.key.topic, consumer, received, attempt);
         request::add_fields(&mut framing.headers, fields, is_raw);
         let audience = if webhook.audience.is_empty() { &webhook.url } else { &webhook.audience };
-        let principal = Some(owner.as_str()).filter(|name| !name.is_empty());
+        // An editor must not obtain tokens in the name of the owner.
+        let (owner, editor) = holder_names(owner);
+        let principal = [editor.as_str(), owner.as_str()].into_iter().find(|name| !name.is_empty());
         // Any tenant can choose the audience. Only the subject shows which subscription has sent the request.
         let token = self.ports.transport.token(audience, &format!("{topic}/{consumer}"), principal)?;
         let own = Headers::from([

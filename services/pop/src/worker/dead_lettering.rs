@@ -39,8 +39,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct DeadLetters {
     /// The dead letter topic, if the subscription has one.
     to: Option<TopicName>,
-    /// The caller that set the dead-letter policy.
+    /// The owner of the dead-letter policy.
     owner: Caller,
+    /// See [`StoredSubscription::dead_letter_owner`].
+    authority: String,
     warned_at: Option<Instant>,
     /// The error of the last failed push.
     last_error: String,
@@ -60,6 +62,7 @@ impl DeadLetters {
         Self {
             to: dead_letter_topic(acquired),
             owner: of.context.dead_letters.owner(acquired),
+            authority: acquired.dead_letter_owner.clone(),
             warned_at: None,
             last_error: String::new(),
             // The voter validated the keys before they were committed.
@@ -75,6 +78,7 @@ impl DeadLetters {
     pub(super) fn configure(&mut self, of: &Dispatched, current: &StoredSubscription) {
         self.to = dead_letter_topic(current);
         self.owner = of.context.dead_letters.owner(current);
+        self.authority.clone_from(&current.dead_letter_owner);
     }
 
     /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates
@@ -142,8 +146,13 @@ impl DeadLetters {
             for messages in std::iter::once(small).chain(large).filter(|messages| !messages.is_empty()) {
                 let subscription =
                     FailedSubscription { topic: topic.clone(), key: key.clone(), instance: epoch.instance };
-                let batch =
-                    DeadLetterBatch { to: to.clone(), owner: self.owner.clone(), subscription, messages };
+                let batch = DeadLetterBatch {
+                    to: to.clone(),
+                    owner: self.owner.clone(),
+                    authority: self.authority.clone(),
+                    subscription,
+                    messages,
+                };
                 // A large payload must be copied first, which takes longer.
                 let timeout = if batch.large().is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
                 self.pushes.push(context.dead_letters.clone().push_at_rate(batch, timeout).boxed());

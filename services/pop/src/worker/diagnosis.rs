@@ -141,7 +141,7 @@ impl Wording<'_> {
             Stall::DeadLetterFailing => stall(
                 StallReason::DeadLetterFailing,
                 format!("Message {id} cannot be pushed to the dead-letter topic: {dead_letter_error}."),
-                "Check that the topic exists, and that the principal that set the dead-letter policy may push to it and \
+                "Check that the topic exists, and that the owner of the dead-letter policy may push to it and \
                  consume the subscription's topic.",
             ),
             Stall::ReadsFailing { corrupt_id: Some(corrupt) } => stall(

@@ -20,7 +20,6 @@ use trunkline_delivery::token::Token;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Reservation};
-use trunkline_types::access::Permission;
 use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, WEBHOOK_CONCURRENCY_MAX};
 use trunkline_types::{PartitionedId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
@@ -28,6 +27,7 @@ use trunkline_wire::internal::StoredSubscription;
 use super::commands::WorkerHandle;
 use super::context::{Dispatched, WorkerContext};
 use super::reply::Reply;
+use crate::calls::access::owners::holder_names;
 use crate::calls::access::{copied_amount, copied_bytes};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
@@ -81,7 +81,7 @@ impl WebhookTask {
         // If the destination is not allowed, the worker only rejects the pops of clients until it is idle.
         let Ok(endpoint) = endpoint else { return Self { running: None, is_set: true } };
         let origin = ClientOrigin {
-            principal: settings.owner.clone(),
+            principal: holder_names(&settings.owner).0,
             address: String::new(),
             datacenter: context.ctx.identity.datacenter.0.clone(),
         };
@@ -91,6 +91,7 @@ impl WebhookTask {
             key: key.clone(),
             worker,
             owner,
+            authority: settings.owner.clone(),
             origin: Arc::new(origin),
             endpoint,
             concurrency_max: settings.webhook.concurrency_max as usize,
@@ -126,7 +127,7 @@ impl WebhookTask {
         let (reason, cause, advice) = match (progress.waits_for, &progress.last_failure) {
             (Some(Limit::Rate), _) => (
                 StallReason::Throttled,
-                "Messages wait, but the principal that set the webhook exceeds its rate quota.".to_owned(),
+                "Messages wait, but the webhook's owner exceeds its rate quota.".to_owned(),
                 "Raise the quota with `trunkline quota set`, or wait.",
             ),
             (Some(Limit::Memory), _) => (
@@ -197,8 +198,9 @@ struct Sender {
     topic: TopicName,
     key: SubscriptionKey,
     worker: WorkerHandle,
-    /// The caller that has set the webhook.
     owner: Caller,
+    /// See [`StoredSubscription::webhook_owner`].
+    authority: String,
     origin: Arc<ClientOrigin>,
     endpoint: Endpoint,
     concurrency_max: usize,
@@ -210,18 +212,14 @@ impl Sender {
     /// Sends messages while the owner may consume them and this server can commit. Then releases the subscription, so that
     /// the cancelled requests do not count as failed attempts.
     async fn run(self) {
-        let (access, mut maps) = (&self.context.webhooks.access, self.context.ctx.map.clone());
+        let owners = &self.context.webhooks.access.owners;
         // A client's call can acquire a blocked subscription. Releasing it would make that call acquire it again.
-        while access.check(&self.owner, Permission::Consume, &self.topic).is_err() {
-            if maps.changed().await.is_err() {
-                return;
-            }
-        }
+        owners.until_allowed(&self.authority, &self.topic).await;
         tokio::select! {
             biased;
             // Another datacenter is about to take over, and this one would not learn of a revocation.
             () = self.context.positions.wait_until_cut_off(&self.key) => {}
-            _ = access.while_consuming(&self.owner, &self.topic, Box::pin(self.send_all())) => {}
+            _ = owners.while_allowed(&self.authority, &self.topic, None, Box::pin(self.send_all())) => {}
         }
         self.worker.release().await;
     }

@@ -82,7 +82,7 @@ async fn small_changes_wait_for_the_message_rate() {
     let cluster = cluster(0, 1).await;
     let (alice, started) = (cluster.login("alice"), Instant::now());
     for _ in 0..10 {
-        let request = DeleteTopicRequest { topic: "a".to_owned() };
+        let request = DeleteTopicRequest { topic: "a".to_owned(), if_drained: false };
         alice.call(topic_service::DELETE_TOPIC, request).await.expect("slowed down");
     }
     assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());

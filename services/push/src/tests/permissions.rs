@@ -71,7 +71,10 @@ async fn each_call_needs_its_permission() {
                 )
                 .await
                 .err(),
-            session.call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: topic() }).await.err(),
+            session
+                .call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: topic(), if_drained: false })
+                .await
+                .err(),
         ];
         assert_eq!(errors.each_ref().map(Option::is_none), expected, "{name}: {errors:?}");
         assert!(

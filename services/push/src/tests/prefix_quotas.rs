@@ -92,7 +92,7 @@ async fn topic_count_limits_every_way_to_create() {
     create(&session, "a.1", retention(0, 0)).await.expect("it exists");
     create(&session, "b.1", retention(0, 0)).await.expect("no quota matches");
     session
-        .call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: "a.1".to_owned() })
+        .call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: "a.1".to_owned(), if_drained: false })
         .await
         .expect("deleted");
     create(&session, "a.3", retention(0, 0)).await.expect("there is room again");
@@ -180,9 +180,11 @@ async fn quota_applies_only_to_changed_options_of_an_older_topic() {
             "options.retention_age is 601 s",
         );
     }
-    let limited = update(&session, retention(0, 0), &["retention_bytes"]).await.expect("unset");
-    assert_eq!(limited, TopicOptions { retention_bytes: 2 * MIB, ..labeled });
-    assert_eq!(update(&session, retention(0, 0), &[]).await.expect("unset"), retention(60, 2 * MIB));
+    let both = ["retention_age", "retention_bytes"];
+    assert_eq!(update(&session, labeled.clone(), &both).await.expect("the same values"), labeled);
+    update(&session, retention(0, MIB), &[]).await.expect("within the quota");
+    let reset = update(&session, retention(0, 0), &both).await.expect("unset");
+    assert_eq!(reset, TopicOptions { labels: labeled.labels, ..retention(60, 2 * MIB) });
 }
 
 fn partitioned(partitions: u32, retention_bytes: u64) -> TopicOptions {

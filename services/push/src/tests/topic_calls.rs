@@ -60,7 +60,7 @@ async fn get_returns_watermark_until_deletion() {
     let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
     assert_eq!(response.expect("found").watermark, 41);
     for existed in [true, false] {
-        let delete = DeleteTopicRequest { topic: "orders".to_owned() };
+        let delete = DeleteTopicRequest { topic: "orders".to_owned(), if_drained: false };
         let deleted =
             cluster.client.call(&cluster.peer(), topic_service::DELETE_TOPIC, &delete, call_options()).await;
         assert_eq!(deleted.expect("deleting is idempotent").deleted, existed);

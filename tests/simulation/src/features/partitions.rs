@@ -149,7 +149,7 @@ impl Partitions {
     }
 
     async fn delete(&self) {
-        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned() };
+        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned(), if_drained: false };
         if let Err(error) = self.clients.call(topic_service::DELETE_TOPIC, &request).await {
             return self.report(describe(&error));
         }

@@ -235,7 +235,7 @@ pub(super) async fn delete(shared: Arc<LoadContext>) {
             continue;
         }
         let at = index(&random, shared.clients.len());
-        let request = DeleteTopicRequest { topic: RECREATED_TOPIC.to_owned() };
+        let request = DeleteTopicRequest { topic: RECREATED_TOPIC.to_owned(), if_drained: false };
         let client = &shared.clients[at][at];
         let _ = timeout(CALL_TIMEOUT, client.subscribe(RECREATED_TOPIC, CONSUMER)).await;
         use_recreated(&shared, at).await;

@@ -219,7 +219,10 @@ fn old_token_is_rejected() {
         let pop = async || client.pop(TOPIC, CONSUMER, Vec::new()).await.ok()?.deliveries.pop();
         let token = eventually(TIMEOUT, "a delivery", &pop).await.token;
         client
-            .call(topic_service::DELETE_TOPIC, &v1::DeleteTopicRequest { topic: TOPIC.to_owned() })
+            .call(
+                topic_service::DELETE_TOPIC,
+                &v1::DeleteTopicRequest { topic: TOPIC.to_owned(), if_drained: false },
+            )
             .await
             .unwrap();
 

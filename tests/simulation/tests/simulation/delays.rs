@@ -342,7 +342,7 @@ fn deleting_a_topic_deletes_its_waiting_messages() {
             *COLUMN_FAMILIES.iter().find(|family| family.name == "delays").expect("stores have an index");
         let rows = || stores(&cluster).iter().map(|name| cluster.disk(name).len(family)).sum::<usize>();
         eventually(MINUTE, "the index", async || (rows() > 0).then_some(())).await;
-        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned() };
+        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned(), if_drained: false };
         clients[0].call(topic_service::DELETE_TOPIC, &request).await.expect("there are no faults");
         eventually(MINUTE, "the deletion of the index", async || (rows() == 0).then_some(())).await;
         clients[0].create_topic(TOPIC).await.expect("there are no faults");

@@ -38,7 +38,7 @@ async fn create(client: &Client, topic: &str) -> u64 {
 }
 
 async fn delete(client: &Client, topic: &str) {
-    let request = v1::DeleteTopicRequest { topic: topic.to_owned() };
+    let request = v1::DeleteTopicRequest { topic: topic.to_owned(), if_drained: false };
     client.call(topic_service::DELETE_TOPIC, &request).await.unwrap();
 }
 

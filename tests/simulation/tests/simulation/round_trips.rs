@@ -246,7 +246,7 @@ async fn time_calls(world: World, voters: u16, commit: u32) {
                 let epoch = commit_offset(near, &topic, &name, 1, 0).await.unwrap();
                 timings.time("CommitOffsets", commit, commit_offset(near, &topic, &name, 2, epoch)).await;
             }
-            let delete = v1::DeleteTopicRequest { topic: topic.clone() };
+            let delete = v1::DeleteTopicRequest { topic: topic.clone(), if_drained: false };
             timings.time("DeleteTopic", commit, near.call(topic_service::DELETE_TOPIC, &delete)).await;
             timings.time("Subscribe that creates the topic", 2 * commit, subscribe(near, &topic, "c")).await;
         }

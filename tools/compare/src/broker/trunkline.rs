@@ -133,7 +133,7 @@ impl Broker for Trunkline {
     }
 
     async fn delete(&self) -> Result<()> {
-        let request = api::DeleteTopicRequest { topic: self.topic.clone() };
+        let request = api::DeleteTopicRequest { topic: self.topic.clone(), if_drained: false };
         TopicServiceClient::new(open(&self.servers[0]).await?).delete_topic(request).await?;
         Ok(())
     }

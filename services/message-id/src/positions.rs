@@ -25,7 +25,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// `at_most` lists the topics, each with an upper bound, which is also the result for a topic without
 /// subscriptions.
-pub(super) async fn acknowledged(
+pub(crate) async fn acknowledged(
     ctx: NodeContext,
     at_most: Vec<(TopicId, MessageId)>,
 ) -> BTreeMap<TopicId, MessageId> {

@@ -1,0 +1,93 @@
+//! Finds the webhooks and dead-letter policies that a revocation stops.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_placement::voters_by_distance;
+use trunkline_rpc::CallOptions;
+use trunkline_types::GroupId;
+use trunkline_types::access::{Authority, Revocation, Revocations};
+use trunkline_wire::internal::position_service::LIST_SUBSCRIPTIONS;
+use trunkline_wire::internal::{Envelope, PositionListRequest, StoppedOption, StoredSubscription};
+
+use super::state::AdminState;
+use crate::map_voters::call_first;
+
+/// Timeout of a call to one voter.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum length of the list, which keeps the response below gRPC's size limit.
+const LISTED_MAX: usize = 1_000;
+
+/// Returns the options that `revocation` stops, and whether that list is complete.
+pub(super) async fn find(
+    state: &AdminState,
+    revocation: Revocation,
+    deadline: Instant,
+) -> (Vec<StoppedOption>, bool) {
+    let (revoked, groups) = (Revocations::from_iter([revocation]), state.map.borrow().position_groups);
+    let results =
+        join_all((0..groups).map(|group| in_group(state, GroupId::position(group), &revoked, deadline)))
+            .await;
+    let has_all_groups = results.iter().all(Result::is_ok);
+    let mut stopped: Vec<StoppedOption> = results.into_iter().flatten().flatten().collect();
+    let is_complete = has_all_groups && stopped.len() <= LISTED_MAX;
+    stopped.sort_by(|a, b| (&a.topic, &a.consumer).cmp(&(&b.topic, &b.consumer)));
+    stopped.truncate(LISTED_MAX);
+    (stopped, is_complete)
+}
+
+async fn in_group(
+    state: &AdminState,
+    group: GroupId,
+    revoked: &Revocations,
+    deadline: Instant,
+) -> Result<Vec<StoppedOption>, Status> {
+    let map = state.map.borrow().clone();
+    let envelope = Envelope {
+        cluster: map.cluster.0,
+        feature_version_max: map.features.required.0,
+        ..Envelope::default()
+    };
+    let mut request = PositionListRequest {
+        envelope: Some(envelope),
+        group: group.to_u32(),
+        limit: u32::MAX,
+        confirmed: true,
+        ..PositionListRequest::default()
+    };
+    let mut stopped = Vec::new();
+    loop {
+        let voters = voters_by_distance(&map, group, &state.datacenter);
+        let options = || CallOptions::until(deadline.min(Instant::now() + PAGE_TIMEOUT));
+        let page =
+            call_first(&state.network, voters, LIST_SUBSCRIPTIONS, &request, options, |_| false).await?;
+        for stored in &page.subscriptions {
+            add_stopped(stored, revoked, &mut stopped);
+        }
+        if !page.more {
+            return Ok(stopped);
+        }
+        (request.after_topic, request.after_consumer) = (page.scanned_topic, page.scanned_consumer);
+    }
+}
+
+fn add_stopped(stored: &StoredSubscription, revoked: &Revocations, stopped: &mut Vec<StoppedOption>) {
+    let Some(options) = stored.options.as_deref() else { return };
+    for (option, authority, destination) in [
+        ("webhook", &stored.webhook_owner, options.webhook.as_ref().map(|webhook| webhook.destination())),
+        (
+            "dead_letter",
+            &stored.dead_letter_owner,
+            options.dead_letter.as_ref().map(|policy| policy.topic.clone()),
+        ),
+    ] {
+        if let (Ok(authority), Some(destination)) = (authority.parse::<Authority>(), destination)
+            && authority.holders().iter().any(|holder| revoked.stops(holder))
+        {
+            let (topic, consumer) = (stored.topic.clone(), stored.consumer.clone());
+            stopped.push(StoppedOption { topic, consumer, option: option.to_owned(), destination });
+        }
+    }
+}

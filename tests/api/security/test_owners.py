@@ -1,0 +1,78 @@
+"""Webhooks and dead-letter policies stop with the credential that has chosen their destination."""
+
+import json
+import time
+
+import pytest
+from client import outcome, payloads, stays, tokens, wait_until
+from cluster import Dev
+from credentials import Credential
+
+
+def is_blocked(client):
+    return "is revoked" in client.GetSubscription().status.dead_letters_blocked
+
+
+def test_stolen_token_cannot_divert_a_webhook_for_good(secured, tenant, receiver, tmp_path):
+    app = tenant.user("consume,manage")
+    app.subscribe(webhook={"url": f"{receiver.url}/app"})
+    (tmp_path / "stolen").write_text(stolen := secured.certs.token(app.name, jti="stolen"))
+    thief = secured.client(topic=app.topic, credential=Credential(secured.ca, stolen))
+    thief.UpdateSubscription(options={"webhook": {"url": f"{receiver.url}/thief"}})
+    revoked = json.loads(secured.cli("token", "revoke", "--token-file", tmp_path / "stolen", "--json").stdout)
+    assert revoked["stopped"] == [{"topic": app.topic, "consumer": "c", "option": "webhook", "destination": receiver.url}]
+    secured.change_policy()
+
+    # Neither sending the options back nor subscribing without the URL approves it.
+    app.UpdateSubscription(options=app.Subscribe().subscription.options)
+    tenant.admin.push(b"later")
+    assert "is revoked" in app.GetSubscription().status.stall.cause
+    stays(receiver.requests.empty, 0.5)
+    taken = secured.cli("subscriptions", "update", app.topic, "c", "--take-ownership", "--json")
+    assert (json.loads(taken.stdout)["webhook_owner"], receiver.next().body) == ("admin", b"later")
+    app.DeleteTopic()
+
+
+@pytest.mark.slow
+def test_dead_letters_outlast_an_expiry_but_no_revocation(secured_dev, tmp_path, tmp_path_factory):
+    def subscribe(consumer, credential):
+        client = cluster.client(credential=credential).using(consumer=consumer)
+        client.Subscribe(options={"dead_letter": {"topic": "dead", "attempts": 1}})
+        return client
+
+    def blocked(cluster):
+        return [name for name in ("expired", "revoked", "certified") if is_blocked(cluster.client().using(consumer=name))]
+
+    def certificate(name):
+        cluster.cli("certs", "client", "--subject", "app", "--out", tmp_path / name, "--dir", cluster.certs.path)
+        return Credential(cluster.ca, certificate=tmp_path / name)
+
+    def rotate(*command):
+        for step in ("start", "switch", "finish"):
+            cluster.cli(*command, step, "--dir", cluster.certs.path)
+
+    cluster = secured_dev
+    cluster.change_policy("acl grant app push,consume,manage --all-topics")
+    subscribe("revoked", certificate("stolen")), subscribe("certified", certificate("kept"))
+    expiring = subscribe("expired", cluster.principal("app", exp=int(time.time()) + 4))
+    assert "dead-letter policy of subscription revoked" in cluster.cli("certs", "revoke", tmp_path / "stolen/tls.crt").stdout
+    wait_until(lambda: outcome(expiring.GetTopic) == "UNAUTHENTICATED")
+    assert blocked(cluster) == ["revoked"]
+
+    # This cluster has other keys, and does not get the revocation.
+    cluster.cli("backup", "create", "--to", tmp_path / "backup")
+    with Dev(tmp_path_factory.mktemp("target")) as target:
+        target.launch("none", "--secure").cli("backup", "restore", "--from", tmp_path / "backup", "--topic", "t")
+        assert blocked(target) == ["revoked"]
+
+    worker, dead = cluster.client().using(consumer="revoked"), cluster.client(topic="dead")
+    worker.push(b"job")
+    worker.Nack(tokens=tokens(worker.pop()))
+    stays(lambda: not worker.poll() and dead.GetTopic().watermark == 0, 1)
+    subscribe("revoked", certificate("new"))
+    assert payloads(dead.read(1)) == [b"job"]
+
+    rotate("token", "rotate-key")
+    wait_until(lambda: blocked(cluster) == ["expired"])
+    rotate("certs", "rotate-ca")
+    wait_until(lambda: len(blocked(cluster)) == 3)
