@@ -1,5 +1,6 @@
 //! Applies an update mask to topic options.
 
+use trunkline_api::check::KAFKA_REPLICATION_FACTOR;
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 use trunkline_wire::update_mask::merge_topic;
 
@@ -23,6 +24,10 @@ pub(super) fn merge(
         return Err(InvalidField::new("options.partitions", problem).into());
     }
     merged.partitions_added |= merged.partitions > before;
+    // Terraform replaces a topic whose replication factor has changed, so an update can set it, but not remove it.
+    if let Some((name, factor)) = current.kafka_settings.get_key_value(KAFKA_REPLICATION_FACTOR) {
+        merged.kafka_settings.entry(name.clone()).or_insert_with(|| factor.clone());
+    }
     Ok(with_implied_retention(merged, mask))
 }
 
