@@ -55,6 +55,7 @@ pub use subscription::{
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
 /// that a topic that is deleted and created again does not inherit the old subscriptions.
 pub type SubscriptionKey = (TopicId, ConsumerName);
+type ListingKey = (TopicName, ConsumerName, TopicId);
 
 /// The maximum number of subscriptions that one [`Positions::page`] call examines.
 const SCAN_MAX: usize = 10_000;
@@ -66,7 +67,9 @@ const SUBSCRIPTION_BYTES: usize = 256;
 pub struct Positions {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// An index of `subscriptions` in listing order.
-    by_name: BTreeSet<(TopicName, ConsumerName, TopicId)>,
+    by_name: BTreeSet<ListingKey>,
+    /// The part of `by_name` that may have background work. Pop servers list it every few seconds.
+    background: BTreeSet<ListingKey>,
     /// The topic of each global consumer name. All subscriptions with one such name belong to the same group.
     global_names: BTreeMap<ConsumerName, TopicId>,
     /// The subscriptions that are deleted when they are idle.
@@ -101,6 +104,7 @@ impl Positions {
         Self {
             subscriptions: BTreeMap::new(),
             by_name: BTreeSet::new(),
+            background: BTreeSet::new(),
             global_names: BTreeMap::new(),
             with_idle_limit: BTreeSet::new(),
             orphaned: BTreeMap::new(),
@@ -170,6 +174,21 @@ impl Positions {
             }
         }
         Page { subscriptions, next_after: None }
+    }
+
+    /// Like [`Self::page`], for the subscriptions that need a dispatcher even if no client calls. It examines only those that
+    /// have a webhook or may have dead letters.
+    pub fn background_page(&self, after: Option<(TopicName, ConsumerName)>, limit: usize) -> Page<'_> {
+        let start = after.map_or(Bound::Unbounded, |(topic, consumer)| {
+            Bound::Excluded((topic, consumer, TopicId(u64::MAX)))
+        });
+        let keys = Vec::from_iter(self.background.range((start, Bound::Unbounded)).take(limit));
+        let found = keys.iter().filter_map(|(_, consumer, id)| self.find(*id, consumer));
+        let last = keys.last().filter(|_| keys.len() == limit);
+        Page {
+            subscriptions: found.filter(|one| one.has_background_work()).collect(),
+            next_after: last.map(|(topic, consumer, _)| (topic.clone(), consumer.clone())),
+        }
     }
 
     /// Returns the lowest position in `partition` among this group's subscriptions to `topic` and its committed offsets, or
@@ -266,11 +285,15 @@ impl Positions {
             return ApplyResult::Fenced(Box::new(subscription.clone()));
         }
         let weight = subscription.weight();
+        let had_no_counts = subscription.counts.is_empty();
         if !subscription.merge_partitions(commit.partitions) {
             return ApplyResult::TooManyRanges;
         }
         self.weight += subscription.weight() - weight;
         subscription.merge_failures(commit.dead_letter_keys, &commit.errors);
+        if subscription.counts.is_empty() != had_no_counts {
+            index_background(&mut self.background, subscription);
+        }
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
         ApplyResult::Committed
@@ -310,6 +333,7 @@ impl Positions {
         }
         let weight = subscription.weight();
         let previous_dispatcher = subscription.start_generation(seek.partitions, seek.seek_id);
+        index_background(&mut self.background, subscription);
         self.weight += subscription.weight() - weight;
         ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
     }
@@ -333,6 +357,7 @@ impl Positions {
             return ApplyResult::Updated(Box::new(subscription.clone()));
         }
         subscription.options = update.options;
+        index_background(&mut self.background, subscription);
         subscription.revision = subscription.revision.saturating_add(1);
         if subscription.options.delete_after_idle_ms().is_some() {
             self.with_idle_limit.insert(key);
@@ -444,6 +469,7 @@ impl Positions {
         if let Some(same) = neighbors.find(|values| **values == subscription.options.values) {
             subscription.options.values = same.clone();
         }
+        index_background(&mut self.background, &subscription);
         self.by_name.insert((subscription.topic.clone(), consumer.clone(), id));
         if subscription.options.delete_after_idle_ms().is_some() {
             self.with_idle_limit.insert((id, consumer.clone()));
@@ -458,10 +484,23 @@ impl Positions {
     fn remove(&mut self, key: &SubscriptionKey) -> Option<Subscription> {
         let removed = self.subscriptions.remove(key)?;
         self.weight -= removed.weight();
-        self.by_name.remove(&(removed.topic.clone(), removed.consumer.clone(), removed.topic_id));
+        let name = (removed.topic.clone(), removed.consumer.clone(), removed.topic_id);
+        self.by_name.remove(&name);
+        self.background.remove(&name);
         self.global_names.remove(&removed.consumer);
         self.with_idle_limit.remove(key);
         Some(removed)
+    }
+}
+
+/// Adds `subscription` to the index of those that may have background work, or removes it.
+fn index_background(index: &mut BTreeSet<ListingKey>, subscription: &Subscription) {
+    let key = (subscription.topic.clone(), subscription.consumer.clone(), subscription.topic_id);
+    let has_failures = subscription.options.values.dead_letter.is_some() && !subscription.counts.is_empty();
+    if has_failures || subscription.has_background_work() {
+        index.insert(key);
+    } else {
+        index.remove(&key);
     }
 }
 

@@ -310,10 +310,14 @@ impl PositionService for PositionServer {
         };
         let limit = usize::try_from(request.limit).unwrap_or(PAGE_SIZE_MAX).clamp(1, PAGE_SIZE_MAX);
         let positions = member.state.read();
-        let page = positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit);
+        let page = if request.with_background_work {
+            positions.background_page(after, limit)
+        } else {
+            positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit)
+        };
         let (listed, mut next_after) = (page.subscriptions.into_iter(), page.next_after);
         let (mut subscriptions, mut bytes) = (Vec::new(), 0);
-        for one in listed.filter(|one| !request.with_background_work || one.has_background_work()) {
+        for one in listed {
             let summary = convert::encode_summary(one);
             bytes += summary.encoded_len();
             subscriptions.push(summary);

@@ -156,7 +156,7 @@ impl Subscription {
 
     /// Returns whether the subscription needs a dispatcher even if no client calls: for a webhook, for messages that are out
     /// of attempts, or to dead-letter messages at the end of their TTL.
-    pub fn has_background_work(&self) -> bool {
+    pub(super) fn has_background_work(&self) -> bool {
         let options = &self.options.values;
         options.webhook.is_some()
             || options.dead_letter.as_ref().is_some_and(|policy| {

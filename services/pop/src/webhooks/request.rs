@@ -199,7 +199,7 @@ mod tests {
     fn every_field_of_a_delivery_has_a_header() {
         // The body, and the fields that concern only a push, a client's buffer or an encoded batch.
         let others = "message payload producer_id producer_sequence ttl delay deliver_at token order records message_ids \
-                      push_times_ms";
+                      push_times_ms all_partitions";
         let pool = prost_reflect::DescriptorPool::decode(trunkline_api::DESCRIPTORS).unwrap();
         let declared = |name: &str| {
             Vec::from_iter(pool.get_message_by_name(&format!("trunkline.v1.{name}")).unwrap().fields())

@@ -167,7 +167,9 @@ impl DeliveryHistory {
 
     /// Does not count the current attempt, which a rate limit has rejected, unless that has happened too often.
     pub(super) fn excuse_rate_limited(&mut self) {
-        if self.rate_limited < RATE_LIMITED_MAX {
+        // These are the nacks that earlier dispatchers have not counted.
+        let earlier = self.inherited.nacks.saturating_sub(self.inherited.deliveries);
+        if earlier < u32::from(RATE_LIMITED_MAX - self.rate_limited) {
             self.excuse();
             self.rate_limited += 1;
         }

@@ -391,3 +391,16 @@ fn dead_letter_needs_no_further_pop() {
         assert_eq!(harness.dead_letter_ids(), [2], "{case}: the push is repeated");
     }
 }
+
+#[test]
+fn limit_on_uncounted_nacks_includes_earlier_dispatchers() {
+    let counts = [(MessageId(1), AttemptCounts { deliveries: 2, nacks: 11, delay: None })].into();
+    let policy = harness(&[], 0).policy();
+    let mut harness = Harness::with(Ownership { policy, counts, ..ownership(1, &[]) }, 1);
+    for expected in [0, 1] {
+        let token = harness.pop(named("a"), &[], 1)[0].token;
+        let tokens = vec![Nack { is_rate_limited: true, ..Nack::new(token, None) }];
+        harness.step(Event::Nack { ack: 0, tokens, commit_by_ms: None });
+        assert_eq!(harness.dead_letters().len(), expected);
+    }
+}

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 use trunkline_types::PartitionCount;
-use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
+use trunkline_types::limits::{IN_ORDER_ATTEMPTS_MAX, READ_AHEAD_MESSAGES_MAX};
 
 use super::*;
 use crate::dispatcher::merge::{SEGMENTS_KEPT, SEGMENTS_MAX};
@@ -405,6 +405,7 @@ fn poison_message_is_isolated_from_other_partitions_and_dead_lettered() {
     assert_eq!((healthy.names(), world.ack(&healthy.tokens())), (vec!["1".into()], Ok(())));
     assert_eq!(world.pop("a", 9).names(), ["1:1"]);
     world.advance(31_000);
+    assert!(matches!(world.effects.pop(), Some(Effect::DeadLetter(_))), "this push never finishes");
     world.take_over();
     assert!(world.pop("a", 9).deliveries.is_empty());
     let [Effect::DeadLetter(dead)] = &world.effects[..] else { panic!("{:?}", world.effects) };
@@ -545,7 +546,11 @@ struct Clients {
 impl Clients {
     fn pop(&mut self, world: &mut World, messages_max: u64) -> Vec<Token> {
         let popped = world.pop("a", messages_max);
-        for (packed, _) in ids(&popped.deliveries).into_iter().filter(|(_, attempt)| *attempt == 1) {
+        for ((packed, attempt), delivery) in ids(&popped.deliveries).into_iter().zip(&popped.deliveries) {
+            // A message that has kept failing under earlier dispatchers takes turns with the others.
+            if attempt > 1 || delivery.attempt > IN_ORDER_ATTEMPTS_MAX {
+                continue;
+            }
             let PartitionedId { partition, id } = unpack(MessageId(packed));
             assert!(self.newest.insert(partition, id) < Some(id), "{partition}:{id} is out of order");
         }
