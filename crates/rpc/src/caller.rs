@@ -52,6 +52,15 @@ pub enum ConnectionState {
     Unknown,
     /// The connection is closed or closing. This state is final.
     Closed,
+    /// The listener is closing the connection, and the client presumably waits for its last responses. This state is final.
+    Draining,
+}
+
+impl ConnectionState {
+    /// Returns whether the gateway has stopped reading.
+    pub fn is_final(self) -> bool {
+        matches!(self, Self::Closed | Self::Draining)
+    }
 }
 
 /// The audit record of a call in progress.

@@ -126,7 +126,10 @@ pub(crate) async fn serve(
             tokio::select! {
                 biased;
                 () = session.stopped() => {}
-                _ = closing => session.stop(&Status::unavailable(CLOSING)),
+                _ = closing => {
+                    session.set_state(ConnectionState::Draining);
+                    session.stop(&Status::unavailable(CLOSING));
+                }
                 reason = reader.run(started) => session.stop(&reason),
             }
         };
@@ -152,9 +155,7 @@ impl Session {
     }
 
     fn set_state(&self, new: ConnectionState) {
-        self.state.send_if_modified(|state| {
-            *state != ConnectionState::Closed && std::mem::replace(state, new) != new
-        });
+        self.state.send_if_modified(|state| !state.is_final() && std::mem::replace(state, new) != new);
     }
 
     async fn stopped(&self) {

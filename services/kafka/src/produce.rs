@@ -26,7 +26,6 @@ use trunkline_kafka_wire::messages::{
     ProduceResult,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
-use trunkline_rpc::ConnectionState;
 use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
 use trunkline_types::{ProducerId, ProducerSeq};
 
@@ -231,7 +230,7 @@ impl Producer {
         }
         let closed = async {
             let mut connection = call.context.caller.connection.clone().filter(|_| request.acks != 0)?;
-            connection.wait_for(|state| *state == ConnectionState::Closed).await.ok().map(drop)
+            connection.wait_for(|state| state.is_final()).await.ok().map(drop)
         };
         let stream = self.stream.get_or_init(|| BatchStream::start(call));
         tokio::select! {

@@ -108,7 +108,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if api == ApiKey::Produce && service.handlers.must_close() && service.view.borrow().accepts_writes() {
             return Err(write_failed());
         }
-        let received_at = self.received_at;
+        // Without the limit, one pause would block changes for good on a connection that is always busy.
+        let received_at = self.received_at + self.received_at.elapsed().saturating_sub(DEADLINE_MAX);
         let request =
             AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead, received_at };
         Ok(Box::pin(request.run(self.session.clone())))

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushStreamRequest};
 use trunkline_kafka_wire::ErrorCode;
-use trunkline_rpc::ConnectionState;
 
 use super::Entry;
 use crate::call::Call;
@@ -110,7 +109,7 @@ impl Destination {
 /// elsewhere. The fence cannot detect that.
 fn may_be_outdated(call: &Call, acks: i16) -> bool {
     let connection = call.context.caller.connection.as_ref();
-    let is_closed = connection.is_some_and(|state| *state.borrow() == ConnectionState::Closed);
+    let is_closed = connection.is_some_and(|state| state.borrow().is_final());
     // With acks=0, a client can close without having given up.
     (is_closed && acks != 0) || call.backend.pauses.has_just_resumed()
 }
