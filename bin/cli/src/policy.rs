@@ -62,7 +62,9 @@ pub(crate) fn print_change(
     };
     context.out.print(&line, |line, out| {
         writeln!(out, "{}", line.message)?;
-        response.stopped.iter().try_for_each(|StoppedOption { topic, consumer, option, destination }| {
+        line.stopped.iter().try_for_each(|one| {
+            let [topic, consumer, option, destination] = ["topic", "consumer", "option", "destination"]
+                .map(|name| one[name].as_str().unwrap_or_default());
             let kind = if option == "webhook" { "webhook" } else { "dead-letter policy" };
             writeln!(
                 out,

@@ -36,6 +36,9 @@ pub enum Command {
         /// Show only this consumer
         #[arg(long, default_value = "", hide_default_value = true)]
         consumer: String,
+        /// Show only the subscriptions with a webhook or a dead-letter policy, with their destinations and owners
+        #[arg(long)]
+        owners: bool,
         #[command(flatten)]
         probes: ProbeTopics,
         #[command(flatten)]
@@ -97,15 +100,25 @@ struct Deleted<'a> {
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::List { topic, consumer, probes, connection } => {
+        Command::List { topic, consumer, owners, probes, connection } => {
             let client = context.client(&connection)?;
             let subscriptions = listing::all_subscriptions(&client, &topic, &consumer).await?;
-            let mut table = Listing::new(&["topic", "consumer", "position"], &[2]);
-            for subscription in subscriptions.into_iter().filter(|listed| probes.shows(&listed.topic, &topic))
+            let mut table = match owners {
+                true => Listing::new(&["topic", "consumer", "destinations and owners"], &[]),
+                false => Listing::new(&["topic", "consumer", "position"], &[2]),
+            };
+            for line in
+                subscriptions.into_iter().map(Line::new).filter(|line| probes.shows(&line.topic, &topic))
             {
-                context.out.add_row(&mut table, &Line::new(subscription), |line| {
-                    vec![line.topic.clone(), line.consumer.clone(), line.position.to_string()]
-                })?;
+                if !owners {
+                    context.out.add_row(&mut table, &line, |line| {
+                        vec![line.topic.clone(), line.consumer.clone(), line.position.to_string()]
+                    })?;
+                } else if !line.destinations_and_owners().is_empty() {
+                    context.out.add_row(&mut table, &line, |line| {
+                        vec![line.topic.clone(), line.consumer.clone(), line.destinations_and_owners()]
+                    })?;
+                }
             }
             Ok(context.out.print_listing(&table)?)
         }

@@ -258,8 +258,7 @@ fn rotate_ca(directory: &Directory, step: Step, ttl: Duration) -> Result<String>
             "All certificates in {path} are now issued by the new CA.\n\
              Next: {DISTRIBUTE}\n\
              Replace all client certificates with `trunkline certs client`, because the old ones stop working at \
-             the last step. So do the webhooks and dead-letter policies that were set with them, unless their owners \
-             subscribe again or run `trunkline subscriptions update --take-ownership`. Then run `trunkline certs rotate-ca finish`."
+             the last step. Then run `trunkline certs rotate-ca finish`."
         ),
         Step::Finish => format!(
             "Every ca.pem in {path} now has only the current CA. Certificates of earlier CAs, including client \

@@ -203,15 +203,9 @@ impl ProcessSecurity {
         self.certificates.iter().find(|(roles, _)| roles.contains(&Role::Pop)).map(|(_, tls)| tls.clone())
     }
 
-    /// Returns the settings by which the pop role checks the owners of webhooks and dead-letter policies.
-    pub(crate) fn trust(&self) -> trunkline_pop::Trust {
-        let (tokens, tls) = (self.tokens.clone(), self.certificate(Role::Pop).clone());
-        trunkline_pop::Trust {
-            superusers: self.tokens.superusers().to_vec(),
-            trusts_signer: Some(Box::new(move |signer| {
-                tls.trusts_signer(signer) || tokens.trusts_signer(signer)
-            })),
-        }
+    /// Returns the names in the setting `auth.superusers`.
+    pub(crate) fn superusers(&self) -> &[String] {
+        self.tokens.superusers()
     }
 
     /// Returns the issuer at which the console's users sign in, if single sign-on is on.

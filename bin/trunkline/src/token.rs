@@ -135,8 +135,7 @@ fn rotate_key(directory: &Directory, step: Step, out: &mut Printer) -> Result<()
             "The new key now signs tokens, including those in {path}.\n\
              Next: {DISTRIBUTE}\n\
              Replace all other tokens with `trunkline token create`, because the old ones stop working at the last \
-             step. So do the webhooks and dead-letter policies that were set with them, unless their owners subscribe again or \
-             run `trunkline subscriptions update --take-ownership`. Then run `trunkline token rotate-key finish`."
+             step. Then run `trunkline token rotate-key finish`."
         ),
         Step::Finish => format!(
             "Every jwks.json in {path} now has only the current key. Tokens of earlier keys stop working when a \

@@ -284,8 +284,8 @@ fn compaction(options: &TopicOptions) -> Result<(), Status> {
     let policy = CleanupPolicy::try_from(policy)
         .map_err(|_| invalid("options.cleanup_policy", format!("is {policy}, which is no cleanup policy")))?;
     if policy == CleanupPolicy::Compact && (options.retention_age.is_some() || options.retention_bytes > 0) {
-        let problem =
-            "is COMPACT, which allows neither retention_age nor retention_bytes; use COMPACT_AND_DELETE";
+        let problem = "is COMPACT, which allows neither retention_age nor retention_bytes; use COMPACT_AND_DELETE, or reset both \
+             (--retain-forever --retention-bytes 0)";
         return Err(invalid("options.cleanup_policy", problem));
     }
     if options.is_compacted() && options.retain_until_acknowledged.is_some() {

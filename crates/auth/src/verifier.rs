@@ -165,14 +165,6 @@ impl TokenVerifier {
         &self.0.superusers
     }
 
-    /// Returns whether the [signer](IssuedCredential::signer) of a token is still a token key or an identity provider.
-    pub fn trusts_signer(&self, signer: u64) -> bool {
-        self.0.issuers.iter().any(|issuer| match issuer.provider_signer() {
-            Some(provider) => provider == signer,
-            None => issuer.keys.keys().is_some_and(|keys| keys.iter().any(|key| key.fingerprint() == signer)),
-        })
-    }
-
     /// Reloads key files and fetches keys from identity providers. Spawn it once; it never returns.
     pub async fn run(self) {
         futures::future::join_all(self.0.issuers.iter().map(|issuer| issuer.source.run(&issuer.keys))).await;
@@ -270,8 +262,7 @@ impl TokenVerifier {
             Err(_) if expiry.is_ok() => issuer.new_signing_key(token, header)?,
             found => found?,
         };
-        let signer = issuer.provider_signer().unwrap_or_else(|| key.fingerprint());
-        let (expires_at, issued) = (expiry?, IssuedCredential { signer, ..issued_token(token, claims)? });
+        let (expires_at, issued) = (expiry?, issued_token(token, claims)?);
         Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, issued, key })
     }
 
@@ -359,12 +350,6 @@ impl TokenVerifier {
 }
 
 impl Issuer {
-    /// Returns the signer of all tokens of an identity provider. It is not a key, because providers rotate theirs unannounced.
-    fn provider_signer(&self) -> Option<u64> {
-        (self.options.name != OWN_ISSUER_NAME)
-            .then(|| trunkline_types::hash64(self.options.issuer.as_bytes()))
-    }
-
     /// Returns the key that verifies the signature of `token`.
     fn signing_key(&self, token: &str, header: &Header) -> Result<Arc<Key>, TokenError> {
         let unavailable = || TokenError::KeysUnavailable { issuer: Quoted::new(&self.options.issuer) };

@@ -10,10 +10,9 @@ use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{CertificateError, ServerConfig, SignatureScheme};
 use tokio::sync::watch;
 use trunkline_types::access::{AccessPolicy, CredentialId, Revocation, Revocations};
-use trunkline_types::hash64;
 
 use crate::client::{Connector, server_name};
 use crate::explain::certificate_problem;
@@ -211,18 +210,6 @@ impl NodeTls {
             .map_err(|error| format!("the client certificate {}", certificate_problem(&error)))
     }
 
-    /// Returns a hash of the key of the CA that has signed a verified `chain`, or `None` if no current CA has.
-    pub fn signer_of(&self, chain: &[CertificateDer<'_>]) -> Option<u64> {
-        let loaded = self.node.get();
-        let found = loaded.signers.iter().find(|(_, verifier)| verify_client(&**verifier, chain).is_ok());
-        found.map(|(signer, _)| *signer)
-    }
-
-    /// Returns whether a result of [`Self::signer_of`] is still one of the CAs.
-    pub fn trusts_signer(&self, signer: u64) -> bool {
-        self.node.get().signers.iter().any(|(known, _)| *known == signer)
-    }
-
     /// Signs `message` with the key of the node certificate.
     ///
     /// # Errors
@@ -272,8 +259,6 @@ struct Loaded {
     ca_not_after: u64,
     connector: Arc<Connector>,
     client_verifier: Arc<dyn ClientCertVerifier>,
-    /// For each CA, the hash of its key, and a verifier that accepts only its certificates.
-    signers: Vec<(u64, Arc<dyn ClientCertVerifier>)>,
     internal: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
     admin: Arc<ServerConfig>,
@@ -293,12 +278,6 @@ impl Parser {
         let chain = &pair.certified.cert;
         let identity = self.identity(chain).map_err(|problem| cert.error(problem))?;
         let connector = Arc::new(Connector::new(roots.clone(), Some(&pair)));
-        let mut signers = Vec::new();
-        for root in &roots.roots {
-            let alone = Arc::new(RootCertStore { roots: vec![root.clone()] });
-            let verifier = WebPkiClientVerifier::builder_with_provider(alone, provider()).build();
-            signers.push((hash64(&root.subject_public_key_info), verifier.expect("there is one CA")));
-        }
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
             .build()
@@ -322,7 +301,6 @@ impl Parser {
             client: server_config(&client_verifier, public.clone(), &["h2", "http/1.1"]),
             admin: server_config(&client_verifier, public, &["h2", "http/1.1"]),
             client_verifier,
-            signers,
         })
     }
 

@@ -41,7 +41,7 @@ const RULES: &[Rule] = &[
     (store::FIND_KEY.path(), &[PUSH, POP, STORE], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
     (store::FIND_TIMESTAMP.path(), &[POP], &[STORE]),
-    (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
+    (store::DESCRIBE_TOPICS.path(), &[PUSH, POP, ID], &[STORE]),
     (store::MEASURE_STORAGE.path(), &[PUSH, POP, ID], &[STORE]),
     (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
     (store::START_SCRUB.path(), &[ID], &[STORE]),

@@ -160,7 +160,10 @@ impl Settings {
             cleanup_policy: cleanup_policy.into(),
             tombstone_retention: own_number(TOMBSTONE_MS).and_then(clamped),
             compaction_lag_min: own_number(LAG_MIN_MS).and_then(clamped),
-            compaction_lag_max: own_number(LAG_MAX_MS).and_then(clamped),
+            // The highest value is reported as the default, so sending it back must keep the default.
+            compaction_lag_max: own_number(LAG_MAX_MS)
+                .filter(|ms| *ms < i64::MAX.unsigned_abs())
+                .and_then(clamped),
             retain_forever,
             retention_age: age
                 .and_then(|age| age.clamp(RETENTION_AGE_MIN, RETENTION_AGE_MAX).try_into().ok()),

@@ -128,7 +128,9 @@ pub(crate) enum TopicError {
          subscriptions and consumer groups, which `trunkline lag` lists"
     )]
     HasBacklog(String),
-    #[error("topic {0} was not deleted, because a position group did not report its backlog; try again")]
+    #[error(
+        "topic {0} was not deleted, because too few nodes have reported its backlog; try again, or see `trunkline status`"
+    )]
     BacklogUnknown(String),
 }
 

@@ -1,17 +1,17 @@
 //! Creates, updates, deletes, trims, finds, lists and restores topics.
 
+mod backlog;
 mod restore;
 mod update;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use trunkline_api::{Message as _, v1};
 use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic, TopicTable};
 use trunkline_ports::NodeContext;
-use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{MessageId, PartitionCount, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
@@ -24,7 +24,6 @@ use crate::clocks::Clocks;
 use crate::convert::{options_bytes, partition_options_bytes, retention, topic, topic_message};
 use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::{Member, Members};
-use crate::positions::acknowledged;
 
 /// Number of attempts at a deletion, which is retried if the topic was deleted concurrently and may have been
 /// created again.
@@ -63,7 +62,7 @@ impl Topics {
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
         let options =
-            update::with_implied_retention(without_server_options(request.options.unwrap_or_default()), &[]);
+            update::with_implied_retention(without_server_options(request.options.unwrap_or_default()));
         check_options(&options)?;
         let (name, retention) = (request.name.clone(), retention(&options));
         let entry = Entry::CreateTopic { name, options: partition_options_bytes(&options), retention };
@@ -199,32 +198,6 @@ impl Topics {
         Err(TopicError::Conflict(request.name))
     }
 
-    /// Returns whether a subscription or a consumer group has yet to acknowledge a readable or delayed message of `topic`.
-    async fn has_backlog(&self, name: &str, topic: TopicId, deadline: Instant) -> Result<bool, TopicError> {
-        const NO_CONSUMER: MessageId = MessageId(u64::MAX);
-        let member = self.member_for_topic(name)?;
-        let partitions: Vec<_> =
-            member.read(|state| state.topics().partitions(topic).map(|one| (one.id, NO_CONSUMER)).collect());
-        let mut unread = BTreeMap::<TopicId, MessageId>::new();
-        for some in partitions.chunks(POSITION_QUERIES_MAX) {
-            let query = Box::pin(acknowledged(self.ctx.clone(), some.to_vec()));
-            unread.extend(timeout_at(deadline, query).await.unwrap_or_default());
-        }
-        member.confirm(deadline).await?;
-        member.read(|state| {
-            for partition in state.topics().partitions(topic) {
-                let first =
-                    *unread.get(&partition.id).ok_or_else(|| TopicError::BacklogUnknown(name.to_owned()))?;
-                let awaits_delayed =
-                    first != NO_CONSUMER && state.topics().delayed_messages(partition.id) > 0;
-                if awaits_delayed || first.max(partition.first_readable_id()) < partition.next_id {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        })
-    }
-
     /// Deletes a topic. Succeeds with `deleted: false` if it does not exist.
     pub(crate) async fn delete(
         &self,
@@ -248,8 +221,12 @@ impl Topics {
             }
             let Some((topic, config_index)) = found else { continue };
             check_seen(&request.name, config_index, request.index_seen)?;
-            if request.if_drained && self.has_backlog(&request.name, topic, deadline).await? {
-                return Err(TopicError::HasBacklog(request.name));
+            if request.if_drained {
+                match Box::pin(backlog::exists(&self.ctx, member, topic, deadline)).await {
+                    Some(false) => {}
+                    Some(true) => return Err(TopicError::HasBacklog(request.name)),
+                    None => return Err(TopicError::BacklogUnknown(request.name)),
+                }
             }
             let (index, result) = member.commit(&Entry::DeleteTopic { topic }, deadline).await?;
             if result == ApplyResult::Deleted(true) {

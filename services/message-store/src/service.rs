@@ -148,7 +148,7 @@ impl StoreService for Server {
         request: DescribeTopicsRequest,
     ) -> Result<DescribeTopicsResponse, StoreError> {
         self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        describe::serve(&self.rpc, &request.queries).await
+        describe::serve(&self.rpc, &request.queries, request.with_unordered).await
     }
 
     async fn measure_storage(

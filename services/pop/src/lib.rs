@@ -76,7 +76,6 @@ use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_wire::internal::GetStatusResponse;
 
-pub use calls::access::owners::Trust;
 pub use error::StartError;
 pub use options::Options;
 
@@ -113,7 +112,8 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
-/// `trust` is `None` if the process authenticates no callers.
+/// `superusers` has the names of the principals that need no grants, or is `None` if the process authenticates no
+/// callers. The server needs them to act on behalf of a principal outside of a call, as it does for dead letters.
 /// Without `webhooks`, the server sends none.
 ///
 /// # Errors
@@ -121,7 +121,7 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 pub fn start(
     ctx: NodeContext,
     options: Options,
-    trust: Option<Trust>,
+    superusers: Option<Vec<String>>,
     webhooks: Option<WebhookPorts>,
     shutdown: Shutdown,
     registry: &mut Registry,
@@ -129,7 +129,7 @@ pub fn start(
     Box::pin(async move {
         options.validate()?;
         let metrics = Metrics::new(registry);
-        let access = AccessControl::new(ctx.clone(), trust, metrics.quota_rejections.clone());
+        let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
         let peers = PeerSelector::new(ctx.clone());
         let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
         let context =

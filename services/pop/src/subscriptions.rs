@@ -262,7 +262,7 @@ impl SubscriptionHandler {
     }
 
     /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes no option. An
-    /// owner that states the current destination of its webhook or dead letters also renews their credential.
+    /// owner that states the current destination of its webhook or dead letters also replaces a revoked credential.
     /// Returns `false` if the subscription has changed since `seen` was read.
     async fn record_use(
         &self,

@@ -19,8 +19,8 @@ use trunkline_wire::update_mask::differences;
 use crate::cache::Cache;
 use crate::names::{self, Names};
 use crate::native::{
-    LABEL_PREFIX, Native, admitted, check_labels, mask_paths, not_updatable, page_size, reject_unsupported,
-    seconds, within,
+    LABEL_PREFIX, Native, admitted, check_labels, halfway, mask_paths, not_updatable, page_size,
+    reject_unsupported, seconds, within,
 };
 use crate::push;
 
@@ -105,7 +105,8 @@ impl Subscriptions {
             topic: self.names.topic("topic", &subscription.topic)?,
             options: Some(self.to_options(&subscription)?),
             require_topic: true,
-            compare_mask: None,
+            // This call fails if the subscription exists, so it must not state a destination, which can resume a webhook.
+            compare_mask: Some(prost_types::FieldMask::default()),
         };
         match self.native.call(&context, pop_service::SUBSCRIBE, request).await {
             Ok(response) if response.created => {
@@ -122,7 +123,27 @@ impl Subscriptions {
         context: CallContext,
         request: pubsub::GetSubscriptionRequest,
     ) -> Result<pubsub::Subscription, Status> {
-        Ok(self.to_resource(self.find(&context, "subscription", &request.subscription).await?))
+        let found = self.find(&context, "subscription", &request.subscription).await?;
+        Ok(self.with_state(&context, found).await)
+    }
+
+    /// Like [`Self::to_resource`], with the state `RESOURCE_ERROR` if the webhook is known to be blocked.
+    async fn with_state(&self, context: &CallContext, found: v1::Subscription) -> pubsub::Subscription {
+        let mut state = pubsub::State::Active;
+        if found.options.as_ref().is_some_and(|options| options.webhook.is_some()) {
+            let get = v1::GetSubscriptionRequest {
+                topic: found.topic.clone(),
+                consumer: found.consumer.clone(),
+                ..Default::default()
+            };
+            let context = CallContext { deadline: halfway(context), ..admitted(context) };
+            let response = self.native.call(&context, pop_service::GET_SUBSCRIPTION, get).await;
+            let stall = response.ok().and_then(|response| response.status?.stall);
+            if stall.is_some_and(|stall| stall.reason() == v1::StallReason::WebhookBlocked) {
+                state = pubsub::State::ResourceError;
+            }
+        }
+        pubsub::Subscription { state: state.into(), ..self.to_resource(found) }
     }
 
     pub(crate) async fn list(
@@ -214,7 +235,7 @@ impl Subscriptions {
             v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, ..Default::default() };
         let response = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await?;
         self.bindings.on_changed(&new.name);
-        Ok(self.to_resource(response.subscription.unwrap_or_default()))
+        Ok(self.with_state(&context, response.subscription.unwrap_or_default()).await)
     }
 
     pub(crate) async fn modify_push_config(

@@ -176,7 +176,9 @@ pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscr
 /// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts,
 /// deduplication keys or history.
 pub(crate) fn encode_summary(subscription: &Subscription) -> internal::StoredSubscription {
-    with_partitions(subscription, subscription.partitions.iter().map(summarize).collect())
+    let summary = with_partitions(subscription, subscription.partitions.iter().map(summarize).collect());
+    // Only a dispatcher needs the secret.
+    internal::StoredSubscription { token_key_0: 0, token_key_1: 0, ..summary }
 }
 
 /// Encodes a subscription for a dispatcher that it has fenced off. It has no progress, because one response can reject

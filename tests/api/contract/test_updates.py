@@ -99,6 +99,7 @@ def resource(request, shared, topic):
     created.client.DeleteTopic()
 
 
+@pytest.mark.slow
 def test_native_apis_change_one_option(resource):
     fields, known = resource.kind.DESCRIPTOR.fields_by_name, nested(resource.old)
     assert set(known) == set(fields) - SET_BY_SERVER, "add the new option to the table"

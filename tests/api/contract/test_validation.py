@@ -64,7 +64,7 @@ INVALID = [
     ("Subscribe", "options.dead_letter", {"options": {"dead_letter": {"topic": "d"}, "ack_mode": "ACK_MODE_IMMEDIATE"}}),
     ("Subscribe", "options.filter", {"options": {"filter": "attributes:a and attributes:b"}}),
     ("Subscribe", "options.filter", {"options": {"filter": "attributes:".ljust(257, "a")}}),
-    ("UpdateSubscription", "options.start", {"options": {"start": {"earliest": {}}}}),
+    ("UpdateSubscription", "options.start", {"options": {"start": {"latest": {}}}}),
     ("Seek", "to", {}),
     ("Seek", "seek_id", {"to": {"earliest": {}}, "seek_id": "s" * 65}),
     ("ListSubscriptions", "page_size", {"page_size": 1001}),

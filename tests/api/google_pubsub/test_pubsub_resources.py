@@ -117,6 +117,26 @@ def test_restore_keeps_a_subscription_unless_its_name_is_taken(dev):
     assert pubsub.subscriber.get_subscription(subscription=subscription) == before and data(pubsub.pull(subscription)) == [b"m"]
 
 
+@pytest.mark.slow
+def test_deletion_counts_a_message_that_has_no_id_yet(dev):
+    pubsub, sea = PubSub(dev.endpoints["nyc"]), dev.client("sea", "orders")
+    subscription = pubsub.subscription(topic := pubsub.topic("orders"))
+    sea.push(b"first", level="ACK_LEVEL_EVERYWHERE")
+    pubsub.ack(subscription, pubsub.pull(subscription))
+    dev.cli("cut", "sea")
+    sea.push(b"stranded", level="ACK_LEVEL_LOCAL")
+
+    def refusal():
+        with pytest.raises(exceptions.GoogleAPICallError) as raised:
+            pubsub.publisher.delete_topic(topic=topic, retry=None)
+        return raised.value.message
+
+    wait_until(lambda: "too few nodes" in refusal())
+    dev.cli("heal", "sea")
+    wait_until(lambda: "unacknowledged messages" in refusal())
+    assert data(pubsub.pull(subscription)) == [b"stranded"]
+
+
 def test_subscription_fields_round_trip(pubsub):
     topic = pubsub.topic()
     defaults = pubsub.subscriber.create_subscription(name=pubsub.subscription_path(), topic=topic)

@@ -59,8 +59,8 @@ INTERNAL = {
     **rows(
         "StoreService",
         {STORE},
-        ("Append Upload FindTopic DescribeTopics Read", {PUSH, POP}),
-        ("MeasureStorage", {PUSH, POP, ID}),
+        ("Append Upload FindTopic Read", {PUSH, POP}),
+        ("DescribeTopics MeasureStorage", {PUSH, POP, ID}),
         ("Resolve", {PUSH}),
         ("Reads FindTime FindTimestamp", {POP}),
         ("FindKey", {PUSH, POP, STORE}),

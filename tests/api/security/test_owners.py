@@ -7,6 +7,7 @@ import pytest
 from client import outcome, payloads, stays, tokens, wait_until
 from cluster import Dev
 from credentials import Credential
+from web import Web
 
 
 def is_blocked(client):
@@ -33,6 +34,23 @@ def test_stolen_token_cannot_divert_a_webhook_for_good(secured, tenant, receiver
     app.DeleteTopic()
 
 
+def test_failed_creation_in_google_resumes_nothing(secured, topic, tmp_path):
+    def create(credential):
+        body = {"topic": f"{project}/topics/{topic}", "deadLetterPolicy": {"deadLetterTopic": f"{project}/topics/{topic}-dead"}}
+        body["pushConfig"] = {"pushEndpoint": "http://127.0.0.1:1/"}
+        return Web(secured.endpoints["nyc"], topic, credential).call("PUT", f"/v1/{project}/subscriptions/{topic}", body).status
+
+    project, client = "projects/trunkline", secured.client(topic=topic).using(consumer=f"@{topic}")
+    client.CreateTopic()
+    (tmp_path / "stolen").write_text(stolen := secured.certs.token("admin", jti=topic))
+    assert create(Credential(secured.ca, stolen)) == 200
+    secured.cli("token", "revoke", "--token-file", tmp_path / "stolen")
+    wait_until(lambda: is_blocked(client))
+    assert create(secured.admin()) == 409 and is_blocked(client)
+    assert Web(secured.endpoints["nyc"], topic, secured.admin()).ok("GET", f"/v1/{project}/subscriptions/{topic}")["state"] == "RESOURCE_ERROR"
+    client.DeleteTopic()
+
+
 @pytest.mark.slow
 def test_dead_letters_outlast_an_expiry_but_no_revocation(secured_dev, tmp_path, tmp_path_factory):
     def subscribe(consumer, credential):
@@ -47,10 +65,6 @@ def test_dead_letters_outlast_an_expiry_but_no_revocation(secured_dev, tmp_path,
         cluster.cli("certs", "client", "--subject", "app", "--out", tmp_path / name, "--dir", cluster.certs.path)
         return Credential(cluster.ca, certificate=tmp_path / name)
 
-    def rotate(*command):
-        for step in ("start", "switch", "finish"):
-            cluster.cli(*command, step, "--dir", cluster.certs.path)
-
     cluster = secured_dev
     cluster.change_policy("acl grant app push,consume,manage --all-topics")
     subscribe("revoked", certificate("stolen")), subscribe("certified", certificate("kept"))
@@ -58,6 +72,7 @@ def test_dead_letters_outlast_an_expiry_but_no_revocation(secured_dev, tmp_path,
     assert "dead-letter policy of subscription revoked" in cluster.cli("certs", "revoke", tmp_path / "stolen/tls.crt").stdout
     wait_until(lambda: outcome(expiring.GetTopic) == "UNAUTHENTICATED")
     assert blocked(cluster) == ["revoked"]
+    assert cluster.cli("subscriptions", "list", "--owners").stdout.count("dead letters to dead, dead-letter owner app") == 3
 
     # This cluster has other keys, and does not get the revocation.
     cluster.cli("backup", "create", "--to", tmp_path / "backup")
@@ -71,8 +86,3 @@ def test_dead_letters_outlast_an_expiry_but_no_revocation(secured_dev, tmp_path,
     stays(lambda: not worker.poll() and dead.GetTopic().watermark == 0, 1)
     subscribe("revoked", certificate("new"))
     assert payloads(dead.read(1)) == [b"job"]
-
-    rotate("token", "rotate-key")
-    wait_until(lambda: blocked(cluster) == ["expired"])
-    rotate("certs", "rotate-ca")
-    wait_until(lambda: len(blocked(cluster)) == 3)

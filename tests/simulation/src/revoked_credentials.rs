@@ -87,7 +87,7 @@ impl Token {
     fn new(label: &str, principal: &str, issued_at: u64, hours: u64) -> Self {
         let id = CredentialId::new(label.as_bytes(), issued_at + hours * HOUR_SECONDS);
         let principal = principal.parse().expect("a valid name");
-        Self { label: label.to_owned(), principal, issued: IssuedCredential { id, issued_at, signer: 0 } }
+        Self { label: label.to_owned(), principal, issued: IssuedCredential { id, issued_at } }
     }
 
     fn revocation(&self) -> Revocation {

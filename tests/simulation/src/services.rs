@@ -66,16 +66,11 @@ pub async fn start(
         Role::Push => {
             trunkline_push::start(ctx, options.push, shutdown, &mut metrics).await.map_err(as_text)?
         }
-        Role::Pop => trunkline_pop::start(
-            ctx,
-            options.pop,
-            Some(Default::default()),
-            options.webhooks,
-            shutdown,
-            &mut metrics,
-        )
-        .await
-        .map_err(as_text)?,
+        Role::Pop => {
+            trunkline_pop::start(ctx, options.pop, Some(Vec::new()), options.webhooks, shutdown, &mut metrics)
+                .await
+                .map_err(as_text)?
+        }
         Role::MessageStore => {
             trunkline_message_store::start(ctx, storage, options.message_store, shutdown, &mut metrics)
                 .await

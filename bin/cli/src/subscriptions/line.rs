@@ -59,6 +59,15 @@ impl Line {
         Self { partition_count: Some(count.get()).filter(|count| *count > 1), ..Self::new(subscription) }
     }
 
+    /// Returns an empty text if the subscription has neither a webhook nor a dead-letter policy.
+    pub(super) fn destinations_and_owners(&self) -> String {
+        let SubscriptionOptions { webhook, dead_letter, .. } = &self.options.0;
+        let mut parts = Vec::from_iter(webhook.iter().map(|webhook| format!("webhook {}", webhook.url)));
+        parts.extend(dead_letter.iter().map(|policy| format!("dead letters to {}", policy.topic)));
+        parts.extend(self.owners.iter().map(|(label, name)| format!("{label} {name}")));
+        parts.join(", ")
+    }
+
     pub(crate) fn has_webhook(&self) -> bool {
         self.options.0.webhook.is_some()
     }

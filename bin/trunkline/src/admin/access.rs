@@ -22,6 +22,7 @@ use trunkline_types::access::{
     self, AccessPolicy, Grant, Grantee, LimitChange, Permission, PolicyAuthor, PolicyChange, PrincipalName,
     TopicPrefix,
 };
+use trunkline_types::limits::REVOCATIONS_MAX;
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
@@ -43,6 +44,10 @@ use crate::node_query::NodeInfo;
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a list call waits for each voter, before it tries the next one or returns the last known policy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of stopped options in a response, which keeps it below gRPC's size limit.
+const STOPPED_MAX: usize = 1_000;
+/// The number of revocations from which the next may cause pruning. This listener's copy of the policy can lack some.
+const REVOCATIONS_NEARLY_FULL: usize = REVOCATIONS_MAX - 50;
 /// How long a list of quotas waits for the stored bytes of the prefixes.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -216,15 +221,23 @@ impl AccessService for AdminState {
         request: AddRevocationRequest,
     ) -> Result<AccessChangeResponse, Status> {
         let entry = access::Revocation::try_from(request.revocation.unwrap_or_default())?;
-        let response = submit(self, &context, PolicyChange::AddRevocation(entry.clone())).await?;
-        let (stopped, mut is_complete) =
-            stopped::find(self, entry.clone(), respond_by(context.deadline)).await;
-        if let access::Revocation::Credential(id) = entry
-            && !stopped.is_empty()
-        {
-            is_complete &= submit(self, &context, PolicyChange::KeepRevocation(id)).await.is_ok();
+        let revoked = self.map.borrow().policy.revocations.clone();
+        if revoked.count() >= REVOCATIONS_NEARLY_FULL || matches!(entry, access::Revocation::Expired(_)) {
+            keep_needed_revocations(self, &context, revoked).await?;
         }
-        Ok(AccessChangeResponse { stopped, stopped_incomplete: !is_complete, ..response })
+        let response = submit(self, &context, PolicyChange::AddRevocation(entry.clone())).await?;
+        let added = access::Revocations::from_iter([entry.clone()]);
+        let (found, is_complete) = stopped::find(self, &added, respond_by(context.deadline)).await;
+        // The entry for expired credentials may have covered this one already, but it stops nothing.
+        if let access::Revocation::Credential(id) = entry
+            && !response.changed
+            && (!found.is_empty() || !is_complete)
+        {
+            submit(self, &context, PolicyChange::KeepRevocation(id)).await?;
+        }
+        let stopped_incomplete = !is_complete || found.len() > STOPPED_MAX;
+        let stopped = found.into_iter().take(STOPPED_MAX).map(|(option, _)| option).collect();
+        Ok(AccessChangeResponse { stopped, stopped_incomplete, ..response })
     }
 
     async fn delete_revocation(
@@ -245,6 +258,32 @@ impl AccessService for AdminState {
         let revocations = policy.revocations.entries().map(Revocation::from).collect();
         Ok(ListRevocationsResponse { revocations, policy_version: policy.version, stale })
     }
+}
+
+/// Protects the entries of `revoked` that stop a webhook or a dead-letter policy from pruning. Only credentials that expired
+/// long ago are pruned, so none of them can be setting another one meanwhile.
+async fn keep_needed_revocations(
+    state: &AdminState,
+    context: &CallContext,
+    mut revoked: access::Revocations,
+) -> Result<(), Status> {
+    let (found, is_complete) = stopped::find(state, &revoked, respond_by(context.deadline)).await;
+    if !is_complete {
+        let message = "nothing was revoked: old revocations must make room, but a position group has not reported which \
+                       are still needed; retry, or delete some with `trunkline revocations delete`";
+        return Err(status::unavailable(status::reason::NO_QUORUM, message));
+    }
+    let ids: Vec<_> = found
+        .iter()
+        .flat_map(|(_, authority)| authority.holders())
+        .filter_map(|holder| Some(holder.credential?.id))
+        .collect();
+    for id in ids {
+        if revoked.lists(id) && revoked.keep(id) {
+            submit(state, context, PolicyChange::KeepRevocation(id)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Commits `change` through the first voter of group 0 that has a quorum. Every admin listener tries the voters in

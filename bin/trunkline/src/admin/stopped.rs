@@ -8,7 +8,7 @@ use trunkline_api::Status;
 use trunkline_placement::voters_by_distance;
 use trunkline_rpc::CallOptions;
 use trunkline_types::GroupId;
-use trunkline_types::access::{Authority, Revocation, Revocations};
+use trunkline_types::access::{Authority, Revocations};
 use trunkline_wire::internal::position_service::LIST_SUBSCRIPTIONS;
 use trunkline_wire::internal::{Envelope, PositionListRequest, StoppedOption, StoredSubscription};
 
@@ -17,24 +17,19 @@ use crate::map_voters::call_first;
 
 /// Timeout of a call to one voter.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum length of the list, which keeps the response below gRPC's size limit.
-const LISTED_MAX: usize = 1_000;
 
-/// Returns the options that `revocation` stops, and whether that list is complete.
+/// Returns the options that `revoked` stops, sorted and each with its authority, and whether that list is complete.
 pub(super) async fn find(
     state: &AdminState,
-    revocation: Revocation,
+    revoked: &Revocations,
     deadline: Instant,
-) -> (Vec<StoppedOption>, bool) {
-    let (revoked, groups) = (Revocations::from_iter([revocation]), state.map.borrow().position_groups);
+) -> (Vec<(StoppedOption, Authority)>, bool) {
+    let groups = state.map.borrow().position_groups;
     let results =
-        join_all((0..groups).map(|group| in_group(state, GroupId::position(group), &revoked, deadline)))
-            .await;
-    let has_all_groups = results.iter().all(Result::is_ok);
-    let mut stopped: Vec<StoppedOption> = results.into_iter().flatten().flatten().collect();
-    let is_complete = has_all_groups && stopped.len() <= LISTED_MAX;
-    stopped.sort_by(|a, b| (&a.topic, &a.consumer).cmp(&(&b.topic, &b.consumer)));
-    stopped.truncate(LISTED_MAX);
+        join_all((0..groups).map(|group| in_group(state, GroupId::position(group), revoked, deadline))).await;
+    let is_complete = results.iter().all(Result::is_ok);
+    let mut stopped: Vec<_> = results.into_iter().flatten().flatten().collect();
+    stopped.sort_by(|(a, _), (b, _)| (&a.topic, &a.consumer).cmp(&(&b.topic, &b.consumer)));
     (stopped, is_complete)
 }
 
@@ -43,7 +38,7 @@ async fn in_group(
     group: GroupId,
     revoked: &Revocations,
     deadline: Instant,
-) -> Result<Vec<StoppedOption>, Status> {
+) -> Result<Vec<(StoppedOption, Authority)>, Status> {
     let map = state.map.borrow().clone();
     let envelope = Envelope {
         cluster: map.cluster.0,
@@ -73,7 +68,11 @@ async fn in_group(
     }
 }
 
-fn add_stopped(stored: &StoredSubscription, revoked: &Revocations, stopped: &mut Vec<StoppedOption>) {
+fn add_stopped(
+    stored: &StoredSubscription,
+    revoked: &Revocations,
+    stopped: &mut Vec<(StoppedOption, Authority)>,
+) {
     let Some(options) = stored.options.as_deref() else { return };
     for (option, authority, destination) in [
         ("webhook", &stored.webhook_owner, options.webhook.as_ref().map(|webhook| webhook.destination())),
@@ -87,7 +86,8 @@ fn add_stopped(stored: &StoredSubscription, revoked: &Revocations, stopped: &mut
             && authority.holders().iter().any(|holder| revoked.stops(holder))
         {
             let (topic, consumer) = (stored.topic.clone(), stored.consumer.clone());
-            stopped.push(StoppedOption { topic, consumer, option: option.to_owned(), destination });
+            stopped
+                .push((StoppedOption { topic, consumer, option: option.to_owned(), destination }, authority));
         }
     }
 }

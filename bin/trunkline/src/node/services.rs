@@ -43,14 +43,14 @@ impl ServiceDeps<'_> {
                 trunkline_push::start(ctx, self.env.options.push.clone(), shutdown, self.registry).await?
             }
             Role::Pop => {
-                let trust = self.env.security.as_ref().map(|security| security.trust());
+                let superusers = self.env.security.as_ref().map(|security| security.superusers().to_vec());
                 let options = &self.env.options;
                 let webhooks = self
                     .env
                     .webhooks
                     .as_ref()
                     .map(|files| files.ports(&ctx.process, &options.pubsub.project));
-                trunkline_pop::start(ctx, options.pop.clone(), trust, webhooks, shutdown, self.registry)
+                trunkline_pop::start(ctx, options.pop.clone(), superusers, webhooks, shutdown, self.registry)
                     .await?
             }
             Role::MessageStore => {

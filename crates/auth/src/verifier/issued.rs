@@ -33,7 +33,7 @@ pub(super) fn issued_token(token: &str, claims: &Claims) -> Result<IssuedCredent
     // Some providers state 0 in the tokens that belong to no session.
     let times = ["iat", "auth_time"].into_iter().filter_map(|name| time_of(claims.get(name)?).ok());
     let issued_at = times.map(unix_seconds).filter(|seconds| *seconds > 0).min().unwrap_or(0);
-    Ok(IssuedCredential { id, issued_at, signer: 0 })
+    Ok(IssuedCredential { id, issued_at })
 }
 
 /// Returns the time of issue of a certificate in DER format, in seconds since the Unix epoch, or 0 if it is malformed.

@@ -63,7 +63,8 @@ async fn ask(
     let mut results = Vec::with_capacity(indexes.len());
     for batch in indexes.chunks(TOPIC_QUERIES_MAX) {
         let queries = batch.iter().map(|&index| queries[index]).collect();
-        let request = DescribeTopicsRequest { envelope: Some(ctx.envelope()), queries };
+        let request =
+            DescribeTopicsRequest { envelope: Some(ctx.envelope()), queries, with_unordered: false };
         let call = ctx.network.call(&store.peer, DESCRIBE_TOPICS, &request, trace::call_options(deadline));
         let Ok(response) = call.await else { break };
         results.extend(batch.iter().copied().zip(response.topics));

@@ -91,7 +91,7 @@ fn other_work_is_not_even_measured_by_default() {
 fn first_read_of_an_administrator_is_written_at_once() {
     let ((records, _guard), log) = (Records::install(), DataAccessLog::new(false));
     let elsewhere = Caller { forwarded_for: Some(Ipv4Addr::LOCALHOST.into()), ..principal("root") };
-    let credential = Some(IssuedCredential { id: CredentialId::new(b"other", 1), issued_at: 0, signer: 0 });
+    let credential = Some(IssuedCredential { id: CredentialId::new(b"other", 1), issued_at: 0 });
     let other_token = Caller { credential, ..principal("root") };
     for _ in 0..2 {
         for (caller, name) in [

@@ -426,7 +426,6 @@ mod tests {
             credential: Some(IssuedCredential {
                 id: CredentialId::new(&number.to_be_bytes(), 1),
                 issued_at: 0,
-                signer: 0,
             }),
             ..from_address(address, principal("alice"))
         };

@@ -194,8 +194,7 @@ impl Certificate {
             }
         };
         let not_after = Duration::from_secs(parsed.not_after);
-        let signer = security.tls.signer_of(chain).unwrap_or(IssuedCredential::REVOKED_SIGNER);
-        let issued = IssuedCredential { id: parsed.id, issued_at: certificate_issued_at(&chain[0]), signer };
+        let issued = IssuedCredential { id: parsed.id, issued_at: certificate_issued_at(&chain[0]) };
         Ok(Self { chain: chain.to_vec(), not_after, authentication, roles, issued, problem: OnceLock::new() })
     }
 

@@ -8,9 +8,11 @@ use thiserror::Error;
 
 use super::{IssuedCredential, PrincipalName};
 
+const REVOKED: &str = "\trevoked";
+
 /// The principals whose permissions and credentials a webhook or a dead-letter policy depends on.
 ///
-/// Its text has a line for each, with the name and then the three fields of the credential, separated by tabs.
+/// Its text has a line for each, with tabs between the name, the two fields of the credential, and `revoked` if that applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Authority {
@@ -25,6 +27,8 @@ pub struct AuthorityHolder {
     pub principal: PrincipalName,
     /// The credential with which it made its call, if that is known.
     pub credential: Option<IssuedCredential>,
+    /// Whether it was revoked when a backup saved it. The cluster that restores it may not have the revocation.
+    pub was_revoked: bool,
 }
 
 /// The error for a text that is not an [`Authority`].
@@ -69,17 +73,15 @@ impl Authority {
 
 impl AuthorityHolder {
     fn parse(line: &str) -> Option<Self> {
-        let fields: Vec<&str> = line.splitn(4, '\t').collect();
+        let fields: Vec<&str> = line.trim_end_matches(REVOKED).splitn(3, '\t').collect();
         let credential = match fields[1..] {
             [] => None,
-            [id, issued_at, signer] => Some(IssuedCredential {
-                id: id.parse().ok()?,
-                issued_at: issued_at.parse().ok()?,
-                signer: signer.parse().ok()?,
-            }),
+            [id, issued_at] => {
+                Some(IssuedCredential { id: id.parse().ok()?, issued_at: issued_at.parse().ok()? })
+            }
             _ => return None,
         };
-        Some(Self { principal: fields[0].parse().ok()?, credential })
+        Some(Self { principal: fields[0].parse().ok()?, credential, was_revoked: line.ends_with(REVOKED) })
     }
 }
 
@@ -87,8 +89,11 @@ impl fmt::Display for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (separator, holder) in ["", "\n"].into_iter().zip(&self.holders) {
             write!(f, "{separator}{}", holder.principal)?;
-            if let Some(IssuedCredential { id, issued_at, signer }) = holder.credential {
-                write!(f, "\t{id}\t{issued_at}\t{signer}")?;
+            if let Some(IssuedCredential { id, issued_at }) = holder.credential {
+                write!(f, "\t{id}\t{issued_at}")?;
+            }
+            if holder.was_revoked {
+                f.write_str(REVOKED)?;
             }
         }
         Ok(())

@@ -91,14 +91,6 @@ pub struct IssuedCredential {
     pub id: CredentialId,
     /// The time at which it was issued, or at which its user signed in if that is earlier. 0 if it states neither.
     pub issued_at: u64,
-    /// A hash of the token key, the CA or the identity provider that has signed it, or 0 if that is unknown.
-    #[serde(skip)]
-    pub signer: u64,
-}
-
-impl IssuedCredential {
-    /// A signer that no server trusts. A backup uses it to mark a revoked credential.
-    pub const REVOKED_SIGNER: u64 = 1;
 }
 
 /// One entry of [`Revocations`].
@@ -158,8 +150,13 @@ impl Revocations {
     /// Returns whether the webhooks and dead-letter policies of `holder` must stop. They outlast the expiry of its
     /// credential, so the entry for expired credentials does not count.
     pub fn stops(&self, holder: &AuthorityHolder) -> bool {
-        holder.credential.is_some_and(|one| self.credentials.contains(&one.id))
+        holder.credential.is_some_and(|one| self.lists(one.id))
             || self.includes_principal(&holder.principal, holder.credential.map_or(0, |one| one.issued_at))
+    }
+
+    /// Returns whether `id` has an entry of its own.
+    pub fn lists(&self, id: CredentialId) -> bool {
+        self.credentials.contains(&id)
     }
 
     /// Revokes `id` with an entry that is never pruned, because it [stops](Self::stops) something. Returns whether that is new.
@@ -269,7 +266,7 @@ mod tests {
     }
 
     fn credential(number: usize, issued_at: u64, expires_at: u64) -> IssuedCredential {
-        IssuedCredential { id: CredentialId::new(&number.to_be_bytes(), expires_at), issued_at, signer: 0 }
+        IssuedCredential { id: CredentialId::new(&number.to_be_bytes(), expires_at), issued_at }
     }
 
     #[test]
@@ -318,8 +315,13 @@ mod tests {
         let mut revocations = Revocations::default();
         revocations.keep(stolen.id);
         revocations.add(&Revocation::Expired(NOW));
-        let stops =
-            |one| revocations.stops(&AuthorityHolder { principal: name("alice"), credential: Some(one) });
+        let stops = |one| {
+            revocations.stops(&AuthorityHolder {
+                principal: name("alice"),
+                credential: Some(one),
+                was_revoked: false,
+            })
+        };
         assert_eq!([stolen, expired].map(stops), [true, false]);
     }
 

@@ -82,7 +82,7 @@ fn compaction_settings_are_clamped_and_reported_as_they_were_set() {
     let options = set.options();
     assert_eq!((set.check(), options.cleanup_policy()), (Ok(()), CleanupPolicy::CompactAndDelete));
     let times = [options.tombstone_retention, options.compaction_lag_min, options.compaction_lag_max];
-    let expected = [Some(RETENTION_AGE_MAX), Some(Duration::from_secs(5)), Some(RETENTION_AGE_MAX)];
+    let expected = [Some(RETENTION_AGE_MAX), Some(Duration::from_secs(5)), None];
     assert_eq!(times.map(|time| time.and_then(to_std)), expected);
     assert_eq!(Settings::of(&options), set);
 }

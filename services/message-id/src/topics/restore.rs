@@ -33,7 +33,7 @@ impl Topics {
         request: OrderBeginRestoreRequest,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
-        let options = with_implied_retention(request.options.unwrap_or_default(), &[]);
+        let options = with_implied_retention(request.options.unwrap_or_default());
         check_options(&options)?;
         let restore = options.restore.ok_or_else(|| InvalidField::new("restore", "must be set"))?;
         let restore = TopicRestore { complete: false, ..restore };

@@ -28,26 +28,13 @@ pub(super) fn merge(
     if let Some((name, factor)) = current.kafka_settings.get_key_value(KAFKA_REPLICATION_FACTOR) {
         merged.kafka_settings.entry(name.clone()).or_insert_with(|| factor.clone());
     }
-    Ok(with_implied_retention(merged, mask))
+    Ok(with_implied_retention(merged))
 }
 
-/// Makes a topic with the policy `COMPACT` retain its messages forever. Keeps the limits that the request with this mask
-/// sets, so that validation rejects them.
-pub(super) fn with_implied_retention(options: TopicOptions, mask: &[String]) -> TopicOptions {
-    if options.cleanup_policy() != CleanupPolicy::Compact {
-        return options;
-    }
-    let sets = |option: &str| mask.is_empty() || mask.iter().any(|name| name == option);
-    TopicOptions {
-        retain_forever: true,
-        retention_age: options.retention_age.filter(|_| sets("retention_age")),
-        retention_bytes: if sets("retention_bytes") { options.retention_bytes } else { 0 },
-        retain_until_acknowledged: options
-            .retain_until_acknowledged
-            .filter(|_| sets("retain_until_acknowledged")),
-        retain_within_limits: false,
-        ..options
-    }
+/// Makes a topic with the policy `COMPACT` retain its messages forever. Keeps its limits, so that validation rejects them.
+pub(super) fn with_implied_retention(mut options: TopicOptions) -> TopicOptions {
+    options.retain_forever |= options.cleanup_policy() == CleanupPolicy::Compact;
+    options
 }
 
 /// Returns whether an update with this mask sets the age at which messages expire.
@@ -95,16 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn compact_clears_only_the_retention_that_the_request_does_not_set() {
+    fn compact_is_refused_unless_the_update_resets_the_retention() {
         let current = TopicOptions { retention_bytes: 1 << 30, ..TopicOptions::default() };
-        let requested = TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..current.clone() };
-        let merged = |mask: &[String]| merge(current.clone(), &requested, mask).unwrap();
-        let expected = TopicOptions { retain_forever: true, retention_bytes: 0, ..requested.clone() };
-        assert_eq!(merged(&["cleanup_policy".to_owned()]), expected);
-        let error = trunkline_api::check::topic_options(&merged(
-            &["cleanup_policy", "retention_bytes"].map(String::from),
-        ))
-        .unwrap_err();
+        let check = |mask: &[&str]| {
+            trunkline_api::check::topic_options(&updated(current.clone(), &compacted(0), mask))
+        };
+        check(&["cleanup_policy", "retention_bytes"]).unwrap();
+        let error = check(&["cleanup_policy"]).unwrap_err();
         assert!(error.message().starts_with("options.cleanup_policy is COMPACT"), "{error}");
     }
 
@@ -113,7 +97,7 @@ mod tests {
         let with =
             |policy: CleanupPolicy| TopicOptions { cleanup_policy: policy.into(), ..TopicOptions::default() };
         for policy in [CleanupPolicy::Delete, CleanupPolicy::CompactAndDelete] {
-            let current = with_implied_retention(with(CleanupPolicy::Compact), &[]);
+            let current = with_implied_retention(with(CleanupPolicy::Compact));
             let merged = merge(current, &with(policy), &["cleanup_policy".to_owned()]).unwrap();
             assert_eq!((merged.cleanup_policy(), merged.expiry_age()), (policy, None));
         }

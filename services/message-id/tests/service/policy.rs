@@ -39,8 +39,7 @@ async fn change_as(
 async fn revoked_administrator_cannot_undo_the_revocation() {
     let cluster = Cluster::new().await;
     let author = |name: &str, is_superuser| {
-        let credential =
-            IssuedCredential { id: CredentialId::new(name.as_bytes(), 1), issued_at: 0, signer: 0 };
+        let credential = IssuedCredential { id: CredentialId::new(name.as_bytes(), 1), issued_at: 0 };
         PolicyAuthor::new(&Principal::new(name.parse().unwrap(), is_superuser), credential)
     };
     let (stolen, make_admin) =

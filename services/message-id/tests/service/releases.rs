@@ -34,6 +34,7 @@ async fn compaction_cannot_be_turned_on_while_messages_are_delayed() {
         envelope,
         name: "orders".to_owned(),
         options: Some(TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..Default::default() }),
+        update_mask: vec!["cleanup_policy".to_owned()],
         ..Default::default()
     };
     let error = cluster.call("sea", order_service::UPDATE_TOPIC, update.clone()).await.unwrap_err();

@@ -350,11 +350,11 @@ async fn partitions_are_added_and_deleted_with_their_topic() {
     };
     assert_eq!(state().await, (0, false), "a future partition is not deleted");
     let lost = || v1::TopicOptions { partitions_lost_below: [(2, 9)].into(), ..Default::default() };
-    assert_eq!(update(&cluster, lost(), "declared_lost_below").await, Err(Code::InvalidArgument));
+    assert_eq!(update(&cluster, lost(), "partitions_lost_below.2").await, Err(Code::InvalidArgument));
 
     assert_eq!(update(&cluster, partitioned(3), "partitions").await, Ok(3));
     assert_eq!(update(&cluster, partitioned(2), "partitions").await, Err(Code::InvalidArgument));
-    assert_eq!(update(&cluster, lost(), "declared_lost_below").await, Ok(3));
+    assert_eq!(update(&cluster, lost(), "partitions_lost_below.2").await, Ok(3));
     assert_eq!(state().await, (3, false));
     let row = find(&cluster, "sea", "", last.0).await.unwrap().topic.unwrap();
     assert_eq!((row.name.as_str(), row.options.unwrap().declared_lost_below), ("orders", 9));

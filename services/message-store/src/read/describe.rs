@@ -21,12 +21,15 @@ use crate::state::StoreState;
 pub(crate) async fn serve(
     rpc: &RpcContext,
     queries: &[TopicQuery],
+    with_unordered: bool,
 ) -> Result<DescribeTopicsResponse, StoreError> {
     if queries.len() > TOPIC_QUERIES_MAX {
         return Err(StoreError::Invalid("queries", "must have at most 256 entries"));
     }
-    let (mut described, on_disk) =
-        rpc.handle.request(|reply| DescribeInput { queries: queries.to_vec(), reply }).await?;
+    let (mut described, on_disk) = rpc
+        .handle
+        .request(|reply| DescribeInput { queries: queries.to_vec(), with_unordered, reply })
+        .await?;
     if let Some(on_disk) = on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
@@ -89,7 +92,7 @@ pub(crate) fn on_input(
     sizes: &mut TopicSizes,
     schedulers: &Schedulers,
     is_copying: impl Fn(u16) -> bool,
-    DescribeInput { queries, reply }: DescribeInput,
+    DescribeInput { queries, with_unordered, reply }: DescribeInput,
 ) {
     let mut describe = |store: &mut StoreState, query: &TopicQuery| {
         let id = TopicId(query.topic_id);
@@ -116,6 +119,8 @@ pub(crate) fn on_input(
     let mut topics = Vec::with_capacity(queries.len());
     for query in &queries {
         let mut description = describe(store, query);
+        description.has_unordered =
+            with_unordered && store.catalog.logs().may_have_unordered(TopicId(query.topic_id));
         let topic = store.catalog.topic(TopicId(query.topic_id)).filter(|_| query.message_id > 0);
         let last_restored = topic.map_or(MessageId(0), last_restored);
         if MessageId(query.message_id) <= last_restored {

@@ -78,6 +78,7 @@ pub(crate) struct MeasureInput {
 #[derive(Debug)]
 pub(crate) struct DescribeInput {
     pub(crate) queries: Vec<TopicQuery>,
+    pub(crate) with_unordered: bool,
     /// Receives one description per query. If commit times must be read from disk, it also receives a channel that
     /// resolves when their rows are durable.
     pub(crate) reply: oneshot::Sender<(Vec<DescribedTopic>, Option<oneshot::Receiver<()>>)>,

@@ -468,7 +468,8 @@ impl Cluster {
     pub(crate) async fn describe(&self, store: &str, topic: TopicId, message_id: u64) -> TopicDescription {
         let (ctx, address) = self.client_context(store);
         let queries = vec![TopicQuery { topic_id: topic.0, message_id }];
-        let request = DescribeTopicsRequest { envelope: Some(ctx.envelope()), queries };
+        let request =
+            DescribeTopicsRequest { envelope: Some(ctx.envelope()), queries, with_unordered: false };
         call(&ctx.network, &address, DESCRIBE_TOPICS, &request).await.unwrap().topics[0]
     }
 

@@ -25,7 +25,7 @@ use trunkline_delivery::position::History;
 use trunkline_ports::Pacer;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{CallContext, Caller, Receiver};
-use trunkline_types::access::{Authority, IssuedCredential};
+use trunkline_types::access::Authority;
 use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES,
     PAYLOAD_IDLE_MAX,
@@ -121,15 +121,12 @@ impl Restorer {
         let reference = with_id(request.topic.as_ref())?;
         let saved = request.subscription.unwrap_or_default();
         let (consumer, options) = (validate::consumer(&saved.consumer)?, validate::options(saved.options)?);
+        let owners = Owners {
+            dead_letter: restored_owner("subscription.dead_letter_owner", saved.dead_letter_owner, caller)?,
+            webhook: restored_owner("subscription.webhook_owner", saved.webhook_owner, caller)?,
+        };
         let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
         let restored = restored_ranges(&found)?;
-        let source = found.topic.options.as_ref().and_then(|options| options.restore).unwrap_or_default();
-        let is_foreign = source.source_cluster_id != self.peers.ctx().map().cluster.0;
-        let owner = |field: &str, saved: &str| restored_owner(field, saved, is_foreign, caller);
-        let owners = Owners {
-            dead_letter: owner("subscription.dead_letter_owner", &saved.dead_letter_owner)?,
-            webhook: owner("subscription.webhook_owner", &saved.webhook_owner)?,
-        };
         validate::distinct_dead_letter_topic(&found.name, &options)?;
         let further = saved.further_partitions;
         validate::at_most("subscription.further_partitions", further.len(), restored.len() - 1, "entries")?;
@@ -438,19 +435,11 @@ impl Restorer {
 
 /// Validates the `saved` owner of an option. If there is none, `caller` becomes the owner, because messages would otherwise
 /// move whatever the access policy says.
-///
-/// If the backup `is_foreign`, its signers are those of another cluster, so the signer of `caller` replaces them.
-fn restored_owner(field: &str, saved: &str, is_foreign: bool, caller: &Caller) -> Result<String, PopError> {
+fn restored_owner(field: &str, saved: String, caller: &Caller) -> Result<String, PopError> {
     if saved.is_empty() {
         return Ok(owned_by(caller));
     }
-    let mut authority = saved.parse::<Authority>().map_err(|error| invalid(field, error.to_string()))?;
-    for credential in authority.holders_mut().iter_mut().filter_map(|holder| holder.credential.as_mut()) {
-        if is_foreign && credential.signer != IssuedCredential::REVOKED_SIGNER {
-            credential.signer = caller.credential.map_or(0, |own| own.signer);
-        }
-    }
-    Ok(authority.to_string())
+    Authority::try_from(saved).map(String::from).map_err(|error| invalid(field, error.to_string()))
 }
 
 /// Validates a subscription's progress in a partition that ends at `last_id`, and returns its history.

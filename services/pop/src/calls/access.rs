@@ -19,7 +19,7 @@ use trunkline_types::access::{AccessPolicy, NamePattern, Permission, PrincipalQu
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{ConsumerGroupName, TopicId, TopicName};
 
-use self::owners::{OwnerChecks, Trust};
+use self::owners::OwnerChecks;
 use crate::error::{AccessError, PopError};
 use crate::stores::sizes::{content_bytes, message_sizes};
 
@@ -35,10 +35,14 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(crate) fn new(ctx: NodeContext, trust: Option<Trust>, quota_rejections: Counter) -> Arc<Self> {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        superusers: Option<Vec<String>>,
+        quota_rejections: Counter,
+    ) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
         let (stream_quotas, storage) = (quotas.for_streams(), StorageQuotas::start(&ctx));
-        let owners = OwnerChecks::new(ctx.map.clone(), trust);
+        let owners = OwnerChecks::new(ctx.map.clone(), superusers);
         Arc::new(Self { ctx, authorizer, owners, quotas, stream_quotas, storage, quota_rejections })
     }
 

@@ -31,10 +31,8 @@ pub(crate) enum AccessError {
         .0.caller, .0.permission, .0.topic
     )]
     NoOwnGrant(Box<PermissionDenied>),
-    #[error(
-        "the credential with which {0} set it is revoked, or its key, CA or identity provider is no longer trusted"
-    )]
-    CredentialRevoked(Authentication),
+    #[error("the credential with which {0} set it is revoked")]
+    CredentialRevoked(String),
     #[error(
         "{0} owns the dead-letter policy, and may not push to its new topic; grant that, or add --take-ownership to \
          `trunkline subscriptions update`"

@@ -128,11 +128,11 @@ impl TestCluster {
         let mut started = SimulatedNode::start(&self.network, &self.map, &Node { id, ..server }, 0);
         started.ctx.traces = self.traces.for_node(datacenter);
         let (shutdown, mut metrics) = (Shutdown::new(), Registry::default());
-        let trust = Some(crate::Trust { superusers: vec!["root".to_owned()], trusts_signer: None });
+        let superusers = Some(vec!["root".to_owned()]);
         let service = crate::start(
             started.ctx.clone(),
             self.options.clone(),
-            trust,
+            superusers,
             Some(self.endpoints.ports()),
             shutdown.clone(),
             &mut metrics,

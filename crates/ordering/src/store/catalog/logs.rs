@@ -126,6 +126,15 @@ impl LogCatalog {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
+    /// Returns `false` if all messages of `topic` and of its delay log that this store has received have got an ID or were
+    /// discarded. Messages whose topics are not in memory count for every topic of their bucket.
+    pub fn may_have_unordered(&self, topic: TopicId) -> bool {
+        self.logs.values().filter(|log| log.log_id.bucket == topic.bucket()).any(|log| {
+            let (runs, end) = log.runs().slice(log.staged_end(), log.accepted_end(), usize::MAX);
+            end < log.accepted_end() || runs.iter().any(|run| [topic, topic.delay_log()].contains(&run.topic))
+        })
+    }
+
     /// Returns the store restarts that the ordering group `group` has recorded, as (store, counter) pairs.
     ///
     /// A store's counter increases each time the store starts. For example, (A, 5) means that A has started with
