@@ -22,7 +22,7 @@ from test_job_model import ROUNDS, SEEDS
 from web import Web
 
 KEYS = [f"key-{number}" for number in range(6)]
-# A key that follows the others, because compaction keeps the last message of a partition.
+# The value of the messages that follow the others, because compaction keeps the last message of a partition.
 LAST = "last"
 OPTIONS = {"cleanup_policy": "CLEANUP_POLICY_COMPACT_AND_DELETE", "compaction_lag_max": seconds(1), "tombstone_retention": seconds(1)}
 
@@ -138,8 +138,12 @@ class Walk:
 
     def trim(self, key):
         partition = partition_of(key, self.count)
-        self.client.TrimPartition(partition=partition)
+        before, code = self.model.current(), outcome(lambda: self.client.TrimPartition(partition=partition))
+        if code != "OK":
+            assert code == "FAILED_PRECONDITION" and any(other != partition for other, _ in self.model.stored())
+            return
         self.model.erase(lambda other, _: other == partition)
+        assert self.model.current().items() <= before.items(), "a trim may lose keys, but must not bring a value back"
         # Retention sends no tombstones either.
         self.rebuild()
 
@@ -148,8 +152,8 @@ class Walk:
         stored = self.model.stored()
 
         def leftovers():
-            self.client.push(*({"key": LAST, "payload": LAST.encode(), "partition": number} for number in range(self.count)))
-            found = [((one.partition, one.message.key), value_of(one)) for one in self.read() if one.message.key != LAST]
+            self.client.push(*({"key": f"{LAST}-{number}", "payload": LAST.encode(), "partition": number} for number in range(self.count)))
+            found = [((one.partition, one.message.key), value_of(one)) for one in self.read() if one.message.key in KEYS]
             return [(place, value) for place, value in found if value != stored.get(place) or all(key != place[1] for _, key in stored)]
 
         agrees(leftovers, [])

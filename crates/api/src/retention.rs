@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trunkline_types::TopicId;
 use trunkline_types::limits::{
     COMPACTION_LAG_DEFAULT, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT,
     TOMBSTONE_RETENTION_DEFAULT,
@@ -22,6 +23,11 @@ impl TopicOptions {
     /// Returns whether the cleanup policy includes compaction.
     pub fn is_compacted(&self) -> bool {
         matches!(self.cleanup_policy(), CleanupPolicy::Compact | CleanupPolicy::CompactAndDelete)
+    }
+
+    /// Returns whether `partition`, which has these [options](Self::per_partition), is one of several in a compacted topic.
+    pub fn can_share_keys(&self, partition: TopicId) -> bool {
+        self.is_compacted() && (partition.partition().get() > 0 || self.partitions > 1)
     }
 
     /// Returns the ack level of the pushes that specify none. It is never `UNSPECIFIED`.

@@ -8,7 +8,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{reason, unavailable};
 use trunkline_types::{Partition, PartitionCount, TopicId};
 use trunkline_wire::internal::{
-    FindKeyRequest, KeyPartition, OrderFindTopicRequest, order_service, store_service,
+    FindKeyRequest, FoundKey, KeyPartition, OrderFindTopicRequest, order_service, store_service,
 };
 
 use crate::peers::PeerSelector;
@@ -100,20 +100,72 @@ impl<'a> ValueSearch<'a> {
         commit_time_ms: u64,
         deadline: Instant,
     ) -> Result<(Partition, Vec<u32>), Status> {
+        let request = FindKeyRequest { keys: keys.to_vec(), commit_time_ms, ..FindKeyRequest::default() };
+        let found = self.call(wanted, request, deadline).await?;
+        Ok((TopicId(wanted.topic_id).partition(), found.with_values))
+    }
+
+    /// Returns the push time of the newest message of `key` in `partition`, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// As for [`Self::find`].
+    pub async fn push_time_ms(
+        &self,
+        key: &Bytes,
+        partition: Partition,
+        deadline: Instant,
+    ) -> Result<Option<u64>, Status> {
+        let Some(wanted) = self.wanted(partition) else { return Ok(None) };
+        let request = FindKeyRequest { key: key.clone(), ..FindKeyRequest::default() };
+        let read = self.call(wanted, request, deadline).await?.read.unwrap_or_default();
+        let Some(batch) = read.batches.first() else { return Ok(None) };
+        Ok(batch.messages()?.first().map(|message| message.properties.push_time_ms))
+    }
+
+    /// Returns the first ID of `partition` below `trim_below` whose message hides an older value in another partition.
+    ///
+    /// # Errors
+    /// As for [`Self::find`].
+    pub async fn first_hiding(
+        &self,
+        partition: Partition,
+        trim_below: u64,
+        deadline: Instant,
+    ) -> Result<Option<u64>, Status> {
+        let Some(wanted) = self.wanted(partition) else { return Ok(None) };
+        let request = FindKeyRequest { trim_below, ..FindKeyRequest::default() };
+        Ok(Some(self.call(wanted, request, deadline).await?.message_id).filter(|id| *id > 0))
+    }
+
+    fn wanted(&self, partition: Partition) -> Option<KeyPartition> {
+        self.partitions.iter().copied().find(|wanted| TopicId(wanted.topic_id).partition() == partition)
+    }
+
+    /// Sends `request` to the replicas of one partition in turn.
+    async fn call(
+        &self,
+        wanted: KeyPartition,
+        request: FindKeyRequest,
+        deadline: Instant,
+    ) -> Result<FoundKey, Status> {
         let (ctx, topic) = (self.peers.ctx(), TopicId(wanted.topic_id));
-        let (envelope, keys, partitions) = (Some(ctx.envelope()), keys.to_vec(), vec![wanted]);
-        let request = FindKeyRequest { envelope, key: Bytes::new(), partitions, keys, commit_time_ms };
+        let request = FindKeyRequest { envelope: Some(ctx.envelope()), partitions: vec![wanted], ..request };
         let stores = self.peers.stores(topic.bucket());
         for store in stores.chunks(1) {
-            let until = deadline.min(Instant::now() + ctx.process.failure_timeout());
+            // The check of a trim reads messages, which can take long.
+            let until = if request.trim_below > 0 {
+                deadline
+            } else {
+                deadline.min(Instant::now() + ctx.process.failure_timeout())
+            };
             if let Ok(mut response) = self.peers.call(store, store_service::FIND_KEY, &request, until).await
                 && let Some(found) = response.results.pop()
             {
-                return Ok((topic.partition(), found.with_values));
+                return Ok(found);
             }
         }
         let problem = format!(
-            "no replica could search partition {} for the deleted keys; retry",
+            "no replica has searched the keys of partition {} in time; retry",
             topic.partition().get()
         );
         Err(unavailable(reason::UNREACHABLE, problem))

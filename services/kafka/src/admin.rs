@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use trunkline_api::check::{KAFKA_REPLICATION_FACTOR, new_topic_name};
-use trunkline_api::status::{already_exists, invalid, not_found};
+use trunkline_api::status::{already_exists, invalid, not_found, reason, reason_of};
 use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
     UpdateTopicRequest, topic_service,
@@ -404,7 +404,15 @@ async fn trim(
     let below = u64::try_from(i128::from(wanted.offset) + 1)
         .map_err(|_| Status::out_of_range("the offset is negative"))?;
     let request = TrimPartitionRequest { topic: name.to_owned(), partition, below };
-    let earliest = call.native_until(deadline, topic_service::TRIM_PARTITION, request).await?.earliest;
+    let earliest = match call.native_until(deadline, topic_service::TRIM_PARTITION, request).await {
+        Err(error)
+            if error.code() == Code::FailedPrecondition
+                && reason_of(&error).as_deref() == Some(reason::REFUSED) =>
+        {
+            return reject(ErrorCode::POLICY_VIOLATION, error.message());
+        }
+        result => result?.earliest,
+    };
     Ok(earliest.saturating_sub(1).try_into().unwrap_or(i64::MAX))
 }
 

@@ -10,7 +10,7 @@
 //! | [`source`] | Reads a partition's messages with their IDs. |
 //! | [`partition`] | Keeps a partition's index current, and finds keys. |
 //! | [`selection`] | Decides which messages a compaction removes. |
-//! | [`tombstones`] | Finds the old tombstones that hide no value in another partition. |
+//! | [`tombstones`] | Finds the messages that hide no value in another partition. |
 //! | [`trigger`] | Decides when to scan the index. |
 //! | [`compactor`] | Plans, begins and finishes compactions at the ordering group. |
 //! | [`copier`] | Appends the remaining messages to the compacted log. |
@@ -40,7 +40,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::Message as _;
 use trunkline_cluster::keys::KEYS_PER_CALL_MAX;
 use trunkline_ports::Batch;
@@ -112,20 +112,34 @@ impl Supervisor {
         let view = rpc.partition(topic).await?.ok_or(StoreError::NotReplica)?;
         let compacted_below = view.compaction.map_or(MessageId::FIRST, |compaction| compaction.below);
         let end = view.readable_end.max(compacted_below).max(MessageId(wanted.at_least));
-        let found = async {
-            loop {
-                let partition = lock(&self.partitions).get(&topic).cloned();
-                if let Some(partition) = partition {
-                    if request.keys.is_empty() {
-                        return partition.find(&request.key, end).await;
-                    }
-                    return partition.find_values(request, view.earliest, end).await;
-                }
-                self.missing.notify_one();
-                sleep(RECHECK_INTERVAL).await;
-            }
+        let (deadline, late) =
+            (Instant::now() + CATCH_UP_MAX, || StoreError::NotIndexed(end.saturating_sub(1)));
+        let partition = timeout_at(deadline, self.partition(topic)).await.map_err(|_| late())?;
+        if request.trim_below > 0 {
+            let below = MessageId(request.trim_below).min(end);
+            let checked = Box::pin(tombstones::check_expiry(&partition, below)).await.map_err(|_| late())?;
+            return Ok(FoundKey {
+                message_id: if checked < below { checked.0 } else { 0 },
+                ..FoundKey::default()
+            });
+        }
+        let found = if request.keys.is_empty() {
+            timeout_at(deadline, partition.find(&request.key, end)).await
+        } else {
+            timeout_at(deadline, partition.find_values(request, view.earliest, end)).await
         };
-        timeout(CATCH_UP_MAX, found).await.unwrap_or(Err(StoreError::NotIndexed(end.saturating_sub(1))))
+        found.map_err(|_| late())?
+    }
+
+    /// Waits until the partition has a task.
+    async fn partition(&self, topic: TopicId) -> Arc<Partition> {
+        loop {
+            if let Some(partition) = lock(&self.partitions).get(&topic).cloned() {
+                return partition;
+            }
+            self.missing.notify_one();
+            sleep(RECHECK_INTERVAL).await;
+        }
     }
 
     async fn run(self: Arc<Self>) {
@@ -214,6 +228,7 @@ async fn run_partition(partition: Arc<Partition>) {
         biased;
         never = partition.follow() => match never {},
         never = partition.maintain() => match never {},
+        never = tombstones::permit_expiry(&partition) => match never {},
         never = compactor::run(&partition) => match never {},
     }
 }

@@ -14,7 +14,7 @@ use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
 use crate::delay::input::IndexWrite;
 use crate::error::WorkerStopped;
-use crate::read::input::{DescribeInput, MeasureInput, ReadInput, SizeInput};
+use crate::read::input::{DescribeInput, ExpiryInput, MeasureInput, ReadInput, SizeInput};
 use crate::repair::input::RepairInput;
 
 use crate::replication::input::ReplicationInput;
@@ -45,6 +45,7 @@ pub(crate) enum Input {
     Replication(ReplicationInput),
     Sequencing(SequencingInput),
     Size(SizeInput),
+    Expiry(ExpiryInput),
 }
 
 macro_rules! impl_from {
@@ -69,7 +70,8 @@ impl_from!(
     Repair(RepairInput),
     Replication(ReplicationInput),
     Sequencing(SequencingInput),
-    Size(SizeInput)
+    Size(SizeInput),
+    Expiry(ExpiryInput)
 );
 
 /// Sends input to the worker. Cheap to clone.

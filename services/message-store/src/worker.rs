@@ -286,6 +286,10 @@ impl Worker {
             Input::Size(input) => {
                 let _ = input.reply.send(self.sizes.bytes_from(store, input.topic, input.from));
             }
+            Input::Expiry(input) => {
+                self.sizes.permit_expiry(store, input.topic, input.below);
+                let _ = input.reply.send(());
+            }
             Input::Repair(input) => repair::on_input(store, input),
             Input::Replication(input) => self.replication.on_input(store, blobs, input),
             Input::Sequencing(input) => {

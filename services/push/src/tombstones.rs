@@ -4,6 +4,7 @@
 //! consumer could receive it after the key's next value.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -14,10 +15,14 @@ use trunkline_api::v1::{AckLevel, Message, PushResult};
 use trunkline_cluster::keys::ValueSearch;
 use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Caller;
-use trunkline_types::{Partition, PartitionCount};
+use trunkline_types::{Partition, PartitionCount, TopicId};
+use trunkline_wire::convert::producer;
+use trunkline_wire::internal::Range;
 
 use crate::context::PushContext;
 use crate::error::PushError;
+use crate::partitions::partition_id;
+use crate::producers::ProducerScope;
 use crate::validate;
 
 /// A copy has the index of its tombstone in the call, with this bit set.
@@ -62,7 +67,7 @@ impl Copies {
             let Some(key) = message.key_bytes() else { continue };
             last.entry(key).or_default().insert(partition, index);
             if deletes_everywhere(message) {
-                tombstones.insert(Bytes::copy_from_slice(key), (index, partition));
+                tombstones.insert(Bytes::copy_from_slice(key), (index, partition, message));
             }
         }
         let keys = Vec::from_iter(tombstones.keys().cloned());
@@ -91,10 +96,27 @@ impl Copies {
             return Err(PushError::Invalid(status::invalid("messages", problem)));
         }
         let mut copies = Self::default();
+        let mut duplicates = Duplicates { ctx, caller, deadline, sequences: BTreeMap::new() };
         for (number, partition) in places {
-            let (index, original) = tombstones[&keys[number]];
+            let (key, (index, original, tombstone)) = (&keys[number], tombstones[&keys[number]]);
+            // A retry completes the deletion, but must spare the values that were pushed since the first attempt.
+            if duplicates
+                .contains(partition_id(ctx, topic, original), tombstone)
+                .await
+                .map_err(LookupError::Failed)?
+            {
+                let deleted_ms =
+                    search.push_time_ms(key, original, deadline).await.map_err(LookupError::Failed)?;
+                let value_ms =
+                    search.push_time_ms(key, partition, deadline).await.map_err(LookupError::Failed)?;
+                if value_ms > deleted_ms
+                    || (value_ms == deleted_ms && !last[&key[..]].contains_key(&partition))
+                {
+                    continue;
+                }
+            }
             let copy = Message {
-                binary_key: Some(keys[number].clone()),
+                binary_key: Some(key.clone()),
                 null_payload: true,
                 attributes: [(COPY_ATTRIBUTE.to_owned(), original.get().to_string())].into(),
                 ..Message::default()
@@ -113,6 +135,29 @@ impl Copies {
     /// Returns the index of each copy's tombstone.
     pub(crate) fn originals(&self) -> Vec<u64> {
         self.messages.iter().map(|(index, _)| index & !COPY_BIT).collect()
+    }
+}
+
+/// Recognizes the messages whose earlier attempts have IDs.
+struct Duplicates<'a> {
+    ctx: &'a PushContext,
+    caller: &'a Caller,
+    deadline: Instant,
+    sequences: BTreeMap<(TopicId, Bytes), Vec<Range>>,
+}
+
+impl Duplicates<'_> {
+    async fn contains(&mut self, partition: TopicId, message: &Message) -> Result<bool, Status> {
+        let Ok(id) = producer(&message.producer_id) else { return Ok(false) };
+        let sequences = match self.sequences.entry((partition, message.producer_id.clone())) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let (client, id) = (self.ctx.topics.client(), ProducerScope::new(self.caller).scope(id));
+                unknown
+                    .insert(client.find_with_producer(partition, id, self.deadline).await?.producer_sequences)
+            }
+        };
+        Ok(sequences.iter().any(|range| (range.from..range.to).contains(&message.producer_sequence)))
     }
 }
 

@@ -9,13 +9,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use tokio::time::Instant;
-use trunkline_api::status::{invalid, not_found, permission_denied, reason, unavailable};
+use trunkline_api::status::{
+    failed_precondition, invalid, not_found, permission_denied, reason, unavailable,
+};
 use trunkline_api::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
     GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, TopicOptions, TrimPartitionRequest,
     TrimPartitionResponse, UpdateTopicRequest, UpdateTopicResponse,
 };
 use trunkline_api::{Message as _, Status, partitions};
+use trunkline_cluster::keys::ValueSearch;
 use trunkline_ports::services::TopicService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
@@ -242,6 +245,16 @@ impl TopicService for TopicHandlers {
         // The end is fixed here, so that a request that has waited in a paused voter cannot trim newer messages.
         let next_id = found.partitions.get(partition.index()).ok_or_else(missing_topic)?.next_id;
         let below = if request.below == 0 { next_id } else { request.below };
+        if found.partitions.len() > 1 && topic.options.as_ref().is_some_and(TopicOptions::is_compacted) {
+            let search = ValueSearch::confirmed(&self.0.peers, id, until).await?;
+            if let Some(hiding) = search.first_hiding(partition, below, until).await? {
+                let problem = format!(
+                    "below must be at most {hiding}, because removing that message would bring back an older value of its key in \
+                     another partition; first trim that value, or delete the key without naming a partition"
+                );
+                return Err(failed_precondition(reason::REFUSED, problem));
+            }
+        }
         let below = client.request_trim(id, below, until).await?;
         let earliest = stores::await_trim(&self.0.node, client, id, below, until).await?;
         Ok(TrimPartitionResponse { earliest: earliest.0 })

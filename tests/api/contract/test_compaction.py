@@ -43,6 +43,14 @@ def test_retry_of_a_removed_message_is_a_duplicate(compacted):
     assert compacted.GetKey(key=b"lamp", consistent=True).message.message.payload == b"v2"
 
 
+def test_retry_of_a_tombstone_erases_only_older_values(nyc):
+    nyc.CreateTopic(options=COMPACT | {"partitions": 3})
+    tombstone = {"key": "k", "null_payload": True, "partition": 1, "producer_id": b"p" * 16, "producer_sequence": 1}
+    for message in ({"key": "k", "partition": 0}, tombstone, {"key": "k", "partition": 2}, tombstone | {"all_partitions": True}):
+        nyc.Push(messages=[message])
+    assert [nyc.GetKey(key=b"k", partition=number, consistent=True).HasField("message") for number in range(3)] == [False, False, True]
+
+
 def test_kafka_reads_the_remaining_records_at_their_offsets(shared, compacted):
     with connect(shared) as broker:
         # The offset 1 has been removed.

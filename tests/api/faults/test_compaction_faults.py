@@ -1,12 +1,13 @@
 """Compacted topics while datacenters and stores fail, and in backups."""
 
 import json
+import os
 import shutil
 import signal
 from contextlib import suppress
 
 import pytest
-from client import TIMEOUT, ApiError, ids, payloads, seconds, stays, wait_until
+from client import MIB, TIMEOUT, ApiError, ids, outcome, payloads, seconds, stays, wait_until
 from kafka_api.wire import TIMEOUT_MS, Record, batch, connect
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
@@ -200,6 +201,24 @@ def test_deleted_key_does_not_return_from_its_earlier_partition(dev, tmp_path):
         return {one.message.key for one in grown.Read(partition=partition).messages} == {"changed"}
 
     wait_until(lambda: all([has_only_other_keys(0), has_only_other_keys(1)]), 2 * TIMEOUT)
+
+
+@pytest.mark.parametrize("newest", [None, b"new"])
+def test_size_limit_and_trim_wait_for_the_older_value_in_another_partition(dev, newest):
+    client = dev.client()
+    # Only one case compacts, because the limit is applied separately to compacted messages.
+    lag = {"compaction_lag_max": seconds(1)} if newest else {"compaction_lag_min": seconds(600)}
+    client.CreateTopic(options={"cleanup_policy": "CLEANUP_POLICY_COMPACT_AND_DELETE", "retention_bytes": MIB, "partitions": 2} | lag)
+    client.push(put("moved", b"old") | {"partition": 0})
+    client.push(*(one | {"partition": 1} for one in (put("a", b""), put("a", b""), put("moved", newest))))
+    wait_until(lambda: not newest or client.Read(partition=1).compacted_below)
+    client.push(*(put(str(number), os.urandom(MIB // 4)) | {"partition": 1} for number in range(10)), batch=1)
+    wait_until(lambda: ids(client.Read(partition=1, max_messages=1).messages) == [3])
+    assert outcome(lambda: client.TrimPartition(partition=1)) == "FAILED_PRECONDITION"
+    assert value(client, b"moved") == newest
+    client.TrimPartition(partition=0)
+    wait_until(lambda: ids(client.Read(partition=1, max_messages=1).messages) > [3], 2 * TIMEOUT)
+    assert value(client, b"moved") is None
 
 
 def test_backups_and_exports_keep_gaps_and_deletions(dev, tmp_path):

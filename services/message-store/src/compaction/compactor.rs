@@ -50,7 +50,7 @@ const SIZE_SLACK_DIVISOR: u64 = 4;
 /// The longest pause after a failed copy.
 const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// A partition's `retention_bytes`, its first ID that has not expired, and its first ID that is not readable.
+/// A partition's `retention_bytes`, its first ID that has not expired, and its first ID that cannot expire yet.
 type SizeState = (u64, MessageId, MessageId);
 
 struct Compactor<'a> {
@@ -181,7 +181,7 @@ impl<'a> Compactor<'a> {
         };
         let mut estimate =
             complete(budget.run(Estimate::scan(&snapshot, plan, compacted_below, lag_max, None)).await?);
-        let has_siblings = partition.topic.partition().get() > 0 || view.options.partitions > 1;
+        let has_siblings = view.options.can_share_keys(partition.topic);
         self.removable = has_siblings.then(Arc::default);
         let mut searched = Ok(());
         if has_siblings && estimate.has_old_deletions && estimate.is_due(is_idle) {
@@ -203,14 +203,24 @@ impl<'a> Compactor<'a> {
     /// Returns whether the partition needs a compaction, because only that applies the size limit to its compacted part.
     async fn check_size(&mut self, view: &PartitionView) -> Result<bool, StoreError> {
         let limit = view.options.retention_bytes;
-        let state = Some((limit, view.earliest, view.readable_end));
-        if limit == 0 || view.compaction.is_none() || state == self.settled {
+        let end = view.readable_end.min(self.expirable_below(view));
+        let state = Some((limit, view.earliest, end));
+        if limit == 0 || view.compaction.is_none() || end <= view.earliest || state == self.settled {
             return Ok(false);
         }
         let bytes = self.partition.context.rpc.bytes_from(self.partition.topic, MessageId(0)).await?;
         let is_oversized = bytes.saturating_sub(limit) > limit / SIZE_SLACK_DIVISOR;
         self.oversized = state.filter(|_| is_oversized);
         Ok(is_oversized)
+    }
+
+    /// Returns the ID below which the size limit may remove messages.
+    fn expirable_below(&self, view: &PartitionView) -> MessageId {
+        if view.options.can_share_keys(self.partition.topic) {
+            self.partition.expirable_below()
+        } else {
+            MessageId::MAX
+        }
     }
 
     /// Returns the number of copies that only another compaction frees: those of `compaction` that have expired, and those
@@ -253,8 +263,9 @@ impl<'a> Compactor<'a> {
                 Some((_, selection)) => selection,
                 None => self.select(plan).await?,
             };
-            let (finish, removed) = copier::copy(partition, &view.options, plan, selection).await?;
+            let (mut finish, removed) = copier::copy(partition, &view.options, plan, selection).await?;
             drop(turn);
+            finish.excess_below = finish.excess_below.min(self.expirable_below(&view).0);
             // The store has now applied all entries before `begin`. If one has finished another compaction, the copy may
             // have messages that were removed already.
             self.unchanged_view().await?;

@@ -46,6 +46,7 @@ struct State {
     written_at: Instant,
     compaction: Option<Compaction>,
     due: Due,
+    expirable_below: MessageId,
     options_version: u64,
     revision: u64,
 }
@@ -95,6 +96,7 @@ impl Partition {
                 written_at: Instant::now(),
                 compaction,
                 due: Due::Unknown,
+                expirable_below: MessageId::FIRST,
                 options_version: 0,
                 revision: 0,
             }),
@@ -111,6 +113,16 @@ impl Partition {
     /// Returns a number that changes with the partition's readable IDs, its compaction and its options.
     pub(super) fn revision(&self) -> u64 {
         lock(&self.state).revision
+    }
+
+    /// Returns the ID below which the messages are known to hide no older value in another partition.
+    pub(super) fn expirable_below(&self) -> MessageId {
+        lock(&self.state).expirable_below
+    }
+
+    pub(super) fn raise_expirable_below(&self, id: MessageId) {
+        let mut state = lock(&self.state);
+        state.expirable_below = state.expirable_below.max(id);
     }
 
     pub(super) fn is_idle(&self) -> bool {

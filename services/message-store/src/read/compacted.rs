@@ -17,7 +17,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse};
 pub(crate) use self::log::CompactedLog;
 pub(crate) use self::spans::BatchSpans;
 use crate::error::StoreError;
-use crate::read::input::{ReadInput, SizeInput};
+use crate::read::input::{ExpiryInput, ReadInput, SizeInput};
 use crate::rpc_context::RpcContext;
 use crate::state::StoreState;
 
@@ -55,6 +55,11 @@ impl RpcContext {
     /// Returns the size that [`SizeInput`] describes.
     pub(crate) async fn bytes_from(&self, topic: TopicId, from: MessageId) -> Result<u64, StoreError> {
         Ok(self.handle.request(|reply| SizeInput { topic, from, reply }).await?)
+    }
+
+    /// Sends an [`ExpiryInput`].
+    pub(crate) async fn permit_expiry(&self, topic: TopicId, below: MessageId) -> Result<(), StoreError> {
+        Ok(self.handle.request(|reply| ExpiryInput { topic, below, reply }).await?)
     }
 
     /// Reads as the `Read` RPC does. Ignores the request's envelope.

@@ -67,6 +67,14 @@ pub(crate) struct SizeInput {
     pub(crate) reply: oneshot::Sender<u64>,
 }
 
+/// Lets the size limit remove a partition's messages below an ID, because they hide no value in another partition.
+#[derive(Debug)]
+pub(crate) struct ExpiryInput {
+    pub(crate) topic: TopicId,
+    pub(crate) below: MessageId,
+    pub(crate) reply: oneshot::Sender<()>,
+}
+
 /// A request to measure the topics of some buckets for the storage quotas.
 #[derive(Debug)]
 pub(crate) struct MeasureInput {

@@ -50,6 +50,8 @@ struct TopicSize {
     retained_bytes: u64,
     /// The result of [`TopicSizes::excess_below`] at the last update.
     excess: (MessageId, u64),
+    /// Limits `excess` if the partition can share keys with others.
+    expirable_below: MessageId,
     /// Messages below this ID are not new traffic, because they precede the store's start or were counted before.
     new_from: MessageId,
     /// The new traffic that has not been passed to [`TopicUsage`] yet.
@@ -65,6 +67,7 @@ impl TopicSize {
             ids: MessageId::FIRST..MessageId::FIRST,
             retained_bytes: 0,
             excess: (MessageId::FIRST, 0),
+            expirable_below: MessageId::FIRST,
             new_from,
             traffic: Volume::default(),
         }
@@ -173,6 +176,14 @@ impl TopicSizes {
         compacted + state.sizes.bytes_from(from.max(topic.earliest()))
     }
 
+    /// Handles [`ExpiryInput`](crate::read::input::ExpiryInput).
+    pub(crate) fn permit_expiry(&mut self, store: &mut StoreState, id: TopicId, below: MessageId) {
+        if let Some(state) = self.topics.get_mut(&id) {
+            state.expirable_below = below;
+            self.update(store, id);
+        }
+    }
+
     fn refresh(&mut self, store: &mut StoreState, id: TopicId) {
         for id in [id.compacted_log(), id] {
             if store.catalog.topic(id).is_some_and(|topic| self.needs_update(id, topic)) {
@@ -279,6 +290,9 @@ impl TopicSizes {
             state.apply_retention(&mut store.batcher, id, topic);
             needs_read = needs_read && !state.count_cached(store, topic);
             (state.ids, state.excess) = (readable_ids(topic), (state.sizes.excess_below(), limit));
+            if topic.options().can_share_keys(id) {
+                state.excess.0 = state.excess.0.min(state.expirable_below);
+            }
             let mut retained = Volume {
                 messages: state.ids.end.saturating_since(state.ids.start),
                 bytes: state.sizes.retained_bytes(state.ids.clone()),

@@ -313,7 +313,7 @@ impl Sender {
             tracing::warn!(
                 topic = %self.topic, consumer = %self.key.consumer, partition = range.partition,
                 first = range.from, messages,
-                "retention removed messages before a webhook accepted them"
+                "retention removed messages or tombstones before a webhook accepted them"
             );
             self.context.webhooks.metrics.expired_messages.inc_by(messages);
             self.settle(AckOp::AckUnconfirmed(vec![decode(&range.token)])).await;
