@@ -35,6 +35,8 @@ pub struct Caller {
     pub is_connection: bool,
     /// Set by a gateway whose calls outlive the client's connection.
     pub connection: Option<watch::Receiver<ConnectionState>>,
+    /// Set by a gateway whose writes wait for a rate quota. Becomes `true` shortly before it must cancel them, which ends the wait.
+    pub must_flush: Option<watch::Receiver<bool>>,
     /// When the client's request reached this process, if it came through a listener.
     pub received_at: Option<Instant>,
     /// The audit record of the call. `None` unless every call of its method gets one.
@@ -97,6 +99,7 @@ impl Caller {
             is_admitted: false,
             is_connection: false,
             connection: None,
+            must_flush: None,
             received_at: None,
             record: None,
             trace: CallTrace::NONE,

@@ -85,6 +85,8 @@ struct Session {
     is_stopped: watch::Sender<bool>,
     /// The push server resends a write after a conflict only while this is `Open`.
     state: watch::Sender<ConnectionState>,
+    /// Set when the server stops or the client must move. Writes with `acks=0` then stop waiting for their rate quota.
+    must_flush: watch::Sender<bool>,
     /// No request is read before this time (KIP-219).
     throttled_until: Mutex<Instant>,
 }
@@ -115,6 +117,7 @@ pub(crate) async fn serve(
         permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX.into())),
         is_stopped: watch::Sender::new(false),
         state: watch::Sender::new(ConnectionState::Unknown),
+        must_flush: watch::Sender::new(false),
         throttled_until: Mutex::new(Instant::now()),
     });
     let (input, output) = tokio::io::split(socket);
@@ -126,10 +129,6 @@ pub(crate) async fn serve(
             tokio::select! {
                 biased;
                 () = session.stopped() => {}
-                _ = closing => {
-                    session.set_state(ConnectionState::Draining);
-                    session.stop(&Status::unavailable(CLOSING));
-                }
                 reason = reader.run(started) => session.stop(&reason),
             }
         };
@@ -137,10 +136,18 @@ pub(crate) async fn serve(
         // Closing a socket with unread data resets the connection, and the client could lose the last responses.
         let _ = timeout(GRACE, reader.discard_input()).await;
     };
+    let close = async {
+        let _ = closing.await;
+        session.set_state(ConnectionState::Draining);
+        session.stop(&Status::unavailable(CLOSING));
+        session.must_flush.send_replace(true);
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
         biased;
         reason = sasl::ended(credentials) => session.stop(&reason),
         () = session.client_must_move() => {}
+        () = close => {}
         () = stages => {}
     }
 }
@@ -183,6 +190,7 @@ impl Session {
             }
         }
         self.stop(&Status::unavailable("another datacenter serves this client now"));
+        self.must_flush.send_replace(true);
         sleep(GRACE).await;
     }
 }

@@ -53,6 +53,7 @@ impl AdmittedRequest {
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
         context.caller.connection =
             (!outlives_connection(&decoded.request)).then(|| session.state.subscribe());
+        context.caller.must_flush = (api == ApiKey::Produce).then(|| session.must_flush.subscribe());
         context.caller.received_at = Some(received_at);
         let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
             .with_read_ahead(read_ahead);

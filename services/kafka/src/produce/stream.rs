@@ -50,6 +50,7 @@ impl BatchStream {
             address: client.address,
             is_connection: true,
             connection: client.connection.clone(),
+            must_flush: client.must_flush.clone(),
             ..Caller::new(client.authentication.clone())
         };
         let task = StreamTask {

@@ -199,8 +199,15 @@ async fn announced_batches_wait_together_and_are_charged_once() {
     limited.default_quota.bytes_per_second = std::num::NonZeroU64::new(1_000);
     cluster.server.set_policy(limited);
     cluster.topics.create("orders");
-    let (caller, started) =
-        (Caller { is_connection: true, ..Caller::new(principal("alice")) }, Instant::now());
+    let flush = tokio::sync::watch::Sender::new(false);
+    let (caller, started) = (
+        Caller {
+            is_connection: true,
+            must_flush: Some(flush.subscribe()),
+            ..Caller::new(principal("alice"))
+        },
+        Instant::now(),
+    );
     let context =
         CallContext { deadline: started + Duration::from_secs(600), trace: None, meter: None, caller };
     let (requests, mut responses) =
@@ -208,7 +215,14 @@ async fn announced_batches_wait_together_and_are_charged_once() {
     let empty = PushStreamRequest { whole_batches: true, ..request("orders", AckLevel::Local, &[]) };
     let announcement = PushStreamRequest { announced_batches: vec![5_000; 2], ..empty.clone() };
     let batch = PushStreamRequest { batch: Some(encoded(&[message(10_000)])), ..empty };
-    for (request, seconds) in [(&announcement, 0), (&batch, 0), (&batch, 0), (&announcement, 19)] {
+    for (request, must_flush, seconds) in [
+        (&announcement, false, 0),
+        (&batch, false, 0),
+        (&batch, false, 0),
+        (&announcement, false, 19),
+        (&announcement, true, 19),
+    ] {
+        flush.send_replace(must_flush);
         requests.send(request.clone()).await.unwrap();
         while responses.next().await.unwrap().unwrap().results.is_empty() {}
         assert_eq!(started.elapsed().as_secs(), seconds);

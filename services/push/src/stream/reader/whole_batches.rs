@@ -89,9 +89,16 @@ impl WholeBatchReader {
 
     /// Waits for the rate quota, and charges `sizes` in advance, so that the principal's other streams keep waiting.
     async fn on_announcement(&mut self, reader: &mut Reader<'_>, sizes: Vec<u64>) -> Result<(), PushError> {
+        let mut payer = reader.access.caller().clone();
         loop {
-            reader.wait_for_rate().await?;
-            if reader.ctx.stream_quotas.admit(reader.access.caller(), sizes.iter().copied()).is_ok() {
+            let must_flush = payer.must_flush.clone();
+            let flush = async { must_flush?.wait_for(|must_flush| *must_flush).await.ok().map(drop) };
+            tokio::select! {
+                biased;
+                waited = reader.wait_for_rate() => waited?,
+                Some(()) = flush => payer.is_admitted = true,
+            }
+            if reader.ctx.stream_quotas.admit(&payer, sizes.iter().copied()).is_ok() {
                 break;
             }
         }
