@@ -461,7 +461,12 @@ impl<'a> Cluster<'a> {
     fn overload(&self) -> Option<Problem> {
         BOTTLENECKS.iter().find_map(|(resource, cause, remedy)| {
             let names = self.names_where(|status| status.bottleneck == *resource);
-            let summary = format!("the cluster is overloaded: {cause} on {}", list(&names));
+            let (names, place) = if names.is_empty() {
+                (self.names_where(|status| status.throttled_by == *resource), ", which throttles")
+            } else {
+                (names, " on")
+            };
+            let summary = format!("the cluster is overloaded: {cause}{place} {}", list(&names));
             let next_step = format!("{remedy}, or limit the largest tenants with `trunkline quota set`. See docs/operations/overload.md.");
             (!names.is_empty()).then(|| problem(Warning, "overloaded", summary, next_step))
         })

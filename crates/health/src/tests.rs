@@ -433,6 +433,11 @@ fn outage_beyond_the_erasure_deadline_is_reported() {
 #[test]
 fn first_bottleneck_is_reported() {
     Fixture::seen_from("nyc")
+        .edit("nyc-push-1", |status| status.throttled_by = "disk".to_owned())
+        .assert_problems(&[
+            "Warning: the cluster is overloaded: writes wait for the disk, which throttles nyc-push-1",
+        ]);
+    Fixture::seen_from("nyc")
         .edit("nyc-message-store-1", |status| status.bottleneck = "wan".to_owned())
         .edit("sea-message-store-1", |status| status.bottleneck = "disk".to_owned())
         .assert_problems(&[

@@ -25,6 +25,8 @@ const CONGESTED_PERCENT: u32 = 50;
 const BOTTLENECK_PERCENT: f64 = 70.0;
 /// The highest pressure that is recorded, in percent, so that one long pause does not dominate the average.
 const PERCENT_MAX: u32 = 200;
+/// Throttling is reported once it has lasted this long, and until it has paused for as long.
+const THROTTLING_WINDOW: Duration = Duration::from_secs(5);
 
 /// A resource that messages wait for. A shortage of one also delays the later ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +94,11 @@ pub struct Load {
     probe: Arc<Probe>,
     /// In the order of [`Resource::ALL`].
     gauges: [Arc<Mutex<Gauge>>; 4],
+    throttling: Arc<[Mutex<Throttling>; 4]>,
 }
+
+/// The times of the first and the last push in a series of throttled ones.
+type Throttling = Option<(Instant, Instant)>;
 
 /// Runs the measurement of the scheduling delay only on demand, so that an idle process does not wake up for it.
 #[derive(Debug, Default)]
@@ -107,7 +113,7 @@ impl Load {
 
     /// Creates the load of an idle node. See [`Self::queue_delay`].
     pub fn new(queue_delay: Duration) -> Self {
-        Self { queue_delay, probe: Arc::default(), gauges: Default::default() }
+        Self { queue_delay, probe: Arc::default(), gauges: Default::default(), throttling: Arc::default() }
     }
 
     /// Returns the load of another node on the same Tokio runtime. The two share only the pressure on the CPU.
@@ -164,6 +170,20 @@ impl Load {
         first_above(BOTTLENECK_PERCENT).and(first_above(CONGESTED_PERCENT.into()))
     }
 
+    /// Records that a shortage of `resource`, on this node or a later one, has rejected or paused a push.
+    pub fn record_throttled(&self, resource: Resource) {
+        let (mut series, now) = (self.throttling(resource), Instant::now());
+        series.get_or_insert((now, now)).1 = now;
+    }
+
+    /// Returns the first resource that has throttled pushes for the last few seconds. That can keep its average pressure
+    /// too low for [`Self::bottleneck`].
+    pub fn throttled_by(&self) -> Option<Resource> {
+        Resource::ALL.into_iter().find(|&resource| {
+            self.throttling(resource).is_some_and(|(first, last)| last - first >= THROTTLING_WINDOW)
+        })
+    }
+
     /// Measures the pressure on the CPU, as the time for which a task is ready but does not run. Never returns. Spawn it
     /// once for each runtime.
     pub async fn measure_cpu(self) {
@@ -185,6 +205,12 @@ impl Load {
             }
             self.record(Resource::Cpu, Duration::ZERO, limit);
         }
+    }
+
+    fn throttling(&self, resource: Resource) -> MutexGuard<'_, Throttling> {
+        let mut series = self.throttling[resource as usize].lock().unwrap_or_else(PoisonError::into_inner);
+        series.take_if(|(_, last)| last.elapsed() >= THROTTLING_WINDOW);
+        series
     }
 
     fn gauge(&self, resource: Resource) -> MutexGuard<'_, Gauge> {
@@ -260,6 +286,17 @@ mod tests {
         load.record(Resource::Disk, ms(0), ms(100));
         advance(ms(5_000)).await;
         assert_eq!((load.is_congested(), load.bottleneck()), (false, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttling_is_reported_only_while_it_lasts() {
+        let load = Load::default();
+        for (pause_ms, expected) in [(0, None), (3_000, None), (3_000, Some(Resource::Disk)), (6_000, None)] {
+            advance(ms(pause_ms)).await;
+            load.record_throttled(Resource::Disk);
+            load.record_throttled(Resource::Wan);
+            assert_eq!(load.throttled_by(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::{TopicInfo, TopicResolver};
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, Resource};
 use trunkline_rpc::Caller;
 use trunkline_rpc::data_access::Amount;
 use trunkline_types::{NodeId, Partition, TopicId, TopicName};
@@ -159,6 +159,12 @@ impl PushContext {
             polls += 1;
         }
         Ok(())
+    }
+
+    /// Records that a shortage of `resource` has rejected a push or paused a stream.
+    pub(crate) fn record_throttled(&self, resource: Resource) {
+        self.metrics.record_throttled(resource);
+        self.node.load.record_throttled(resource);
     }
 
     /// Returns the time of a push to `topic` that arrives now.

@@ -159,7 +159,7 @@ async fn push_request(
     let take_turn = |partitions: &[Partition], messages, bytes| {
         let stores = ctx.throttles(&topic, partitions.iter().copied());
         let admitted = Throttle::admit(&stores, Demand::new(owner.id(), messages, bytes, stores.len()));
-        admitted.inspect_err(|why| ctx.metrics.record_throttled(why.bottleneck)).map_err(PushError::Throttled)
+        admitted.inspect_err(|why| ctx.record_throttled(why.bottleneck)).map_err(PushError::Throttled)
     };
     let (turn, permit, summary, mut parts) = match content {
         Content::Messages(messages) => {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, Resource};
 use trunkline_runtime::Shutdown;
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -66,11 +66,8 @@ impl ServiceHooks {
             feature_versions: Some(ctx.feature_versions()),
             map_committed: self.map_committed(),
             ready: self.is_ready(shutdown),
-            bottleneck: ctx
-                .load
-                .bottleneck()
-                .map(|resource| resource.as_str().to_owned())
-                .unwrap_or_default(),
+            bottleneck: ctx.load.bottleneck().map_or("", Resource::as_str).to_owned(),
+            throttled_by: ctx.load.throttled_by().map_or("", Resource::as_str).to_owned(),
             version: format!("{} ({:.8})", env!("CARGO_PKG_VERSION"), env!("TRUNKLINE_BUILT_COMMIT")),
             ..service_status
         }

@@ -307,7 +307,7 @@ impl<'a> Reader<'a> {
             for store in &stores {
                 let on_pause = |resource| {
                     bottleneck = resource;
-                    ctx.metrics.record_throttled(resource);
+                    ctx.record_throttled(resource);
                 };
                 store.pace(demand, on_pause).await.wait().await;
             }

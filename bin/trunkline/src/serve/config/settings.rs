@@ -113,7 +113,7 @@ impl<P: Provider> Provider for Named<P> {
 fn parse_override(flag: &str) -> Result<figment::providers::Data<Toml>, StartupError> {
     let malformed = || StartupError::new(format!("--set {flag}: is not SECTION.KEY=VALUE"));
     let (key, value) = flag.split_once('=').ok_or_else(malformed)?;
-    if !key.contains('.') || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-')) {
+    if !key.contains('.') || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')) {
         return Err(malformed());
     }
     let value = match toml::from_str::<toml::Table>(&format!("value = {value}")) {
