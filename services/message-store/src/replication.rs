@@ -26,7 +26,7 @@ use trunkline_replication::{
     SourceChange, SourceOutput, Topology,
 };
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence, TopicId};
+use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, RateMeter, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
     DurableAck, LogRecords, LogSkip, ReplicateRequest, ReplicateResponse, ReplicationStatus,
@@ -50,10 +50,12 @@ use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
 use crate::{convert, identity};
 
-/// The bytes per second of its backlog that a follower still gets while it or this store is congested.
-const CONGESTED_BULK_RATE: u64 = 256 << 10;
-/// The same while records queue on the way, where the streams of many followers can share one link.
-const QUEUED_BULK_RATE: u64 = 32 << 10;
+/// The bytes per second with which a follower's backlog starts.
+const BULK_START_RATE: u64 = 256 << 10;
+/// The least that it gets. The sum over all streams must be far below the capacity of any cluster or link.
+const BULK_RATE_MIN: u64 = 32 << 10;
+/// While the follower or this store is congested, the backlog keeps this part of its stream, so that it drains at any load.
+const CONGESTED_BULK_SHARE: f64 = 0.2;
 /// It covers the time between two progress checks, which resume paused bulk.
 const BULK_BURST: Duration = Duration::from_millis(100);
 
@@ -73,6 +75,8 @@ struct FollowerConnection {
     skips: Vec<LogSkip>,
     backlogs: Backlogs,
     bulk: Pacer,
+    /// The bytes of all records on this stream.
+    sent: RateMeter<Duration>,
     round_trip: RoundTripTimer,
 }
 
@@ -503,8 +507,10 @@ impl Replication {
         }
         self.source.connect(&peer, incarnation);
         let (skips, backlogs, round_trip) = Default::default();
-        let bulk = Pacer::bulk(&self.ctx.load, CONGESTED_BULK_RATE, BULK_BURST);
-        self.followers.insert(node, FollowerConnection { connection, skips, backlogs, bulk, round_trip });
+        let bulk = Pacer::bulk(&self.ctx.load, BULK_START_RATE, BULK_BURST);
+        let sent = RateMeter::new(Duration::ZERO);
+        self.followers
+            .insert(node, FollowerConnection { connection, skips, backlogs, bulk, sent, round_trip });
     }
 
     fn on_follower_frame(
@@ -567,10 +573,16 @@ impl Replication {
             self.source.on_status(store, node, status);
             self.update_status();
         }
-        let Some(FollowerConnection { bulk, .. }) = self.followers.get(&node) else { return Ok(()) };
+        let Some(FollowerConnection { bulk, sent, .. }) = self.followers.get(&node) else { return Ok(()) };
         let has_queue = self.source.is_congested(node, store.now());
         if has_queue || frame.congested || self.ctx.load.is_congested() {
-            bulk.set_rate_min(if has_queue { QUEUED_BULK_RATE } else { CONGESTED_BULK_RATE });
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "a rate is not negative"
+            )]
+            let share = (sent.per_second(store.now()) * CONGESTED_BULK_SHARE) as u64;
+            bulk.set_rate_min(if has_queue { BULK_RATE_MIN } else { BULK_RATE_MIN.max(share) });
         }
         bulk.set_peer_congested(frame.congested || has_queue);
         if frame.cursors_done {
@@ -644,7 +656,7 @@ impl Replication {
     fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
         let now = store.now();
         self.source.set_old_bytes_budget(self.copy_limit.budget());
-        for (&node, FollowerConnection { connection, skips, backlogs, bulk, round_trip }) in
+        for (&node, FollowerConnection { connection, skips, backlogs, bulk, sent, round_trip }) in
             &mut self.followers
         {
             let must_pause = |bytes: usize| {
@@ -701,6 +713,7 @@ impl Replication {
                     self.metrics.wan_bytes.inc_by(frame_bytes);
                 }
                 self.metrics.replicated_out_bytes.inc_by(frame_bytes);
+                sent.add(frame_bytes as f64, now);
                 self.source.on_sent(node, now);
                 self.source.pace_bulk(node, must_pause);
                 frame.backlog_paused = self.source.is_backlog_paused(node);

@@ -101,7 +101,7 @@ def test_returning_datacenter_catches_up_without_rejected_pushes(tmp_path):
         await load.run(rate, OUTAGE_SECONDS)
         await asyncio.to_thread(cluster.cli, "heal", "sea")
         healed_at, pushes = now(), []
-        while not pushes or (await asyncio.to_thread(cluster.cli, "status", check=False)).returncode:
+        while not pushes or "is catching up" in (await asyncio.to_thread(cluster.cli, "status", check=False)).stdout:
             pushes += (await load.run(rate, 10)).pushes
             assert now() < healed_at + OUTAGE_SECONDS + 60, "the catch-up is slower than the outage"
         print(f"caught up after {now() - healed_at:.0f} s")

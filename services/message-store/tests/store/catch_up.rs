@@ -123,8 +123,10 @@ async fn backlog_yields_to_congestion_on_either_side_and_is_sent_once() {
         cluster.start(SEA).await;
         cluster.congest(congested);
         let before = cluster.wan_bytes();
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!((100..300).contains(&rows(&cluster, SEA, "records")), "{congested}");
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        let copied = rows(&cluster, SEA, "records");
+        assert!((100..300).contains(&copied), "{congested}: {copied}");
+        tokio::time::sleep(Duration::from_secs(70)).await;
         wait_for_rows(&cluster, SEA, "records", 400).await;
         assert!(cluster.wan_bytes() - before < 4.4e6, "{congested}: {}", cluster.wan_bytes() - before);
     }
