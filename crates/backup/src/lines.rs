@@ -195,7 +195,8 @@ pub async fn import(
         let mut producers = Producers::default();
         let (mut next_id, mut finder) = (range.first_id, GapFinder::new(range.first_id));
         while next_id <= range.last_id {
-            let (message, payload) = lines.message(partition, next_id, range.consecutive_from())?;
+            let (mut message, payload) = lines.message(partition, next_id, range.consecutive_from())?;
+            writer.omit_producer(&mut message);
             finder.add(id_of(&message));
             next_id = id_of(&message) + 1;
             if let Some(reader) = &mut stored

@@ -8,6 +8,11 @@ use trunkline_api::v1;
 use trunkline_types::limits::{GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN};
 use trunkline_types::{IntervalSet, ProducerId};
 
+/// Returns whether a client library has generated the stored producer ID.
+pub(crate) fn is_generated(id: &[u8]) -> bool {
+    <[u8; 16]>::try_from(id).is_ok_and(|id| ProducerId(id).is_generated())
+}
+
 /// The sequence numbers that each producer has used.
 #[derive(Default)]
 pub(crate) struct Producers(BTreeMap<Bytes, Producer>);
@@ -42,8 +47,7 @@ impl Producers {
     pub(crate) fn forget_idle(&mut self) {
         let latest_ms = self.0.values().map(|producer| producer.last_commit_ms).max().unwrap_or(0);
         self.0.retain(|id, producer| {
-            let is_generated = <[u8; 16]>::try_from(&id[..]).is_ok_and(|id| ProducerId(id).is_generated());
-            let kept = if is_generated { GENERATED_PRODUCER_KEPT_MIN } else { PRODUCER_KEPT_MIN };
+            let kept = if is_generated(id) { GENERATED_PRODUCER_KEPT_MIN } else { PRODUCER_KEPT_MIN };
             u128::from(latest_ms - producer.last_commit_ms) <= kept.as_millis()
         });
     }

@@ -140,11 +140,13 @@ async fn begin_all<'a, C: Cluster>(
     // All indexes are read first, so that a damaged one leaves no topic behind.
     let reads = stream::iter(&selection.topics).map(|entry| async move {
         let index = location.decode::<TopicIndex>(&entry.index).await?;
-        Ok::<_, Error>((entry, index.topic.options.unwrap_or_default()))
+        Ok::<_, Error>((entry, index.topic))
     });
-    let saved: Vec<(&TopicEntry, v1::TopicOptions)> = reads.buffered(CONCURRENT_TOPICS).try_collect().await?;
-    let begins = stream::iter(saved).map(|(entry, options)| async move {
+    let saved: Vec<(&TopicEntry, v1::Topic)> = reads.buffered(CONCURRENT_TOPICS).try_collect().await?;
+    let begins = stream::iter(saved).map(|(entry, topic)| async move {
+        let options = topic.options.unwrap_or_default();
         let source = Source {
+            name: topic.name,
             restore_id: restore_id(entry),
             cluster_id: selection.backup.cluster_id,
             topic_id: entry.topic_id,
@@ -397,6 +399,7 @@ async fn append<C: Cluster>(
                 continue;
             }
             message.received.get_or_insert_default().message_id = new_id(id);
+            writer.omit_producer(&mut message);
             match range.payloads.get(&id) {
                 Some(object) => {
                     let _room = transfer.reserve(object.bytes).await;

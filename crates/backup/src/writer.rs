@@ -10,6 +10,7 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{CompactedPart, IdRange, entry_count, id_of};
+use crate::producers::is_generated;
 use crate::reader::{reference_to, topic_range};
 use crate::transfer::{Transfer, pause};
 
@@ -54,6 +55,8 @@ pub(crate) struct Source {
     pub(crate) restore_id: u64,
     pub(crate) cluster_id: u64,
     pub(crate) topic_id: u64,
+    /// The name under which the topic was saved.
+    pub(crate) name: String,
     /// Not empty.
     pub(crate) partitions: Vec<IdRange>,
 }
@@ -85,6 +88,7 @@ pub(crate) struct TopicWriter<'a, C> {
     transfer: &'a Transfer<'a>,
     /// Refers to partition 0.
     topic: v1::TopicReference,
+    is_renamed: bool,
     is_complete: bool,
 }
 
@@ -123,7 +127,13 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
             _ => status.into(),
         })?;
         let topic = response.topic.unwrap_or_default();
-        Ok(Self { cluster, transfer, topic: reference_to(&topic, 0), is_complete: !topic.is_restoring() })
+        Ok(Self {
+            cluster,
+            transfer,
+            topic: reference_to(&topic, 0),
+            is_renamed: name != source.name,
+            is_complete: !topic.is_restoring(),
+        })
     }
 
     /// Returns whether an earlier attempt has completed the topic. Writing then changes nothing.
@@ -155,6 +165,7 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
         };
         transfer.done(restored, 0).await;
         Ok(PartitionWriter {
+            is_renamed: self.is_renamed,
             cluster,
             transfer,
             topic,
@@ -223,6 +234,7 @@ pub(crate) struct PartitionWriter<'a, C> {
     cluster: &'a C,
     transfer: &'a Transfer<'a>,
     topic: v1::TopicReference,
+    is_renamed: bool,
     is_complete: bool,
     /// The [number](number_of) of the next message that the cluster needs, as it has last reported.
     next: u64,
@@ -247,12 +259,16 @@ impl<C: Cluster> PartitionWriter<'_, C> {
     }
 
     /// Adds sequence numbers to the deduplication state.
+    ///
+    /// Under another name, it omits the generated producers. A running client numbers its messages from the start for each name,
+    /// so they would be dropped as duplicates.
     pub(crate) async fn add_producers(&self, producers: &[v1::SavedProducer]) -> Result<(), Error> {
         if self.is_complete {
             return Ok(());
         }
         let ranges = producers
             .iter()
+            .filter(|producer| !(self.is_renamed && is_generated(&producer.producer_id)))
             .flat_map(|producer| producer.sequences.iter().map(|range| (&producer.producer_id, *range)));
         for batch in ranges.collect::<Vec<_>>().chunks(BATCH_RANGES_MAX) {
             let producers = batch.chunk_by(|a, b| a.0 == b.0).map(|ranges| v1::SavedProducer {
@@ -266,6 +282,15 @@ impl<C: Cluster> PartitionWriter<'_, C> {
             self.cluster.restore_producers(request).await?;
         }
         Ok(())
+    }
+
+    /// Removes a producer that [`Self::add_producers`] omits, because a later backup would recover it from the message.
+    pub(crate) fn omit_producer(&self, saved: &mut v1::SavedMessage) {
+        let message = saved.received.as_mut().and_then(|received| received.message.as_mut());
+        if let Some(message) = message.filter(|message| self.is_renamed && is_generated(&message.producer_id))
+        {
+            (message.producer_id, message.producer_sequence) = (Bytes::new(), 0);
+        }
     }
 
     /// Appends the message that follows the previous one. `payload` is set if the message is large.

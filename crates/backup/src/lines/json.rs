@@ -190,6 +190,7 @@ impl Header {
             compacted: one.compacted,
         }));
         let source = Source {
+            name: self.name,
             restore_id: self.restore_id,
             cluster_id: self.cluster_id,
             topic_id: self.topic_id,
