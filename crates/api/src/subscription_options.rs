@@ -217,6 +217,9 @@ fn retry(policy: RetryPolicy) -> Result<Option<RetryPolicy>, Status> {
 fn dead_letter(policy: DeadLetterPolicy) -> Result<DeadLetterPolicy, Status> {
     TopicName::new(policy.topic.as_str())
         .map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
+    check::new_topic_name(&policy.topic).map_err(|_| {
+        invalid("options.dead_letter.topic", "is an internal topic of Kafka; use another name")
+    })?;
     let attempts = if policy.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { policy.attempts };
     if attempts > DEAD_LETTER_ATTEMPTS_MAX {
         let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");

@@ -149,12 +149,13 @@ impl SubscriptionHandler {
     ) -> Result<v1::SubscribeResponse, PopError> {
         let options = StoredOptions::from(requested.all().clone());
         let dead_letter_topic = options.dead_letter_topic();
-        let may_push = dead_letter_topic
-            .as_ref()
-            .map_or(Ok(()), |to| self.access.check_dead_letter_policy(caller, name, to));
+        let may_push = self.check_dead_letter_topic(caller, name, &options, deadline).await;
+        let start = options.start.as_ref().and_then(|start| start.at);
+        let start_if_new =
+            start.map(|at| StartResolver::resolve_in_new_topic(&at, "options.start")).transpose();
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
-        let found = if may_push.is_ok() && quotas.is_empty() && !require_topic {
+        let found = if may_push.is_ok() && start_if_new.is_ok() && quotas.is_empty() && !require_topic {
             Some(self.topics.find_or_create(name, caller, deadline).await?)
         } else {
             self.topics.find(name, deadline).await?.map(|topic| (topic, false))
@@ -187,13 +188,14 @@ impl SubscriptionHandler {
             let (topic, is_new) = match found {
                 Some(found) => found,
                 None if require_topic => return Err(PopError::NoTopic(name.clone())),
-                None => self.topics.find_or_create(name, caller, deadline).await?,
+                None => {
+                    start_if_new?;
+                    self.topics.find_or_create(name, caller, deadline).await?
+                }
             };
             let partitions = self.resolve_start(name, topic, is_new, &options, deadline).await?;
             if let Some(to) = topic_to_create {
                 self.topics.find_or_create(&to, caller, deadline).await?;
-            }
-            if let Some(to) = options.dead_letter_topic() {
                 reject_compacted(&self.topics, &to, caller, deadline).await?;
             }
             Ok::<_, PopError>((lock, topic, partitions))
@@ -212,6 +214,19 @@ impl SubscriptionHandler {
         let created = self.create(new, lock, deadline).await?;
         self.dispatch.webhooks().on_changed(&created.0);
         Ok(subscribed(created))
+    }
+
+    /// Checks that `caller` may move dead letters from `name` to the topic in `options`, and that this is not compacted.
+    async fn check_dead_letter_topic(
+        &self,
+        caller: &Caller,
+        name: &TopicName,
+        options: &v1::SubscriptionOptions,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let Some(to) = options.dead_letter_topic() else { return Ok(()) };
+        self.access.check_dead_letter_policy(caller, name, &to)?;
+        reject_compacted(&self.topics, &to, caller, deadline).await
     }
 
     /// Returns the value of [`NewSubscription::partitions`] for the start position in `options`. The default is `Latest`.

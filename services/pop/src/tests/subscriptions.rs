@@ -96,8 +96,10 @@ async fn rejected_subscribe_creates_no_dead_letter_topic() {
     assert_eq!((reason_of(&differs).1.as_str(), cluster.topics.created()), (reason::OPTIONS_DIFFER, created));
     let start = Some(v1::StartPosition { at: Some(At::MessageId(9)) });
     let beyond = v1::SubscriptionOptions { start, ..options() };
-    let beyond = cluster.subscribe_with("nyc", "t", "d", beyond).await.unwrap_err();
-    assert_eq!((beyond.code(), cluster.topics.created()), (Code::OutOfRange, created));
+    for topic in ["t", "new"] {
+        let error = cluster.subscribe_with("nyc", topic, "d", beyond.clone()).await.unwrap_err();
+        assert_eq!((error.code(), cluster.topics.created()), (Code::OutOfRange, created));
+    }
 }
 
 #[tokio::test(start_paused = true)]
