@@ -44,7 +44,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 /// Maximum number of failures that are printed individually.
 const FAILURES_PRINTED_MAX: u64 = 10;
-/// How long `--lines` waits to learn whether the topic exists.
+/// How long the command waits to learn whether the topic exists.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The arguments of `trunkline push`.
@@ -181,10 +181,10 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if is_new {
         outcome = push(&args, &client, message, large).await;
     }
-    let pushed = outcome.map_err(|error| ErrorLine::of_push(&error, &args.topic, None))?;
-    if is_new {
+    if is_new && (outcome.is_ok() || exists(&client, &args.topic).await) {
         note_creation(context, &args.topic);
     }
+    let pushed = outcome.map_err(|error| ErrorLine::of_push(&error, &args.topic, None))?;
     Ok(context.out.print(&Line::new(&args, &pushed, is_new), Line::write_text)?)
 }
 
@@ -194,6 +194,11 @@ async fn push(args: &Args, client: &Client, message: Message, large: Option<File
         Some(source) => client.push_large(&args.topic, message, source, args.acks.level()).await,
         None => client.push_one(&args.topic, message, args.acks.level()).await,
     }
+}
+
+/// Returns whether the topic is known to exist. A push can create its topic, and then fail.
+async fn exists(client: &Client, topic: &str) -> bool {
+    timeout(LOOKUP_TIMEOUT, client.topic(topic)).await.is_ok_and(|found| found.is_ok())
 }
 
 fn note_creation(context: &mut Context, topic: &str) {
@@ -326,6 +331,9 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
     };
     // Run both to completion, so that messages sent before a failure still get their results.
     let (sending, printed) = futures::join!(sending, printing);
+    if is_new && failed > 0 && exists(client, &args.topic).await {
+        note_creation(context, &args.topic);
+    }
     let duplicates_note =
         if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
     let summary =
