@@ -3,10 +3,12 @@
 //! The copies join the tombstone's request, so they keep their place in a stream. The other partitions get none, because a
 //! consumer could receive it after the key's next value.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
@@ -15,18 +17,22 @@ use trunkline_api::v1::{AckLevel, Message, PushResult};
 use trunkline_cluster::keys::ValueSearch;
 use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Caller;
-use trunkline_types::{Partition, PartitionCount, TopicId};
+use trunkline_types::{Lane, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::producer;
 use trunkline_wire::internal::Range;
 
+use crate::admission::Owner;
 use crate::context::PushContext;
 use crate::error::PushError;
+use crate::lanes::{await_barrier, lane_barrier};
 use crate::partitions::partition_id;
 use crate::producers::ProducerScope;
 use crate::validate;
 
 /// A copy has the index of its tombstone in the call, with this bit set.
 const COPY_BIT: u64 = 1 << 63;
+/// How long a push below `ORDERED` waits for a complete search.
+const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of copies for one request.
 const COPIES_MAX: usize = 8_192;
 
@@ -54,7 +60,7 @@ impl Copies {
     pub(crate) async fn find(
         ctx: &PushContext,
         caller: &Caller,
-        topic: &TopicInfo,
+        (name, topic): (&TopicName, &TopicInfo),
         level: AckLevel,
         messages: Vec<(u64, &Message)>,
         chosen: &[Partition],
@@ -73,11 +79,15 @@ impl Copies {
         let keys = Vec::from_iter(tombstones.keys().cloned());
         // The search counts even if the messages are refunded.
         ctx.quotas.charge(caller, [0]);
-        // A lower level must not depend on a Raft group (I7).
+        let local = || ValueSearch::local(&ctx.peers, topic.id, topic.partitions);
         let search = if topic.effective_level(level) >= AckLevel::Ordered {
-            ValueSearch::confirmed(&ctx.peers, topic.id, deadline).await.map_err(LookupError::Failed)?
+            complete_search(ctx, caller, topic, deadline).await?
+        } else if ctx.topics.client().is_cut_off(name) {
+            local()
         } else {
-            ValueSearch::local(&ctx.peers, topic.id, topic.partitions)
+            // A lower level must not depend on a Raft group (I7).
+            let wait = QUORUM_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            complete_search(ctx, caller, topic, Instant::now() + wait).await.unwrap_or_else(|_| local())
         };
         let mut places = search.find(&keys, 0, deadline).await.map_err(LookupError::Failed)?;
         for (number, key) in keys.iter().enumerate() {
@@ -136,6 +146,27 @@ impl Copies {
     pub(crate) fn originals(&self) -> Vec<u64> {
         self.messages.iter().map(|(index, _)| index & !COPY_BIT).collect()
     }
+}
+
+/// Returns a search that reflects every message that has an ID, or that this datacenter has acknowledged without one.
+async fn complete_search<'a>(
+    ctx: &'a PushContext,
+    caller: &Caller,
+    topic: &TopicInfo,
+    deadline: Instant,
+) -> Result<ValueSearch<'a>, PushError> {
+    if !topic.fences_pushes {
+        let permit = &ctx.admission.try_acquire(Owner::new(caller, topic.id), AckLevel::Ordered, 1, 0, 0)?;
+        let buckets = BTreeSet::from_iter(
+            topic.partitions.partitions().map(|one| partition_id(ctx, topic, one).bucket()),
+        );
+        let barriers = Vec::from_iter(buckets.into_iter().map(|bucket| async move {
+            let coordinator = ctx.coordinators.for_bucket(bucket, deadline).await?;
+            await_barrier(&coordinator, lane_barrier(bucket, Lane::SMALL), permit, deadline).await
+        }));
+        try_join_all(barriers).await?;
+    }
+    Ok(ValueSearch::confirmed(&ctx.peers, topic.id, deadline).await.map_err(LookupError::Failed)?)
 }
 
 /// Recognizes the messages whose earlier attempts have IDs.

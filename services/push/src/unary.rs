@@ -170,8 +170,16 @@ async fn push_request(
             let (mut chosen, mut copies) = (chooser.of_messages((0..).zip(&messages))?, Copies::default());
             if tombstones::need_search(&topic, &messages) {
                 let indexed = Vec::from_iter((0..).zip(&messages));
-                copies =
-                    Box::pin(Copies::find(ctx, caller, &topic, level, indexed, &chosen, deadline)).await?;
+                copies = Box::pin(Copies::find(
+                    ctx,
+                    caller,
+                    (&target.name, &topic),
+                    level,
+                    indexed,
+                    &chosen,
+                    deadline,
+                ))
+                .await?;
                 copy_results.register(&copies.originals());
                 chosen.append(&mut copies.partitions);
             }

@@ -43,6 +43,16 @@ def test_retry_of_a_removed_message_is_a_duplicate(compacted):
     assert compacted.GetKey(key=b"lamp", consistent=True).message.message.payload == b"v2"
 
 
+def test_tombstone_erases_a_value_that_has_no_id_yet(nyc):
+    nyc.CreateTopic(options=COMPACT | {"partitions": 3, "default_ack_level": "ACK_LEVEL_LOCAL"})
+    keys = [b"%d" % number for number in range(12)]
+    for key in keys:
+        nyc.Push(messages=[{"binary_key": key, "partition": 0}])
+        nyc.Push(messages=[{"binary_key": key, "null_payload": True}])
+    nyc.push({"key": "last", "partition": 0})
+    assert not any(nyc.GetKey(key=key, partition=0, consistent=True).HasField("message") for key in keys)
+
+
 def test_retry_of_a_tombstone_erases_only_older_values(nyc):
     nyc.CreateTopic(options=COMPACT | {"partitions": 3})
     tombstone = {"key": "k", "null_payload": True, "partition": 1, "producer_id": b"p" * 16, "producer_sequence": 1}

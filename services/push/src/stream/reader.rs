@@ -447,8 +447,16 @@ impl<'a> Reader<'a> {
             }
             let (caller, accepted) = (self.access.caller(), self.next);
             let indexed = Vec::from_iter(valid(&submission.invalid, accepted, messages));
-            let found =
-                Copies::find(ctx, caller, topic, self.level, indexed, chosen, submission.deadline).await;
+            let found = Copies::find(
+                ctx,
+                caller,
+                (&submission.name, topic),
+                self.level,
+                indexed,
+                chosen,
+                submission.deadline,
+            )
+            .await;
             copies = found.map_err(|cause| PushError::StreamStopped { cause: Box::new(cause), accepted })?;
         }
         let chooser = Chooser::new(ctx, topic);
