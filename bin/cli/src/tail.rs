@@ -99,7 +99,11 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         })
     });
     let mut search = if is_single {
-        Reader::One(Box::new(client.search(&args.topic, filter, ids.remove(0), SearchOrder::OldestFirst)))
+        let mut search = client.search(&args.topic, filter, ids.remove(0), SearchOrder::OldestFirst);
+        if args.from.is_some_and(|from| matches!(from.at, StartAt::MessageId(_))) {
+            search.resume();
+        }
+        Reader::One(Box::new(search))
     } else {
         Reader::All(client.search_partitions(&args.topic, filter, ids, SearchOrder::OldestFirst))
     };

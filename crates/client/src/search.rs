@@ -267,6 +267,17 @@ impl TopicSearch {
 }
 
 impl Search {
+    /// States that the caller has read the earlier messages. Gaps in which it may have missed a tombstone are then reported as
+    /// expired from the start. Call it before [`Self::next`].
+    pub fn resume(&mut self) {
+        self.tombstones.on_read(
+            self.client.partition.unwrap_or_default().get(),
+            self.unread.start <= 1,
+            u64::MAX,
+            0,
+        );
+    }
+
     /// Returns the IDs that have not been examined. Another search can continue with them.
     pub fn remaining(&self) -> Range<u64> {
         match (self.buffer.front(), self.order) {
@@ -331,7 +342,7 @@ impl Search {
             )));
         }
         if is_forward {
-            // A search has seen no value before its first read, wherever that starts.
+            // Unless it resumes, a search has seen no value before its first read.
             let partition = self.client.partition.unwrap_or_default().get();
             self.tombstones.on_read(partition, true, response.compacted_below, 0);
             self.tombstones.report(partition, from, &mut response);

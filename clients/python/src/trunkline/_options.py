@@ -30,7 +30,7 @@ class TopicOptions(TypedDict, total=False):
     kafka_settings: The settings that were made through Kafka's protocol. Only the Kafka gateway reads them.
     cleanup_policy: "compact" keeps the newest message of each key forever, and "compact-and-delete" until it expires.
     tombstone_retention: The time for which a compacted topic keeps a tombstone. Defaults to 1 day.
-        It has no effect once partitions have been added, because compaction then keeps tombstones.
+        It also stays while another partition has a value of its key.
     compaction_lag_min: Messages below this age are not compacted. Defaults to 0.
     compaction_lag_max: A compaction starts when a message of this age replaces another.
         Defaults to 7 days more than the minimum lag.
