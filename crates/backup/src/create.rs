@@ -126,7 +126,7 @@ pub async fn create(
 
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
-    let (missing, skipped, omitted, prepared) = Default::default();
+    let (missing, skipped, omitted, prepared, restoring) = Default::default();
     let mut run = Run {
         cluster,
         location,
@@ -137,6 +137,7 @@ pub async fn create(
         missing,
         skipped,
         omitted,
+        restoring,
         prepared,
     };
     let (saved, expired) = run.save_all().await?;
@@ -146,7 +147,7 @@ pub async fn create(
     missing.sort_by(|a, b| a.topic.cmp(&b.topic));
     skipped.retain(|name| topics.binary_search_by(|entry| entry.name.cmp(name)).is_err());
     skipped.retain(|name| missing.iter().all(|gap| gap.topic != *name));
-    let contents = Contents { policy, topics };
+    let contents = Contents { policy, topics, restoring: Vec::from_iter(run.restoring.take()) };
     let object = run.put("contents", contents.encode_to_vec().into()).await?;
     // An upgrade may have been finalized during the copy. A node can use a version before the one that responds here knows
     // that it is active, so the required version counts.
@@ -276,6 +277,8 @@ struct Run<'a, C> {
     skipped: RefCell<BTreeSet<String>>,
     /// The IDs of the topics of which the current pass cannot save a partition. It then saves none.
     omitted: RefCell<BTreeSet<u64>>,
+    /// See [`Contents::restoring`].
+    restoring: RefCell<BTreeSet<u64>>,
     /// Set once [`Location::prepare`] has succeeded.
     prepared: OnceCell<()>,
 }
@@ -359,6 +362,7 @@ impl<C: Cluster> Run<'_, C> {
         for topic in self.cluster.list_topics().await? {
             let is_own = topic.name == BACKUP_STATUS_TOPIC || topic.name.starts_with(PROBE_TOPIC_PREFIX);
             if topic.is_restoring() {
+                self.restoring.borrow_mut().extend(topic.restore().map(|restore| restore.restore_id));
                 self.skipped.borrow_mut().insert(topic.name);
             } else if !is_own && seen.insert(topic.topic_id) {
                 drafts.extend(

@@ -52,6 +52,9 @@ pub(crate) struct Contents {
     /// Sorted by name.
     #[prost(message, repeated, tag = "2")]
     pub(crate) topics: Vec<TopicEntry>,
+    /// The `restore_id` of each topic that is omitted because its restore was incomplete. Only a prune needs them.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub(crate) restoring: Vec<u64>,
 }
 
 /// The summary of one topic in [`Contents`]. The IDs and the index are those of partition 0.

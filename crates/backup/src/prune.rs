@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::format::{TopicEntry, TopicIndex};
 use crate::location::Location;
 use crate::manifest::{Manifest, Root};
+use crate::restore::restore_id;
 use crate::transfer::CONCURRENT_TOPICS;
 
 /// The options of [`prune`].
@@ -39,6 +40,7 @@ pub struct PruneReport {
 
 /// Removes old backups, and deletes the data objects that no remaining backup refers to.
 ///
+/// Keeps the source of each restore that was incomplete during the newest backup, because that backup lacks its topic.
 /// A concurrent backup fails with [`Error::Conflict`] if this call removes a backup first.
 ///
 /// # Errors
@@ -51,6 +53,7 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
     let latest = Manifest::latest(location).await?.ok_or(Error::NoBackup)?;
     let keep = options.keep.max(1);
     let (mut retained, mut removed, mut complete) = (Vec::new(), Vec::new(), 0);
+    let sources = restore_sources(location, &latest.retained).await?;
     for (newer, &number) in latest.retained.iter().rev().enumerate() {
         let mut is_kept = false;
         // A manifest is read only if it matters, so that a damaged old backup can be removed.
@@ -61,7 +64,7 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
                 || options.keep_since.is_some_and(|since| backup.started >= since);
             complete += usize::from(backup.missing.is_empty());
         }
-        if is_kept { retained.push(number) } else { removed.push(number) }
+        if is_kept || sources.contains(&number) { retained.push(number) } else { removed.push(number) }
     }
     retained.reverse();
     removed.reverse();
@@ -82,6 +85,29 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
         location.delete(unused).await?;
     }
     Ok(PruneReport { retained, removed, objects, bytes })
+}
+
+/// Returns, for each restore that the last of `backups` has found incomplete, the newest backup that can complete it.
+async fn restore_sources(location: &Location, backups: &[u64]) -> Result<Vec<u64>, Error> {
+    let contents =
+        |number: u64| async move { Root::read(location, number).await?.read_contents(location).await };
+    let Some(&newest) = backups.last() else { return Ok(Vec::new()) };
+    let (mut wanted, mut sources) = (BTreeSet::from_iter(contents(newest).await?.restoring), Vec::new());
+    for &number in backups.iter().rev() {
+        if wanted.is_empty() {
+            break;
+        }
+        let topics = match contents(number).await {
+            Err(Error::Damaged(_)) => continue,
+            other => other?.topics,
+        };
+        for entry in &topics {
+            if wanted.remove(&restore_id(entry)) {
+                sources.push(number);
+            }
+        }
+    }
+    Ok(sources)
 }
 
 /// Returns the names of all data objects of `backups`.

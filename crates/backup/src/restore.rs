@@ -309,7 +309,7 @@ async fn absent_dead_letter_topics(
 
 /// Returns a hash of the topic's indexes, which cover all its content. For one partition, it is the start of that index's
 /// hash.
-fn restore_id(entry: &TopicEntry) -> u64 {
+pub(crate) fn restore_id(entry: &TopicEntry) -> u64 {
     let ids = entry.partitions().map(|(_, partition)| {
         let start = partition.index.hash().and_then(|hash| hash.get(..16));
         start.and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or(0)

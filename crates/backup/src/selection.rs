@@ -32,7 +32,7 @@ impl Selection {
             _ => number,
         };
         let root = Root::find(location, number).await?;
-        let Contents { policy, topics } = root.read_contents(location).await?;
+        let Contents { policy, topics, .. } = root.read_contents(location).await?;
         let is_selected = |name: &str| topic.is_none_or(|selected| selected == name);
         let (mut topics, others): (Vec<_>, Vec<_>) =
             topics.into_iter().partition(|entry| is_selected(&entry.name));

@@ -299,3 +299,20 @@ async fn repeated_import_compares_the_messages() {
     let edited = String::from_utf8(output).unwrap().replace("key-3", "other");
     assert!(matches!(import(&target, "copy", edited.as_bytes(), QUIET).await, Err(Error::TopicChanged(_))));
 }
+
+#[tokio::test]
+async fn prune_keeps_the_source_of_a_restore_until_its_topic_is_saved() {
+    let (cluster, _, location) = backed_up().await;
+    delete(&cluster, "orders");
+    cluster.before_calls(
+        |_, method| if method == "restore" { Err(Status::aborted("interrupted")) } else { Ok(()) },
+    );
+    restore(&cluster, &location, &only("orders"), QUIET).await.unwrap_err();
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [1, 2]);
+
+    cluster.before_calls(|_, _| Ok(()));
+    restore(&cluster, &location, &only("orders"), QUIET).await.unwrap();
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [3]);
+}
