@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
-const VERSION: u8 = 11;
+const VERSION: u8 = 12;
 
 /// The error returned when a position group's Raft entry, result or snapshot is malformed or has an unknown format
 /// version.

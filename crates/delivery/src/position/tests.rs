@@ -318,21 +318,21 @@ fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
         (
             create("c", At::MessageId(5), 5),
-            "0b0085801c066f72646572730163040a02180500000105000000000000000000000708",
+            "0c0085801c066f72646572730163040a02180500000105000000000000000000000708",
         ),
-        (Entry::Commits(vec![delayed.clone()]), "0b0b0185801c01630900010100010506010602010103020000000000"),
-        (Entry::Commit(delayed), "0b0285801c01630900010100010506010602010103020000000000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "0b0785801c01630903"),
+        (Entry::Commits(vec![delayed.clone()]), "0c0b0185801c01630900010100010506010602010103020000000000"),
+        (Entry::Commit(delayed), "0c0285801c01630900010100010506010602010103020000000000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "0c0785801c01630903"),
         (
             acquire(3, 1),
-            "0b0185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "0c0185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (administration::seek(9, 3, 77, 300), "0b0385801c016309034d0100ac02ac02"),
+        (administration::seek(9, 3, 77, 300), "0c0385801c016309034d0100ac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "0b0485801c016309040a020a000000040a02120000000063",
+            "0c0485801c016309040a020a000000040a02120000000063",
         ),
-        (administration::delete(9), "0b0585801c016309"),
+        (administration::delete(9), "0c0585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -340,7 +340,7 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "0b0185801c066f7264657273016309040a020a00000000",
+            "0c0185801c066f7264657273016309040a020a00000000",
             "0105000000000000000000000000",
             "0110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000",
@@ -355,7 +355,7 @@ fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[11, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[12, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
