@@ -8,7 +8,7 @@
 //!
 //! - **It stops reading** ([`Session::stop`]). The handlers that have started finish, because a producer with `acks=0` does
 //!   not wait for them.
-//! - **All handlers are cancelled together,** when the credential ends or the client must move. Cancelling only one write
+//! - **All handlers are cancelled together,** when the credential is revoked or the client must move. Cancelling only one write
 //!   would let the next one overtake it.
 
 use std::io::{self, IoSlice};
@@ -26,7 +26,7 @@ use trunkline_api::{Status, status};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse};
 use trunkline_rpc::{ConnectionState, Reservation};
 use trunkline_transport::Socket;
-use trunkline_transport::admission::{Connection, InFlight};
+use trunkline_transport::admission::{Connection, Credential, InFlight};
 use trunkline_types::limits::DEADLINE_MAX;
 
 use self::reader::Reader;
@@ -120,7 +120,8 @@ pub(crate) async fn serve(
         must_flush: watch::Sender::new(false),
         throttled_until: Mutex::new(Instant::now()),
     });
-    let (input, output) = tokio::io::split(socket);
+    let (expire, expired) = oneshot::channel();
+    let (input, mut output) = tokio::io::split(socket);
     let mut reader = Reader::new(session.clone(), sasl, input);
     let stages = async {
         let (started, pending) = mpsc::channel(UNSTARTED_MAX);
@@ -132,9 +133,26 @@ pub(crate) async fn serve(
                 reason = reader.run(started) => session.stop(&reason),
             }
         };
-        join3(reading, run_handlers(pending, finished), write_replies(&session, replies, output)).await;
+        let writing = async {
+            tokio::select! {
+                biased;
+                _ = expired => {}
+                () = write_replies(&session, replies, &mut output) => return,
+            }
+            let _ = timeout(GRACE, output.shutdown()).await;
+        };
+        join3(reading, run_handlers(pending, finished), writing).await;
         // Closing a socket with unread data resets the connection, and the client could lose the last responses.
         let _ = timeout(GRACE, reader.discard_input()).await;
+    };
+    let revoked = async {
+        session.stop(&sasl::ended(credentials.clone()).await);
+        let time_left = credentials.borrow().as_ref().and_then(Credential::expires_in);
+        if time_left == Some(Duration::ZERO) {
+            // The writes that were read in time keep waiting for their quota. With a flush, short-lived tokens would evade it.
+            let _ = expire.send(());
+            std::future::pending::<()>().await;
+        }
     };
     let close = async {
         let _ = closing.await;
@@ -145,7 +163,7 @@ pub(crate) async fn serve(
     };
     tokio::select! {
         biased;
-        reason = sasl::ended(credentials) => session.stop(&reason),
+        () = revoked => {}
         () = session.client_must_move() => {}
         () = close => {}
         () = stages => {}

@@ -181,7 +181,9 @@ mod slow {
         sign_in(&mut renewed, "PLAIN", &token).await;
         sign_in(&mut renewed, "PLAIN", &secured.token("alice", HOUR)).await;
         assert_eq!(sign_in(&mut expiring, "PLAIN", &token).await.error_code, ErrorCode::NONE);
+        expiring.send(&ProduceRequest { acks: 0, ..produce("a", 5_000, 0) }).await.unwrap();
         timeout(Duration::from_secs(20), seconds_until_closed(&mut expiring)).await.unwrap();
-        renewed.call(&produce("a", 600, 0)).await.unwrap();
+        renewed.call(&produce("a", 4_000, 0)).await.unwrap();
+        assert_eq!(secured.server.finished.load(Ordering::Relaxed), 2, "the write outlasts its token");
     }
 }
