@@ -113,6 +113,7 @@ impl Client {
         let request = FindIdsRequest { queries: (0..options.partition_count().get()).map(query).collect() };
         let ends = self.find_ids(&request).await?;
         let mut state = State::new(&ends);
+        state.set_options(&options);
         state.reserve(&described.partitions);
         let shared = Arc::new(Shared { state: RwLock::new(state), outcome: watch::Sender::new(None) });
         let follower = Follower::new(self.clone(), topic.to_owned(), found.topic_id, shared.clone());

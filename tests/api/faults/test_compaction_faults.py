@@ -4,10 +4,12 @@ import json
 import os
 import shutil
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
+import trunkline
 from client import MIB, TIMEOUT, ApiError, ids, outcome, payloads, seconds, stays, wait_until
+from clients.drivers import Rust
 from kafka_api.wire import TIMEOUT_MS, Record, batch, connect
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
@@ -219,6 +221,19 @@ def test_size_limit_and_trim_wait_for_the_older_value_in_another_partition(dev, 
     client.TrimPartition(partition=0)
     wait_until(lambda: ids(client.Read(partition=1, max_messages=1).messages) > [3], 2 * TIMEOUT)
     assert value(client, b"moved") is None
+
+
+def test_value_beyond_the_retention_age_is_not_current_while_it_waits_to_expire(dev):
+    client = dev.client()
+    client.CreateTopic(options={"cleanup_policy": "CLEANUP_POLICY_COMPACT_AND_DELETE", "retention_age": seconds(2), "partitions": 2})
+    # Nothing expires that a datacenter lacks.
+    dev.cli("cut", "sea")
+    client.push(put("k", b"old") | {"partition": 0})
+    wait_until(lambda: value(client, b"k") is None)
+    with trunkline.connect(client.address) as package, package.table("t") as table, closing(Rust("t", dev.cli_env())) as rust:
+        table.wait_caught_up(TIMEOUT)
+        assert not table and not rust.run("table", {})
+    assert payloads(client.Read(partition=0).messages) == [b"old"]
 
 
 def test_backups_and_exports_keep_gaps_and_deletions(dev, tmp_path):

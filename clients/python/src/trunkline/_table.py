@@ -27,6 +27,8 @@ OnChange = Callable[[bytes, bytes | None], object]
 ROUND_TIME = 1.0
 # A sweep visits every key, so the next one waits for this many seconds per key.
 SWEEP_PAUSE_PER_KEY = 1e-5
+# The server's default, in seconds.
+RETENTION_AGE_DEFAULT = 100 * 24 * 3_600
 # Marks the copy of a tombstone, which hides no value in another partition.
 COPY_ATTRIBUTE = "trunkline-tombstone-copy"
 
@@ -74,6 +76,26 @@ class Contents:
         self._on_change = on_change
         # The time from which a sweep can find something to remove, in seconds since the Unix epoch.
         self._sweep_at = math.inf
+        # The retention age in seconds, and the last restored ID by partition. Those messages age from their restore on.
+        self._age_limit: tuple[float, dict[int, int]] = math.inf, {}
+
+    def set_options(self, options: Any) -> None:
+        """Applies the retention age, because a value could outlast the deletion of its key in another partition."""
+        age = options.retention_age.ToMilliseconds() / 1000 or RETENTION_AGE_DEFAULT
+        restored = dict(enumerate(ids.last_id for ids in (options.restore, *options.restored_partitions)))
+        limit = age if options.partitions > 1 and not options.retain_forever else math.inf, restored
+        if limit != self._age_limit:
+            self._age_limit, self._sweep_at = limit, 0
+
+    def _expire(self, version: Version, now: float) -> Version:
+        """Removes a value that is past its TTL or the retention age, or schedules the sweep that will."""
+        (age, restored), end = self._age_limit, version.expires
+        if version.id > restored.get(version.partition, 0):
+            end = min(end, version.push_ms / 1000 + age)
+        if version.value is None or end <= now:
+            return version._replace(value=None)
+        self._sweep_at = min(self._sweep_at, end)
+        return version
 
     def is_caught_up(self) -> bool:
         return bool(self.partitions) and all(one.next >= one.goal for one in self.partitions)
@@ -118,14 +140,11 @@ class Contents:
 
         def update(version: Version, versions: list[Version]) -> Version | None:
             progress = self.partitions[version.partition]
-            if version.value is not None and version.expires <= now:
-                version = version._replace(value=None)
+            version = self._expire(version, now)
             is_removed = version.value is None and version.id < progress.tombstones_removed_below
             is_removed = is_removed and not any(one.value is not None and one[:2] < version[:2] for one in versions)
             if is_removed or version.id < progress.earliest:
                 return None
-            if version.value is not None:
-                self._sweep_at = min(self._sweep_at, version.expires)
             return version
 
         # A load can still find the value that a tombstone hides.
@@ -135,12 +154,10 @@ class Contents:
 
     def _put(self, key: bytes, partition: int, received: Any, now: float) -> None:
         expires = received.expire_time.ToMilliseconds() / 1000 if received.HasField("expire_time") else math.inf
-        value = None if received.message.null_payload or expires <= now else received.message.payload
-        if value is not None:
-            self._sweep_at = min(self._sweep_at, expires)
+        value = None if received.message.null_payload else received.message.payload
         is_copy = received.message.null_payload and COPY_ATTRIBUTE in received.message.attributes
         push_ms = 0 if is_copy else received.push_time.ToMilliseconds()
-        new = Version(push_ms, partition, received.message_id, value, expires)
+        new = self._expire(Version(push_ms, partition, received.message_id, value, expires), now)
         self._set(key, [*(one for one in self._versions.get(key, ()) if one.partition != partition), new])
 
     def _edit_all(self, update: Callable[[Version, list[Version]], Version | None]) -> None:
@@ -244,6 +261,7 @@ class _Table(Mapping[bytes, bytes]):
         if found.topic.topic_id != self._topic_id:
             raise TrunklineError(grpc.StatusCode.NOT_FOUND, f"topic {self._topic} has been deleted and created again")
         with self._lock:
+            contents.set_options(found.topic.options)
             for partition, earliest in enumerate([found.earliest, *(one.earliest for one in found.partitions[1:])]):
                 contents.set_earliest(partition, earliest)
             if time.monotonic() >= self._sweep_at and not self._is_closed:

@@ -70,6 +70,9 @@ impl Follower {
             let retained = retained_ids(&found);
             {
                 let mut state = self.shared.write();
+                if let Some(options) = found.topic.as_ref().and_then(|topic| topic.options.as_ref()) {
+                    state.set_options(options);
+                }
                 retained.iter().for_each(|(partition, ids)| state.set_earliest(*partition, ids.start));
                 if Instant::now() >= sweep_at {
                     state.sweep(self.client.inner.process.wall_clock_ms());

@@ -11,7 +11,7 @@ use tokio::sync::broadcast;
 use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::convert::timestamp::to_ms;
 use trunkline_api::tombstones::COPY_ATTRIBUTE;
-use trunkline_api::v1::{PartitionInfo, ReadResponse, ReceivedMessage};
+use trunkline_api::v1::{PartitionInfo, ReadResponse, ReceivedMessage, TopicOptions};
 use trunkline_types::Partition;
 
 /// The number of changes by which a receiver can be behind. It exceeds the messages of one response.
@@ -115,7 +115,25 @@ impl Progress {
     }
 }
 
+/// The retention age of a topic with several partitions. They expire at slightly different times, so an older value could outlast
+/// the message that has deleted its key.
+#[derive(Clone, Default, PartialEq)]
+struct AgeLimit {
+    age_ms: Option<u64>,
+    /// The last restored ID of each partition. The age of those messages counts from their restore.
+    restored: Vec<u64>,
+}
+
+impl AgeLimit {
+    /// Returns when a value reaches this age or the end of its TTL.
+    fn end_ms(&self, version: &Version) -> u64 {
+        let age_ms = self.age_ms.filter(|_| self.restored.get(version.partition.index()) < Some(&version.id));
+        version.expire_ms.min(version.push_ms.saturating_add(age_ms.unwrap_or(u64::MAX)))
+    }
+}
+
 pub(super) struct State {
+    age_limit: AgeLimit,
     /// The version that counts for each key: that with the latest push time, and then the highest partition.
     ///
     /// The set stores the hashes, so it grows without reading the keys. Its hash is random, because publishers choose them.
@@ -142,6 +160,7 @@ impl State {
     /// `ends` has the ID after the last message of each partition.
     pub(super) fn new(ends: &[u64]) -> Self {
         Self {
+            age_limit: AgeLimit::default(),
             current: IndexSet::new(),
             shadowed: BTreeMap::new(),
             len: 0,
@@ -199,6 +218,16 @@ impl State {
 
     pub(super) fn is_caught_up(&self) -> bool {
         self.partitions.iter().all(Progress::is_loaded)
+    }
+
+    /// Applies the topic's current retention age.
+    pub(super) fn set_options(&mut self, options: &TopicOptions) {
+        let age = options.expiry_age().filter(|_| options.partitions > 1);
+        let restored = options.restored_ranges().iter().map(|ids| ids.last_id).collect();
+        let limit = AgeLimit { age_ms: age.and_then(|age| u64::try_from(age.as_millis()).ok()), restored };
+        if limit != self.age_limit {
+            (self.age_limit, self.sweep_ms) = (limit, 0);
+        }
     }
 
     /// Records the lowest ID of `partition` that has not expired. Adds the partition if it is new.
@@ -272,20 +301,17 @@ impl State {
         let expire_ms = received.expire_time.as_ref().and_then(to_ms).unwrap_or(u64::MAX);
         let version = |offset: usize, key: &[u8], value: Option<&[u8]>, is_copy: bool| Version {
             // A slice would keep the whole response in memory.
-            content: Content::new(key, value.filter(|_| now_ms < expire_ms)),
+            content: Content::new(key, value),
             partition,
             id: received.message_ids.get(offset).copied().unwrap_or(received.message_id + offset as u64),
             push_ms: if is_copy { 0 } else { received.push_times_ms.get(offset).copied().unwrap_or(push_ms) },
             expire_ms,
         };
-        if now_ms < expire_ms {
-            self.sweep_ms = self.sweep_ms.min(expire_ms);
-        }
         if let Some(message) = &received.message {
             if let Some(key) = message.key_bytes() {
                 let is_copy = message.null_payload && message.attributes.contains_key(COPY_ATTRIBUTE);
                 let value = (!message.null_payload).then_some(&message.payload[..]);
-                self.put(key, version(0, key, value, is_copy));
+                self.put(key, version(0, key, value, is_copy), now_ms);
             }
             return Ok(());
         }
@@ -293,13 +319,17 @@ impl State {
         for (offset, record) in records.iter().enumerate() {
             if let Some(key) = record.key {
                 let is_copy = record.value.is_none() && record.attribute(COPY_ATTRIBUTE).is_some();
-                self.put(key, version(offset, key, record.value, is_copy));
+                self.put(key, version(offset, key, record.value, is_copy), now_ms);
             }
         }
         Ok(())
     }
 
-    fn put(&mut self, key: &[u8], new: Version) {
+    fn put(&mut self, key: &[u8], mut new: Version, now_ms: u64) {
+        match self.age_limit.end_ms(&new) {
+            end_ms if now_ms < end_ms => self.sweep_ms = self.sweep_ms.min(end_ms),
+            _ => new.content = Content::new(key, None),
+        }
         if let Some(reload) = &mut self.partitions[new.partition.index()].reload
             && new.id < reload.below
         {
@@ -374,10 +404,11 @@ impl State {
         if now_ms < self.sweep_ms || !self.is_caught_up() {
             return;
         }
-        let is_past_ttl = |version: &Version| version.content.has_value && version.expire_ms <= now_ms;
-        for key in self.keys_with(is_past_ttl) {
+        let limit = self.age_limit.clone();
+        let has_ended = |version: &Version| version.content.has_value && limit.end_ms(version) <= now_ms;
+        for key in self.keys_with(has_ended) {
             self.edit(&key, |versions| {
-                for version in versions.iter_mut().filter(|version| is_past_ttl(version)) {
+                for version in versions.iter_mut().filter(|version| has_ended(version)) {
                     version.content = Content::new(&key, None);
                 }
             });
@@ -394,7 +425,7 @@ impl State {
                     && !hidden.contains(version.content.key()))
         });
         let values = self.versions().filter(|version| version.content.has_value);
-        let next_expiry_ms = values.map(|version| version.expire_ms).min();
+        let next_expiry_ms = values.map(|version| limit.end_ms(version)).min();
         self.sweep_ms = next_expiry_ms.unwrap_or(u64::MAX);
     }
 }
