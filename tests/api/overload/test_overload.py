@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import os
+import re
 from time import monotonic as now
 
 import pytest
@@ -101,10 +102,10 @@ def test_returning_datacenter_catches_up_without_rejected_pushes(tmp_path):
         await load.run(rate, OUTAGE_SECONDS)
         await asyncio.to_thread(cluster.cli, "heal", "sea")
         healed_at, pushes = now(), []
-        while not pushes or "is catching up" in (await asyncio.to_thread(cluster.cli, "status", check=False)).stdout:
+        while not pushes or re.search("is catching up|s behind", (await asyncio.to_thread(cluster.cli, "status", check=False)).stdout):
             pushes += (await load.run(rate, 10)).pushes
             assert now() < healed_at + OUTAGE_SECONDS + 60, "the catch-up is slower than the outage"
-        print(f"caught up after {now() - healed_at:.0f} s")
+        print(f"caught up after {now() - healed_at:.0f} s; {pushes.count(float('inf'))} of {len(pushes)} pushes failed or were late")
         assert sum(latency <= 0.5 for latency in pushes) >= 0.99 * len(pushes)
 
     with Dev(tmp_path) as cluster, limit_cpu(cluster.launch("real"), CORES):
