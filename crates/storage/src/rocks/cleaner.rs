@@ -477,7 +477,12 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(costs() - before < 50, "{} iterators and writes", costs() - before);
-        let rows = store.scan(RECORDS, key(0), key(10_000), ScanLimit::rows(usize::MAX)).await.unwrap();
-        assert!(rows.into_iter().map(|(key, _)| key).eq((2_001..10_000).step_by(2).map(key)));
+        // The cleaner counts a page as dead before it writes the page's deletions.
+        let rows =
+            async || store.scan(RECORDS, key(0), key(10_000), ScanLimit::rows(usize::MAX)).await.unwrap();
+        while rows().await.len() > 4_000 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(rows().await.into_iter().map(|(key, _)| key).eq((2_001..10_000).step_by(2).map(key)));
     }
 }
