@@ -14,9 +14,9 @@ pub(crate) fn starting_routes(registry: &mut Registry) -> Routes {
     Routes::starting(Router::new())
         .with_http_api(trunkline_http::Gateway::new(registry))
         .with_public_document(trunkline_http::DOCUMENT_PATH, || trunkline_http::document().into())
-        .with_reflection(trunkline_pubsub::DESCRIPTORS)
+        .with_reflection(trunkline_google_gateway::DESCRIPTORS)
         // It must be the last API, because it also responds to unknown URLs.
-        .with_http_api(trunkline_pubsub::Rest)
+        .with_http_api(trunkline_google_gateway::Rest)
 }
 
 /// Adds the methods of the gateways to the `service` of a node.
@@ -28,8 +28,8 @@ pub(crate) fn add_methods(
 ) -> Service {
     let (public, process) = (service.public.clone(), ctx.process.clone());
     let methods = match ctx.identity.role {
-        Role::Push => trunkline_pubsub::push_methods(&options.pubsub, public, process, registry),
-        Role::Pop => trunkline_pubsub::pop_methods(&options.pubsub, public, process, registry),
+        Role::Push => trunkline_google_gateway::push_methods(&options.pubsub, public, process, registry),
+        Role::Pop => trunkline_google_gateway::pop_methods(&options.pubsub, public, process, registry),
         _ => return service,
     };
     Service { public: service.public.merge(methods), ..service }

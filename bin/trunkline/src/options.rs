@@ -37,7 +37,7 @@ pub struct Options {
     /// The `[clients]` section.
     pub clients: Clients,
     /// The `[pubsub]` section.
-    pub pubsub: trunkline_pubsub::Options,
+    pub pubsub: trunkline_google_gateway::Options,
     /// The `[kafka]` section.
     pub kafka: trunkline_kafka::Options,
 }

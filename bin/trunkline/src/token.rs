@@ -91,7 +91,7 @@ impl Token {
                     let address = &endpoints.iter().next().expect("a list of endpoints is not empty").address;
                     let file = directory.create_key_file(
                         &subject,
-                        trunkline_pubsub::DEFAULT_PROJECT,
+                        trunkline_google_gateway::DEFAULT_PROJECT,
                         address,
                         ttl,
                     )?;

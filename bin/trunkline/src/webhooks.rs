@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use trunkline_auth::WebhookKeys;
+use trunkline_google_gateway::PushFramer;
 use trunkline_ports::webhooks::WebhookPorts;
-use trunkline_pubsub::PushFramer;
 use trunkline_rpc::Process;
 use trunkline_tls::ClientTls;
 use trunkline_transport::{Routes, TcpWebhooks};

@@ -87,7 +87,7 @@ pub struct Config {
     /// Limits of the client listener, for the roles push and pop. Kafka's listener has separate limits of the same size.
     pub clients: Clients,
     /// The Google Cloud Pub/Sub API on the client listener, for the roles push and pop.
-    pub pubsub: trunkline_pubsub::Options,
+    pub pubsub: trunkline_google_gateway::Options,
     /// Kafka's protocol, which `listen.kafka` turns on.
     pub kafka: trunkline_kafka::Options,
 }
