@@ -30,14 +30,14 @@ use trunkline_types::access::Permission;
 use self::offsets::OffsetCopier;
 use self::restore::Restorer;
 use self::save::Saver;
-use crate::calls::access::AccessControl;
-use crate::calls::access::owners::holder_names;
-use crate::calls::validate;
 use crate::error::PopError;
-use crate::positions::PositionClient;
-use crate::positions::offsets::OffsetClient;
-use crate::routing::DispatchRouter;
-use crate::stores::StoreClient;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::access::owners::holder_names;
+use crate::shared::calls::validate;
+use crate::shared::positions::PositionClient;
+use crate::shared::positions::offsets::OffsetClient;
+use crate::shared::stores::StoreClient;
+use crate::subscriptions::routing::DispatchRouter;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {

@@ -6,6 +6,7 @@
 //! - `topics` resolves the topics of offsets.
 //! - `requests` validates the calls of members.
 
+pub(crate) mod coordinators;
 mod listing;
 mod offsets;
 mod requests;
@@ -30,11 +31,11 @@ use trunkline_types::limits::COORDINATED_BYTES_MAX;
 
 use self::listing::ListingHandler;
 use self::offsets::OffsetHandler;
-use crate::calls::access::AccessControl;
-use crate::calls::validate::{self, deadline};
-use crate::coordinators::Coordinators;
+use crate::consumer_groups::coordinators::Coordinators;
 use crate::error::PopError;
-use crate::positions::offsets::OffsetClient;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::validate::{self, deadline};
+use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::SubscriptionHandler;
 
 /// Maximum number of topics that an audit record names.

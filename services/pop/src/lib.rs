@@ -36,26 +36,16 @@
 //! | `positions` | The client of the position groups. |
 
 mod backup;
-mod calls;
 mod consumer_groups;
-mod consuming;
-mod coordinators;
-mod dead_letters;
-mod delayed;
 mod error;
 mod log;
 mod metrics;
 mod options;
-mod positions;
-mod reading;
-mod routing;
 mod service;
-mod stores;
+mod shared;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
-mod webhooks;
-mod worker;
 
 use std::sync::Arc;
 
@@ -80,32 +70,32 @@ pub use error::StartError;
 pub use options::Options;
 
 use backup::BackupServer;
-use calls::access::AccessControl;
-use calls::pacing::Pacer;
 use consumer_groups::ConsumerGroupServer;
-use consuming::DeliveryHandler;
-use consuming::stream::ConsumeHandler;
-use dead_letters::{DeadLetterPublisher, RedriveHandler};
-use delayed::DelayedHandler;
 use log::LogServer;
+use log::delayed::DelayedHandler;
+use log::reading::ReadHandler;
+use log::reading::fetching::FetchHandler;
+use log::reading::starts::StartResolver;
 use metrics::Metrics;
-use positions::PositionClient;
-use positions::offsets::OffsetClient;
-use reading::ReadHandler;
-use reading::fetching::FetchHandler;
-use reading::starts::StartResolver;
-use routing::DispatchRouter;
-use routing::orphan_scan::OrphanScanner;
 use service::{PeerServer, PopServer};
-use stores::StoreClient;
-use stores::memory::MemoryBudget;
+use shared::calls::access::AccessControl;
+use shared::calls::pacing::Pacer;
+use shared::positions::PositionClient;
+use shared::positions::offsets::OffsetClient;
+use shared::stores::StoreClient;
+use shared::stores::memory::MemoryBudget;
 use subscriptions::SubscriptionHandler;
 use subscriptions::administration::SubscriptionAdmin;
+use subscriptions::consuming::DeliveryHandler;
+use subscriptions::consuming::stream::ConsumeHandler;
+use subscriptions::dead_letters::{DeadLetterPublisher, RedriveHandler};
 use subscriptions::lag_scan::{LagScanner, LagScans};
-use webhooks::Webhooks;
-use worker::context::WorkerContext;
-use worker::registry::WorkerRegistry;
-use worker::subscription_metrics::SubscriptionMetrics;
+use subscriptions::routing::DispatchRouter;
+use subscriptions::routing::orphan_scan::OrphanScanner;
+use subscriptions::webhooks::Webhooks;
+use subscriptions::worker::context::WorkerContext;
+use subscriptions::worker::registry::WorkerRegistry;
+use subscriptions::worker::subscription_metrics::SubscriptionMetrics;
 
 /// Maximum number of topics whose ID is cached.
 const TOPICS_CACHED_MAX: usize = 131_072;
@@ -219,7 +209,7 @@ fn worker_context(
 ) -> WorkerContext {
     let ctx = peers.ctx();
     let workers = WorkerRegistry::new(options.subscriptions_max, metrics.dispatched.clone());
-    let (topic_changes, subscription_changes) = worker::invalidation::watch(ctx, &workers);
+    let (topic_changes, subscription_changes) = subscriptions::worker::invalidation::watch(ctx, &workers);
     let topic_client = TopicClient::new(peers.clone(), topic_changes);
     let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);

@@ -1,7 +1,9 @@
 //! `LogService`: reads many partitions in one call, in the form in which they are stored.
 
 mod batches;
+pub(crate) mod delayed;
 mod ids;
+pub(crate) mod reading;
 mod targets;
 
 use std::collections::BTreeMap;
@@ -25,12 +27,12 @@ use trunkline_types::{Role, TopicName};
 use trunkline_wire::internal::ExchangeGatewaysRequest;
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 
-use crate::calls::access::AccessControl;
-use crate::calls::pacing::{Pacer, Poller};
-use crate::calls::validate;
 use crate::error::{AccessError, PopError, invalid};
-use crate::reading::ReadHandler;
-use crate::stores::StoreClient;
+use crate::log::reading::ReadHandler;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::pacing::{Pacer, Poller};
+use crate::shared::calls::validate;
+use crate::shared::stores::StoreClient;
 use batches::BatchReader;
 use ids::IdFinder;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
 
 use crate::error::StartError;
-use crate::webhooks::destinations::Destinations;
+use crate::subscriptions::webhooks::destinations::Destinations;
 
 /// The settings of a pop server, from the `pop` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,29 +29,29 @@ use trunkline_wire::internal::{
     forward_ack_response, forward_pop_response,
 };
 
-use crate::calls::access::{AccessControl, delivered_bytes, received_amount};
-use crate::calls::decoded::{AckCall, AckOp, PopCall};
-use crate::calls::pacing::{Pacer, Poller};
-use crate::calls::validate;
-use crate::consuming::spans::record_reads;
-use crate::consuming::stream::ConsumeHandler;
-use crate::consuming::{DeliveryHandler, Subscriber};
-use crate::dead_letters::RedriveHandler;
-use crate::delayed::{DelayedHandler, audit_target};
 use crate::error::{AccessError, PopError};
+use crate::log::delayed::{DelayedHandler, audit_target};
+use crate::log::reading::ReadHandler;
+use crate::log::reading::fetching::FetchHandler;
 use crate::metrics::Metrics;
-use crate::positions::SubscriptionKey;
-use crate::positions::change::SubscriptionChange;
-use crate::reading::ReadHandler;
-use crate::reading::fetching::FetchHandler;
-use crate::routing::DispatchRouter;
-use crate::routing::forwarding;
+use crate::shared::calls::access::{AccessControl, delivered_bytes, received_amount};
+use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::shared::calls::pacing::{Pacer, Poller};
+use crate::shared::calls::validate;
+use crate::shared::positions::SubscriptionKey;
+use crate::shared::positions::change::SubscriptionChange;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::subscriptions::consuming::spans::record_reads;
+use crate::subscriptions::consuming::stream::ConsumeHandler;
+use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
+use crate::subscriptions::dead_letters::RedriveHandler;
 use crate::subscriptions::lag_scan::HistoryQuery;
 use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::requested_options::RequestedOptions;
+use crate::subscriptions::routing::DispatchRouter;
+use crate::subscriptions::routing::forwarding;
+use crate::subscriptions::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
-use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 
 /// Serves the calls of clients.
 pub(crate) struct PopServer {

@@ -2,10 +2,15 @@
 
 pub(crate) mod administration;
 pub(crate) mod backlog;
+pub(crate) mod consuming;
+pub(crate) mod dead_letters;
 pub(crate) mod lag_scan;
 pub(crate) mod options_update;
 pub(crate) mod requested_options;
+pub(crate) mod routing;
 mod severity;
+pub(crate) mod webhooks;
+pub(crate) mod worker;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -27,23 +32,23 @@ use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, TopicName};
 use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 
-use crate::calls::access::AccessControl;
-use crate::calls::access::owners::{holder_names, owned_by};
 use crate::error::{AccessError, PopError};
+use crate::log::reading::keys::reject_compacted;
+use crate::log::reading::partitions;
+use crate::log::reading::starts::{Start, StartResolver};
 use crate::metrics::Metrics;
-use crate::positions::ownership::dead_letter_topic;
-use crate::positions::{
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::access::owners::{holder_names, owned_by};
+use crate::shared::positions::ownership::dead_letter_topic;
+use crate::shared::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
 };
-use crate::reading::keys::reject_compacted;
-use crate::reading::partitions;
-use crate::reading::starts::{Start, StartResolver};
-use crate::routing::DispatchRouter;
-use crate::stores::StoreClient;
+use crate::shared::stores::StoreClient;
 use crate::subscriptions::backlog::{PartitionLag, TotalLag, age, subtract_compacted};
 use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
 use crate::subscriptions::requested_options::RequestedOptions;
-use crate::worker::diagnosis::{DescribeQuery, Described};
+use crate::subscriptions::routing::DispatchRouter;
+use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
 
 /// Maximum number of concurrent requests of one listing.
 const CONCURRENCY_MAX: usize = 16;

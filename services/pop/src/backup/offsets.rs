@@ -13,9 +13,9 @@ use trunkline_wire::internal::{
 
 use super::restore::restored_ranges;
 use super::topic::{FoundTopic, with_id};
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::offsets::{OffsetClient, name_of};
+use crate::shared::calls::validate;
+use crate::shared::positions::offsets::{OffsetClient, name_of};
 
 /// Handler of ListSavedOffsets and RestoreOffsets.
 pub(super) struct OffsetCopier {

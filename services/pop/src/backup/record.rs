@@ -8,9 +8,9 @@ use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 use trunkline_wire::convert::{StoredMessage, from_producer_seq, producer_seq, timestamp};
 use trunkline_wire::internal::{RecordProperties, RestoredRecord};
 
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::stores::memory::without_content;
+use crate::shared::calls::validate;
+use crate::shared::stores::memory::without_content;
 
 /// The size limit of a restored record with its properties, in bytes. It is above the limit of a push, because the server
 /// adds attributes and provenance to a dead letter.

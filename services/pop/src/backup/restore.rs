@@ -37,15 +37,15 @@ use trunkline_wire::internal::ChunkedPayload;
 use super::gaps;
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
-use crate::calls::access::AccessControl;
-use crate::calls::access::owners::owned_by;
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::{
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::access::owners::owned_by;
+use crate::shared::calls::validate;
+use crate::shared::positions::{
     CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, PositionClient, SubscriptionKey,
 };
-use crate::stores::append::Push;
-use crate::stores::sizes::content_bytes;
+use crate::shared::stores::append::Push;
+use crate::shared::stores::sizes::content_bytes;
 
 /// The size of a request's messages from which it waits for its turn to compress them.
 const LARGE_REQUEST_BYTES: u64 = 256 << 10;

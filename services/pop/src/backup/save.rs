@@ -20,14 +20,14 @@ use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
 use super::record;
 use super::topic::{FoundTopic, with_id};
-use crate::calls::access::received_amount;
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::ownership::history;
-use crate::positions::{ListFilter, PositionClient, SubscriptionKey, position};
-use crate::routing::DispatchRouter;
-use crate::stores::{ReadBatch, ReadRange, StoreClient};
-use crate::worker::diagnosis::{DescribeQuery, Described};
+use crate::shared::calls::access::received_amount;
+use crate::shared::calls::validate;
+use crate::shared::positions::ownership::history;
+use crate::shared::positions::{ListFilter, PositionClient, SubscriptionKey, position};
+use crate::shared::stores::{ReadBatch, ReadRange, StoreClient};
+use crate::subscriptions::routing::DispatchRouter;
+use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
 
 /// How long a read waits for a message that has an ID but has not reached the store.
 const READ_WAIT: Duration = Duration::from_secs(1);

@@ -11,10 +11,10 @@ use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
 
-use crate::calls::access::AccessControl;
-use crate::calls::validate;
 use crate::error::PopError;
-use crate::positions::offsets::OffsetClient;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::validate;
+use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::lag_scan::LagScans;
 
 /// Handler of the calls that describe consumer groups.

@@ -24,11 +24,11 @@ use trunkline_wire::internal::{
 };
 
 use super::topics::{self, TopicOffset};
-use crate::calls::access::{AccessControl, principal_tag};
-use crate::calls::validate;
 use crate::error::PopError;
-use crate::positions::offsets::OffsetClient;
-use crate::reading::starts::StartResolver;
+use crate::log::reading::starts::StartResolver;
+use crate::shared::calls::access::{AccessControl, principal_tag};
+use crate::shared::calls::validate;
+use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::backlog::{PartitionLag, offset_lag};
 use crate::subscriptions::lag_scan::{LagMeter, Measured};
 

@@ -3,8 +3,8 @@
 use trunkline_api::v1;
 use trunkline_types::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, MEMBERS_MAX};
 
-use crate::calls::validate::at_most;
 use crate::error::{PopError, invalid};
+use crate::shared::calls::validate::at_most;
 
 /// Checks that `value` fits in a string of Kafka's protocol, because another member may receive it there.
 fn text(field: &str, value: &str) -> Result<(), PopError> {

@@ -10,9 +10,9 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
 use trunkline_types::{PartitionCount, TopicId, TopicName};
 
-use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::reading::partitions::{CONCURRENCY_MAX, try_all};
+use crate::log::reading::partitions::{CONCURRENCY_MAX, try_all};
+use crate::shared::calls::access::AccessControl;
 
 /// An offset, and the ID of its topic.
 pub(super) type TopicOffset = (TopicId, CommittedOffset);

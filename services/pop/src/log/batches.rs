@@ -19,13 +19,13 @@ use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{MessageId, TopicName};
 
 use super::targets::{self, Ranges};
-use crate::calls::access::AccessControl;
-use crate::calls::pacing::{Paced, Poller};
-use crate::calls::validate;
-use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
-use crate::reading::partitions::CONCURRENCY_MAX;
-use crate::stores::{ID_PAST_END, ReadBatch, ReadRange, StoreClient};
+use crate::log::reading::partitions::CONCURRENCY_MAX;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::pacing::{Paced, Poller};
+use crate::shared::calls::validate;
+use crate::shared::calls::waiting::unless_cut_off;
+use crate::shared::stores::{ID_PAST_END, ReadBatch, ReadRange, StoreClient};
 use response::{Response, Room, Wanted};
 
 /// The maximum size of the batches of a response, as they are stored. It leaves room in a frame for the other fields.

@@ -13,10 +13,10 @@ use trunkline_rpc::Caller;
 use trunkline_types::{MessageId, TopicId};
 
 use super::targets::{Ranges, Target};
-use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::reading::partitions::CONCURRENCY_MAX;
-use crate::stores::{ReadRange, StoreClient};
+use crate::log::reading::partitions::CONCURRENCY_MAX;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::stores::{ReadRange, StoreClient};
 
 /// Maximum wait for a batch that a store in another datacenter has found.
 const BATCH_WAIT: Duration = Duration::from_secs(2);

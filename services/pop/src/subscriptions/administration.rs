@@ -18,16 +18,16 @@ use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 
-use crate::calls::access::AccessControl;
-use crate::calls::access::owners::{owned_by, with_destination_by};
 use crate::error::{AccessError, PopError};
-use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::history;
-use crate::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
-use crate::reading::keys::reject_compacted;
-use crate::reading::starts::StartResolver;
-use crate::routing::DispatchRouter;
+use crate::log::reading::keys::reject_compacted;
+use crate::log::reading::starts::StartResolver;
+use crate::shared::calls::access::AccessControl;
+use crate::shared::calls::access::owners::{owned_by, with_destination_by};
+use crate::shared::positions::change::SubscriptionChange;
+use crate::shared::positions::ownership::history;
+use crate::shared::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
 use crate::subscriptions::options_update::OptionsUpdate;
+use crate::subscriptions::routing::DispatchRouter;
 use crate::subscriptions::to_public;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from

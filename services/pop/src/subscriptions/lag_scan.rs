@@ -37,10 +37,10 @@ use trunkline_wire::internal::{ScanConsumerGroupsRequest, StoredConsumerGroup, S
 
 use crate::error::PopError;
 use crate::options::Options;
-use crate::positions::offsets::{OffsetClient, name_of};
-use crate::positions::{ListFilter, PositionClient};
+use crate::shared::positions::offsets::{OffsetClient, name_of};
+use crate::shared::positions::{ListFilter, PositionClient};
 use crate::subscriptions::backlog::{PartitionLag, TotalLag};
-use crate::webhooks::Webhooks;
+use crate::subscriptions::webhooks::Webhooks;
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use meter::{LagMeter, Measured};
 use offsets::{ConsumerGroupLag, ConsumerGroupLags};

@@ -5,8 +5,8 @@ use trunkline_api::v1;
 use trunkline_types::limits::ACK_DEADLINE_MIN;
 use trunkline_wire::update_mask::{differences, merge, named};
 
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
+use crate::shared::calls::validate;
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]

@@ -9,8 +9,8 @@ use trunkline_api::v1;
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::update_mask::{Options as _, is_policy, reflect};
 
-use crate::calls::validate;
 use crate::error::{PopError, invalid};
+use crate::shared::calls::validate;
 
 /// An option, and one of its fields if the option is a policy such as `dead_letter`.
 type Path = (FieldDescriptor, Option<FieldDescriptor>);

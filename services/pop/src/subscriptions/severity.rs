@@ -12,8 +12,8 @@ use trunkline_api::v1::{Stall, StallReason, SubscriptionStatus};
 use trunkline_delivery::dispatcher::STALL_AFTER_MS;
 use trunkline_wire::internal::StallQuery;
 
-use crate::routing::{DispatchRouter, STALL_QUERIES_MAX};
 use crate::subscriptions::lag_scan::{MetricsHistory, SubscriptionLag};
+use crate::subscriptions::routing::{DispatchRouter, STALL_QUERIES_MAX};
 
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of subscriptions without a consumer that rank above the healthy ones.

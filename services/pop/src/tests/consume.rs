@@ -94,7 +94,7 @@ async fn consume_honors_byte_credit() {
     cluster.topics.push_keys("t", &["key"; 9]);
     let mut consumer = cluster.consume("nyc", start(), 1).await;
     let first = consumer.deliveries().await.remove(0);
-    let message_bytes = crate::stores::sizes::content_bytes(&first.message.unwrap().message.unwrap());
+    let message_bytes = crate::shared::stores::sizes::content_bytes(&first.message.unwrap().message.unwrap());
     // Cancel the byte credit that the stream was opened with.
     consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
     consumer.credit(100).await;

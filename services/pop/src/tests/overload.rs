@@ -9,7 +9,7 @@ use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
 use super::*;
 use crate::metrics::Metrics;
-use crate::stores::{ReadRange, StoreClient};
+use crate::shared::stores::{ReadRange, StoreClient};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -11,8 +11,8 @@ use trunkline_wire::internal::PartitionRange;
 
 use crate::error::PopError;
 use crate::log::targets::Target;
-use crate::stores::ReadBatch;
-use crate::stores::unopened::UnopenedBatch;
+use crate::shared::stores::ReadBatch;
+use crate::shared::stores::unopened::UnopenedBatch;
 
 /// The maximum number of batches in a response, because their framing does not count as their size.
 const BATCHES_MAX: usize = 20_000;

@@ -1,0 +1,225 @@
+//! The calls of members, and those of them that wait at one group coordinator.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use trunkline_api::v1::{self, GroupError};
+use trunkline_api::{Code, Status};
+use trunkline_delivery::group_coordinator::{self, CallId};
+use trunkline_rpc::{Caller, Reservation};
+use trunkline_types::access::Principal;
+use trunkline_wire::internal::forward_member_call_request::Call;
+use trunkline_wire::internal::forward_member_call_response::Result as Response;
+
+use crate::shared::calls::access::principal_tag;
+use crate::shared::positions::route::Route;
+
+/// How long before its deadline a call gets `pending`. That response may have to wait for a save.
+const PENDING_MARGIN: Duration = Duration::from_secs(1);
+
+/// A join, sync, heartbeat or leave.
+#[derive(Clone)]
+pub(super) struct MemberCall {
+    pub(super) request: Call,
+    pub(super) principal_tag: u64,
+    /// The principal toward whose rate quota the resulting saves count.
+    pub(super) payer: Option<Arc<Principal>>,
+    pub(super) deadline: Instant,
+}
+
+impl MemberCall {
+    pub(super) fn new(request: Call, caller: &Caller, deadline: Instant) -> Self {
+        Self { request, principal_tag: principal_tag(caller), payer: caller.principal().cloned(), deadline }
+    }
+}
+
+/// The reason why a call has no response.
+#[derive(Clone, Debug)]
+pub(super) enum Unanswered {
+    /// The call must be routed again, along this route if there is one.
+    Retry(Option<Route>),
+    /// The client gets this error.
+    Failed(Status),
+}
+
+impl From<Status> for Unanswered {
+    fn from(error: Status) -> Self {
+        Self::Failed(error)
+    }
+}
+
+pub(super) type Reply = Result<Response, Unanswered>;
+
+/// How a call has made the membership larger.
+#[derive(Clone, Copy)]
+pub(super) struct Growth {
+    /// The number of the first save that includes the added bytes.
+    pub(super) save: u64,
+    pub(super) is_new_member: bool,
+}
+
+/// The way back to a caller.
+pub(super) struct ReplySender {
+    sender: oneshot::Sender<Reply>,
+    /// The time at which the call gets `pending`. `None` after that.
+    pending_at: Option<Instant>,
+    /// Whether the call can make the membership larger.
+    adds_bytes: bool,
+    growth: Option<Growth>,
+    _memory: Reservation,
+}
+
+impl ReplySender {
+    /// `memory` is held until the call is answered.
+    pub(super) fn new(call: &MemberCall, memory: Reservation) -> (Self, oneshot::Receiver<Reply>) {
+        let (sender, receiver) = oneshot::channel();
+        let margin = PENDING_MARGIN.min(call.deadline.saturating_duration_since(Instant::now()) / 2);
+        let adds_bytes = matches!(call.request, Call::Join(_) | Call::Sync(_));
+        (
+            Self {
+                sender,
+                pending_at: Some(call.deadline - margin),
+                adds_bytes,
+                growth: None,
+                _memory: memory,
+            },
+            receiver,
+        )
+    }
+
+    /// Ends the call because the group coordinator has stopped. A size limit does not fail heartbeats and leaves.
+    pub(super) fn abandon(self, reason: &Unanswered) {
+        let is_full = matches!(reason, Unanswered::Failed(error) if error.code() == Code::ResourceExhausted);
+        let reason = if is_full && !self.adds_bytes { Unanswered::Retry(None) } else { reason.clone() };
+        // The caller may have given up.
+        let _ = self.sender.send(Err(reason));
+    }
+}
+
+/// The calls that a group coordinator has received and not answered.
+#[derive(Default)]
+pub(super) struct WaitingCalls {
+    senders: BTreeMap<CallId, ReplySender>,
+    count: u64,
+}
+
+impl WaitingCalls {
+    pub(super) fn add(&mut self, sender: ReplySender) -> CallId {
+        self.count += 1;
+        self.senders.insert(CallId(self.count), sender);
+        CallId(self.count)
+    }
+
+    pub(super) fn record_growth(&mut self, call: CallId, growth: Growth) {
+        self.senders.get_mut(&call).expect("the call is not answered yet").growth = Some(growth);
+    }
+
+    /// Fails the calls that made save number `save` exceed a size limit: the joins of its new members, or if there are none, the
+    /// other calls that added bytes to it.
+    pub(super) fn fail_growth(&mut self, save: u64, error: &Status) {
+        let growth = |sender: &ReplySender| sender.growth.filter(|growth| growth.save == save);
+        let has_new_member = self.senders.values().filter_map(growth).any(|growth| growth.is_new_member);
+        for (call, sender) in std::mem::take(&mut self.senders) {
+            if growth(&sender).is_some_and(|growth| growth.is_new_member == has_new_member) {
+                sender.abandon(&Unanswered::Failed(error.clone()));
+            } else {
+                self.senders.insert(call, sender);
+            }
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.senders.is_empty()
+    }
+
+    pub(super) fn next_pending_at(&self) -> Option<Instant> {
+        self.senders.values().filter_map(|sender| sender.pending_at).min()
+    }
+
+    /// Returns the calls that are now due to get `pending`, each only once.
+    pub(super) fn take_due(&mut self) -> Vec<CallId> {
+        let now = Instant::now();
+        let senders = self.senders.iter_mut();
+        senders
+            .filter_map(|(call, sender)| sender.pending_at.take_if(|at| *at <= now).map(|_| *call))
+            .collect()
+    }
+
+    pub(super) fn respond(&mut self, call: CallId, response: group_coordinator::Response) {
+        let response = match response {
+            group_coordinator::Response::Join(response) => Response::Join(response),
+            group_coordinator::Response::Sync(response) => Response::Sync(response),
+            group_coordinator::Response::Heartbeat(response) => Response::Heartbeat(response),
+            group_coordinator::Response::Leave(response) => Response::Leave(response),
+        };
+        // The caller may have given up.
+        let _ = self.senders.remove(&call).expect("a call is answered once").sender.send(Ok(response));
+    }
+
+    pub(super) fn abandon(self, reason: &Unanswered) {
+        self.senders.into_values().for_each(|sender| sender.abandon(reason));
+    }
+}
+
+pub(super) fn consumer_group(request: &Call) -> &str {
+    match request {
+        Call::Join(request) => &request.consumer_group,
+        Call::Sync(request) => &request.consumer_group,
+        Call::Heartbeat(request) => &request.consumer_group,
+        Call::Leave(request) => &request.consumer_group,
+    }
+}
+
+/// Returns the response of a consumer group that has no members.
+pub(super) fn unknown_member(request: &Call) -> Response {
+    let error = i32::from(GroupError::UnknownMemberId);
+    match request {
+        Call::Join(request) => {
+            let member_id = request.member_id.clone();
+            Response::Join(v1::JoinConsumerGroupResponse { error, member_id, ..Default::default() })
+        }
+        Call::Sync(_) => Response::Sync(v1::SyncConsumerGroupResponse { error, ..Default::default() }),
+        Call::Heartbeat(_) => Response::Heartbeat(v1::HeartbeatConsumerGroupResponse { error }),
+        Call::Leave(request) => {
+            Response::Leave(v1::LeaveConsumerGroupResponse { errors: vec![error; request.members.len()] })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::status;
+    use trunkline_rpc::Budget;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn size_limit_fails_new_members_first() {
+        let growth = |save, is_new_member| Some(Growth { save, is_new_member });
+        let (memory, error) = (Budget::new(1 << 20), status::quota_exceeded("full", Duration::from_secs(1)));
+        for (growths, expected) in [
+            ([None, growth(1, true), growth(2, false), growth(2, true)], [false, false, false, true]),
+            ([None, growth(1, true), growth(2, false), growth(3, true)], [false, false, true, false]),
+        ] {
+            let mut calls = WaitingCalls::default();
+            let receivers = growths.map(|growth| {
+                let request = Call::Join(v1::JoinConsumerGroupRequest::default());
+                let call =
+                    MemberCall::new(request, &Caller::UNRESTRICTED, Instant::now() + Duration::from_secs(9));
+                let (sender, receiver) = ReplySender::new(&call, memory.force_reserve(0, 0, 1));
+                let call = calls.add(sender);
+                if let Some(growth) = growth {
+                    calls.record_growth(call, growth);
+                }
+                receiver
+            });
+            calls.fail_growth(2, &error);
+            let failed =
+                receivers.map(|mut receiver| matches!(receiver.try_recv(), Ok(Err(Unanswered::Failed(_)))));
+            assert_eq!(failed, expected);
+        }
+    }
+}

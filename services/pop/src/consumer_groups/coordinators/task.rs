@@ -1,0 +1,335 @@
+//! The task that acquires one consumer group and drives its [`GroupCoordinator`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::{Code, Message as _};
+use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_cluster::guard::ClientGuard;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Authentication, Budget, Caller, Cost, Guard as _, Reservation};
+use trunkline_runtime::Shutdown;
+use trunkline_types::limits::CLOCK_JUMP_MAX;
+use trunkline_types::{ConsumerGroupName, TopicName};
+use trunkline_wire::internal::forward_member_call_request::Call;
+
+use super::calls::{Growth, MemberCall, ReplySender, Unanswered, WaitingCalls};
+use super::ownership::{Acquisition, Ownership};
+use crate::shared::positions::offsets::OffsetClient;
+
+pub(super) const INBOX_MAX: usize = 64;
+/// While there are calls, the fencing token is confirmed again after this time.
+const CONFIRM_AFTER: Duration = Duration::from_secs(2);
+/// No response is sent if the last confirmation is older than this, because another server may have taken over.
+const CONFIRMED_FOR: Duration = Duration::from_secs(5);
+/// The bytes that a task counts in addition to the name and the membership.
+const TASK_OVERHEAD_BYTES: usize = 16 * 1_024;
+/// The pause before each check for added partitions, and the timeout of its lookups.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of topics that one such check looks up because they are not cached.
+const GROWTH_LOOKUPS_MAX: usize = 16;
+
+pub(super) type Command = (MemberCall, ReplySender);
+
+/// The state that all tasks share.
+pub(super) struct TaskContext {
+    pub(super) ctx: NodeContext,
+    pub(super) offsets: OffsetClient,
+    pub(super) memory: Budget,
+    pub(super) guard: Arc<ClientGuard>,
+    pub(super) shutdown: Shutdown,
+    pub(super) running: Gauge,
+    topics: Arc<TopicResolver>,
+    rebalances: Counter,
+    expired_members: Counter,
+}
+
+impl TaskContext {
+    pub(super) fn new(
+        ctx: NodeContext,
+        offsets: OffsetClient,
+        topics: Arc<TopicResolver>,
+        memory: Budget,
+        guard: Arc<ClientGuard>,
+        shutdown: Shutdown,
+        registry: &mut Registry,
+    ) -> Self {
+        let (running, rebalances, expired_members) = Default::default();
+        let context =
+            Self { ctx, offsets, memory, guard, shutdown, running, topics, rebalances, expired_members };
+        let to = registry.sub_registry_with_prefix("pop");
+        to.register(
+            "coordinated_consumer_groups",
+            "Consumer groups whose group coordinator is this server",
+            context.running.clone(),
+        );
+        to.register(
+            "rebalances",
+            "Generations of consumer groups that have begun",
+            context.rebalances.clone(),
+        );
+        to.register(
+            "expired_members",
+            "Members of consumer groups that were removed because they did not send a heartbeat, join or sync in time",
+            context.expired_members.clone(),
+        );
+        context
+    }
+
+    /// Pauses, and then returns whether one of the `watched` topics has more than the given number of partitions.
+    async fn has_grown(&self, mut watched: Vec<(String, u32)>) -> bool {
+        sleep(GROWTH_CHECK_INTERVAL).await;
+        // The start is random, so that missing topics cannot use up the lookups of every check.
+        let start = usize::try_from(self.ctx.process.random()).unwrap_or(0) % watched.len().max(1);
+        watched.rotate_left(start);
+        let (deadline, mut lookups) = (Instant::now() + GROWTH_CHECK_INTERVAL, 0);
+        for (name, covered) in watched {
+            let Ok(name) = TopicName::new(name) else { continue };
+            let mut id = self.topics.cached(&name).await;
+            if id.is_none() && lookups < GROWTH_LOOKUPS_MAX {
+                lookups += 1;
+                id = self.topics.find_unconfirmed(&name, deadline).await;
+            }
+            if let Some(id) = id
+                && let Ok(Some(count)) = self.topics.partition_count(&name, id, deadline).await
+                && count.get() > covered
+            {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Coordinates a consumer group until it is idle, a request to its position group fails, or this server leaves service.
+/// Returns the outcome for the calls that are left in `inbox` and `calls`.
+pub(super) async fn run(
+    context: &TaskContext,
+    name: &ConsumerGroupName,
+    acquisition: Acquisition,
+    inbox: &mut mpsc::Receiver<Command>,
+    calls: &mut WaitingCalls,
+) -> Unanswered {
+    let coordinate = async { Task::acquire(context, name, acquisition).await?.run(inbox, calls).await };
+    tokio::select! {
+        biased;
+        () = context.shutdown.draining() => Unanswered::Retry(None),
+        () = wait_for_service(&context.ctx, false) => Unanswered::Retry(None),
+        result = coordinate => result.err().unwrap_or(Unanswered::Retry(None)),
+    }
+}
+
+/// A save or a confirmation that has succeeded. Both prove that the fencing token was current at `started`.
+struct Completed {
+    started: Instant,
+    is_save: bool,
+}
+
+struct Task<'a> {
+    context: &'a TaskContext,
+    ownership: Ownership<'a>,
+    machine: GroupCoordinator,
+    /// Time 0 of `machine`.
+    origin: Instant,
+    saves: u64,
+    /// The sender of the last join, sync or leave. Each save counts toward its rate quota, even if it has cancelled its call.
+    payer: Caller,
+    confirmed_at: Instant,
+    /// At most one save and one confirmation.
+    requests: FuturesUnordered<BoxFuture<'a, Result<Completed, Unanswered>>>,
+    /// At most one check for added partitions. If there are any, its result is the generation that lacks them.
+    growth_check: FuturesUnordered<BoxFuture<'a, Option<i32>>>,
+    /// The responses that wait for a confirmation.
+    responses: Vec<(CallId, Response)>,
+    memory: Option<Reservation>,
+}
+
+impl<'a> Task<'a> {
+    async fn acquire(
+        context: &'a TaskContext,
+        name: &'a ConsumerGroupName,
+        acquisition: Acquisition,
+    ) -> Result<Self, Unanswered> {
+        let confirmed_at = Instant::now();
+        let (ownership, membership) =
+            Ownership::acquire(&context.ctx, &context.offsets, name, acquisition).await?;
+        tracing::debug!(consumer_group = %name, "acquired the consumer group");
+        Ok(Self {
+            context,
+            ownership,
+            machine: GroupCoordinator::new(membership, 0),
+            origin: Instant::now(),
+            saves: 0,
+            payer: Caller::UNRESTRICTED,
+            confirmed_at,
+            requests: FuturesUnordered::new(),
+            growth_check: FuturesUnordered::new(),
+            responses: Vec::new(),
+            memory: None,
+        })
+    }
+
+    async fn run(
+        mut self,
+        inbox: &mut mpsc::Receiver<Command>,
+        calls: &mut WaitingCalls,
+    ) -> Result<(), Unanswered> {
+        let mut commands = Vec::new();
+        loop {
+            let (slept_at, wake_at) = (Instant::now(), self.wake_at(calls));
+            let mut outdated_generation = None;
+            let completed = tokio::select! {
+                biased;
+                Some(result) = self.requests.next() => Some(result.map_err(|reason| self.stop(reason, calls))?),
+                Some(generation) = self.growth_check.next() => {
+                    outdated_generation = generation;
+                    None
+                }
+                _ = inbox.recv_many(&mut commands, INBOX_MAX) => None,
+                () = sleep_until(wake_at) => None,
+            };
+            // Members must not expire because the clock has jumped. The successor restarts their sessions.
+            if slept_at.elapsed() > CLOCK_JUMP_MAX {
+                return Ok(());
+            }
+            let now_ms = u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let mut may_have_resized = self.memory.is_none() || completed.is_some();
+            if let Some(Completed { started, is_save }) = completed {
+                self.confirmed_at = self.confirmed_at.max(started);
+                if is_save {
+                    self.machine.saved(now_ms);
+                }
+            }
+            for (MemberCall { request, payer, .. }, sender) in commands.drain(..) {
+                if !matches!(request, Call::Heartbeat(_)) {
+                    may_have_resized = true;
+                    self.payer =
+                        Caller::new(payer.map_or(Authentication::Disabled, Authentication::Principal));
+                }
+                let call = calls.add(sender);
+                if let Some(growth) = self.handle(now_ms, call, request) {
+                    calls.record_growth(call, growth);
+                }
+            }
+            if let Some(generation) = outdated_generation {
+                self.machine.partitions_added(now_ms, generation);
+            }
+            self.machine.tick(now_ms);
+            self.start_growth_check();
+            for call in calls.take_due() {
+                self.machine.time_out(now_ms, call);
+            }
+            if may_have_resized {
+                self.count_memory();
+            }
+            self.apply_effects(calls);
+            if self.machine.is_idle() && calls.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn start_growth_check(&self) {
+        if self.growth_check.is_empty()
+            && let Some((generation, watched)) = self.machine.watched_topics()
+        {
+            let context = self.context;
+            self.growth_check
+                .push(async move { context.has_grown(watched).await.then_some(generation) }.boxed());
+        }
+    }
+
+    fn wake_at(&self, calls: &WaitingCalls) -> Instant {
+        let tick_at = self.machine.next_tick_ms().map(|ms| self.origin + Duration::from_millis(ms));
+        let confirm_at = self.may_confirm(calls).then_some(self.confirmed_at + CONFIRM_AFTER);
+        let times = [tick_at, confirm_at, calls.next_pending_at()].into_iter().flatten();
+        times.fold(Instant::now() + CLOCK_JUMP_MAX / 2, Instant::min)
+    }
+
+    fn may_confirm(&self, calls: &WaitingCalls) -> bool {
+        !calls.is_empty() && self.requests.is_empty()
+    }
+
+    /// Returns the outcome for the waiting calls after a failed request. A size limit fails only the calls that caused it.
+    fn stop(&self, reason: Unanswered, calls: &mut WaitingCalls) -> Unanswered {
+        match reason {
+            Unanswered::Failed(error) if error.code() == Code::ResourceExhausted => {
+                calls.fail_growth(self.saves, &error);
+                Unanswered::Retry(None)
+            }
+            other => other,
+        }
+    }
+
+    /// Passes a call to the state machine, and returns how it has made the membership larger, if it has.
+    fn handle(&mut self, now_ms: u64, call: CallId, request: Call) -> Option<Growth> {
+        let is_new_member = matches!(&request, Call::Join(join) if !self.machine.has_member(&join.member_id));
+        let bytes_before =
+            matches!(request, Call::Join(_) | Call::Sync(_)).then(|| self.machine.counted_bytes());
+        match request {
+            Call::Join(request) => {
+                let process = &self.context.ctx.process;
+                let random = (u128::from(process.random()) << 64) | u128::from(process.random());
+                self.machine.join(now_ms, call, request, random);
+            }
+            Call::Sync(request) => self.machine.sync(now_ms, call, request),
+            Call::Heartbeat(request) => {
+                self.machine.heartbeat(now_ms, call, &request.member.unwrap_or_default())
+            }
+            Call::Leave(request) => self.machine.leave(now_ms, call, &request.members),
+        }
+        let has_grown = bytes_before.is_some_and(|bytes| self.machine.counted_bytes() > bytes);
+        has_grown.then_some(Growth { save: self.saves + 1, is_new_member })
+    }
+
+    /// The reservation cannot fail, because the memory is already in use. It makes further calls fail instead.
+    fn count_memory(&mut self) {
+        let bytes = TASK_OVERHEAD_BYTES + self.ownership.name.as_str().len() + self.machine.counted_bytes();
+        self.memory = Some(self.context.memory.force_reserve(self.ownership.owner, 0, bytes));
+    }
+
+    fn apply_effects(&mut self, calls: &mut WaitingCalls) {
+        let ownership = self.ownership;
+        for effect in self.machine.take_effects() {
+            match effect {
+                Effect::Respond(call, response) => self.responses.push((call, response)),
+                Effect::Save(membership) => {
+                    self.saves += 1;
+                    let bytes = ownership.name.as_str().len() + membership.encoded_len();
+                    self.context.guard.charge(&self.payer, Cost::Change, bytes as u64);
+                    self.start(ownership.save(self.saves, membership), true);
+                }
+                Effect::GenerationStarted => {
+                    self.context.rebalances.inc();
+                }
+                Effect::MemberExpired(member_id) => {
+                    tracing::info!(consumer_group = %ownership.name, ?member_id, "a member has expired");
+                    self.context.expired_members.inc();
+                }
+            }
+        }
+        if self.may_confirm(calls) && self.confirmed_at.elapsed() >= CONFIRM_AFTER {
+            self.start(ownership.confirm(), false);
+        }
+        if self.confirmed_at.elapsed() <= CONFIRMED_FOR {
+            for (call, response) in self.responses.drain(..) {
+                calls.respond(call, response);
+            }
+        }
+    }
+
+    fn start(&self, request: impl Future<Output = Result<(), Unanswered>> + Send + 'a, is_save: bool) {
+        let started = Instant::now();
+        self.requests.push(async move { request.await.map(|()| Completed { started, is_save }) }.boxed());
+    }
+}

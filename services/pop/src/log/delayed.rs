@@ -1,0 +1,307 @@
+//! ListDelayedMessages and CancelDelayedMessages. Both read the delay logs of the topic's partitions. The API's
+//! *delay IDs* are the [packed](PartitionedId::pack) IDs of those logs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use prometheus_client::metrics::counter::Counter;
+use tokio::time::{Instant, timeout_at};
+use trunkline_api::{Message as _, status, v1};
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_rpc::Caller;
+use trunkline_rpc::declaration::target;
+use trunkline_types::access::Permission;
+use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::releases::{DueKey, Releases};
+use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId, TopicId, TopicName};
+
+use crate::error::{PopError, invalid};
+use crate::log::reading::partitions::{CONCURRENCY_MAX, try_all};
+use crate::metrics::Metrics;
+use crate::shared::calls::access::{AccessControl, received_bytes};
+use crate::shared::calls::validate;
+use crate::shared::stores::memory::CachedMessage;
+use crate::shared::stores::{ReadBatch, ReadRange, StoreClient};
+
+/// How long a read waits for a message that is in the delay log but has not reached the store.
+const READ_WAIT: Duration = Duration::from_secs(1);
+/// Timeout for the number of delayed messages, which only adds to the response of another call.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of partitions in which one call cancels at the same time. Each needs a Raft entry.
+const CANCELLATIONS_MAX: usize = 64;
+
+/// A page of a listing that is being filled.
+struct Page {
+    response: v1::ListDelayedMessagesResponse,
+    messages_max: usize,
+    /// The size at which the caller's rate quota ends the page. The last message may exceed it.
+    bytes_target: u64,
+    bytes: u64,
+}
+
+impl Page {
+    fn is_full(&self) -> bool {
+        self.response.messages.len() >= self.messages_max || self.bytes >= self.bytes_target
+    }
+
+    /// Returns the response, with the token of a page that starts at `id` in the delay log of `partition`.
+    fn continue_at(self, partition: TopicId, id: MessageId) -> v1::ListDelayedMessagesResponse {
+        v1::ListDelayedMessagesResponse {
+            next_page_token: delay_id(partition, id).to_string(),
+            ..self.response
+        }
+    }
+}
+
+/// Handler of the calls on delayed messages. The router has checked the manage permission.
+pub(crate) struct DelayedHandler {
+    access: Arc<AccessControl>,
+    topics: Arc<TopicResolver>,
+    stores: Arc<StoreClient>,
+    cancelled: Counter,
+}
+
+impl DelayedHandler {
+    pub(crate) fn new(
+        access: &Arc<AccessControl>,
+        topics: &Arc<TopicResolver>,
+        stores: &Arc<StoreClient>,
+        metrics: &Metrics,
+    ) -> Self {
+        let cancelled = metrics.delayed_cancelled.clone();
+        Self { access: access.clone(), topics: topics.clone(), stores: stores.clone(), cancelled }
+    }
+
+    /// Returns the number of waiting messages according to the nearest voter, or 0 if no voter responds.
+    pub(crate) async fn count(&self, name: &TopicName, deadline: Instant) -> u64 {
+        let until = deadline.min(Instant::now() + COUNT_TIMEOUT);
+        let Ok(Some(topic)) = self.topics.resolve(name, until).await else { return 0 };
+        self.waiting(topic, false, until).await.map_or(0, |(total, _)| total)
+    }
+
+    /// Returns the number of waiting messages, and the topic IDs of the partitions that have any.
+    async fn waiting(
+        &self,
+        topic: TopicId,
+        confirmed: bool,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<TopicId>), PopError> {
+        let client = self.topics.client();
+        let ranges =
+            client.partition_ranges(topic, confirmed, deadline).await?.ok_or(PopError::TopicDeleted)?;
+        let (layout, total) =
+            (client.layout(), ranges.iter().map(|range| range.delayed_messages).sum::<u64>());
+        let waiting =
+            PartitionCount::MAX.partitions().zip(ranges).filter(|(_, range)| range.delayed_messages > 0);
+        Ok((total, waiting.map(|(partition, _)| layout.partition_id(topic, partition)).collect()))
+    }
+
+    /// Returns the waiting messages among those of one read per partition, up to about one second of the caller's rate
+    /// quota. The page token is the delay ID at which a page starts.
+    pub(crate) async fn list(
+        &self,
+        caller: &Caller,
+        request: &v1::ListDelayedMessagesRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListDelayedMessagesResponse, PopError> {
+        let name = validate::topic(&request.topic)?;
+        validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "messages")?;
+        let from = match request.page_token.as_str() {
+            "" => Some(PartitionedId::default()),
+            token => token.parse::<u64>().ok().and_then(PartitionedId::unpack),
+        };
+        let from = from.ok_or_else(|| invalid("page_token", "is not from an earlier response"))?;
+        self.access.check_rate(caller)?;
+        let mut size = if request.page_size == 0 { u32::MAX } else { request.page_size };
+        let mut bytes_target = RESPONSE_CONTENT_BYTES_MAX;
+        self.access.limit_batch(caller, &mut size, &mut bytes_target);
+        let topic = self.find(&name, deadline).await?;
+        let (total_size, mut waiting) = self.waiting(topic, true, deadline).await?;
+        waiting.retain(|partition| partition.partition() >= from.partition);
+        let content_hidden = self.access.check(caller, Permission::Consume, &name).is_err();
+        let response = v1::ListDelayedMessagesResponse { total_size, content_hidden, ..Default::default() };
+        let mut page =
+            Page { response, messages_max: PAGE_SIZE_MAX.min(size as usize), bytes_target, bytes: 0 };
+        let (listed, later) = waiting.split_at(waiting.len().min(CONCURRENCY_MAX));
+        let calls = Vec::from_iter(
+            listed.iter().map(|&partition| self.topics.client().releases(partition, deadline)),
+        );
+        let states = try_all(calls).await?;
+        for (&partition, (releases, end)) in listed.iter().zip(states) {
+            let start = if partition.partition() == from.partition { from.id } else { MessageId(0) };
+            let mut next = start.max(releases.copied_below()).max(MessageId::FIRST);
+            if next < end && !page.is_full() {
+                let batch = self.read(caller, partition, next..end, deadline).await?;
+                next = self
+                    .add(caller, &mut page, partition, &releases, &batch)
+                    .unwrap_or(batch.first_retained(next));
+            }
+            if next < end {
+                return Ok(page.continue_at(partition, next));
+            }
+        }
+        Ok(match later.first() {
+            Some(&partition) => page.continue_at(partition, MessageId::FIRST),
+            None => page.response,
+        })
+    }
+
+    /// Adds the waiting messages of `batch` to `page` while they fit. Returns the ID at which the listing continues, or
+    /// `None` if the batch has no messages.
+    fn add(
+        &self,
+        caller: &Caller,
+        page: &mut Page,
+        partition: TopicId,
+        releases: &Releases,
+        batch: &ReadBatch,
+    ) -> Option<MessageId> {
+        for message in batch.messages.iter().filter(|message| releases.is_waiting(due_key(message))) {
+            let mut received = v1::ReceivedMessage { message_id: 0, ..message.received() };
+            if page.response.content_hidden {
+                (received.message, received.large) = (None, None);
+            }
+            let (id, bytes) = (message.id(), received.encoded_len() as u64);
+            let fits = page.bytes == 0 || page.bytes + bytes <= RESPONSE_CONTENT_BYTES_MAX;
+            if page.is_full() || !fits {
+                return Some(id);
+            }
+            self.access.charge(caller, [received_bytes(&received)]);
+            page.bytes += bytes;
+            page.response
+                .messages
+                .push(v1::DelayedMessage { delay_id: delay_id(partition, id), message: Some(received) });
+        }
+        batch.messages.last().map(|last| last.id() + 1)
+    }
+
+    /// Cancels messages, atomically in each partition. After an error, those of some partitions may be cancelled.
+    pub(crate) async fn cancel(
+        &self,
+        caller: &Caller,
+        request: &v1::CancelDelayedMessagesRequest,
+        deadline: Instant,
+    ) -> Result<v1::CancelDelayedMessagesResponse, PopError> {
+        let name = validate::topic(&request.topic)?;
+        validate::at_most("delay_ids", request.delay_ids.len(), CANCEL_IDS_MAX, "IDs")?;
+        if request.all != request.delay_ids.is_empty() {
+            return Err(invalid("delay_ids", "must be empty if all is set, and must not be empty otherwise"));
+        }
+        let topic = self.find(&name, deadline).await?;
+        let mut calls = Vec::new();
+        if request.all {
+            let (_, waiting) = self.waiting(topic, true, deadline).await?;
+            for partition in waiting {
+                calls.push(self.cancel_in(caller, partition, None, deadline));
+            }
+        }
+        let mut by_partition: BTreeMap<Partition, BTreeSet<MessageId>> = BTreeMap::new();
+        for named in request.delay_ids.iter().copied().filter_map(PartitionedId::unpack) {
+            by_partition.entry(named.partition).or_default().insert(named.id);
+        }
+        for (partition, ids) in by_partition {
+            let partition = self.topics.client().layout().partition_id(topic, partition);
+            calls.push(self.cancel_in(caller, partition, Some(ids), deadline));
+        }
+        let is_atomic = calls.len() <= 1;
+        let results: Result<Vec<(u64, Vec<u64>)>, PopError> =
+            futures::stream::iter(calls).buffered(CANCELLATIONS_MAX).try_collect().await;
+        let results = results.map_err(|error| {
+            if is_atomic { error } else { status::maybe_stored(&error.to_status()).into() }
+        })?;
+        let mut not_waiting: BTreeSet<u64> = request.delay_ids.iter().copied().collect();
+        not_waiting.retain(|id| !results.iter().any(|(_, cancelled)| cancelled.contains(id)));
+        let cancelled = results.iter().map(|(count, _)| count).sum();
+        Ok(v1::CancelDelayedMessagesResponse { cancelled, not_waiting: Vec::from_iter(not_waiting) })
+    }
+
+    /// Cancels the messages with these `ids` in the delay log of `partition`, or all if it is `None`. Returns the number of
+    /// messages that this call has cancelled, and the delay IDs of those of `ids` that are now cancelled.
+    async fn cancel_in(
+        &self,
+        caller: &Caller,
+        partition: TopicId,
+        ids: Option<BTreeSet<MessageId>>,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<u64>), PopError> {
+        let keys = match ids {
+            Some(ids) => Some(self.due_keys(caller, partition, &ids, deadline).await?),
+            None => None,
+        };
+        if keys.as_ref().is_some_and(Vec::is_empty) {
+            return Ok((0, Vec::new()));
+        }
+        let result = self.topics.client().cancel_delayed(partition, keys.as_deref(), deadline).await?;
+        self.cancelled.inc_by(result.cancelled);
+        let cancelled =
+            keys.unwrap_or_default().into_iter().filter(|key| !result.released.contains(&key.id.0));
+        Ok((result.cancelled, cancelled.map(|key| delay_id(partition, key.id)).collect()))
+    }
+
+    /// Returns the keys of those `ids` that the delay log has. The ordering group needs a message's due time to decide
+    /// whether it is released.
+    async fn due_keys(
+        &self,
+        caller: &Caller,
+        partition: TopicId,
+        ids: &BTreeSet<MessageId>,
+        deadline: Instant,
+    ) -> Result<Vec<DueKey>, PopError> {
+        let (releases, end) = self.topics.client().releases(partition, deadline).await?;
+        let mut keys = Vec::new();
+        for &id in ids {
+            if (releases.waiting_from.max(MessageId::FIRST)..end).contains(&id) {
+                let batch = self.read(caller, partition, id..id + 1, deadline).await?;
+                keys.extend(batch.messages.first().map(due_key).filter(|key| key.id == id));
+            }
+        }
+        Ok(keys)
+    }
+
+    async fn find(&self, name: &TopicName, deadline: Instant) -> Result<TopicId, PopError> {
+        self.topics.find(name, deadline).await?.ok_or_else(|| PopError::NoTopic(name.clone()))
+    }
+
+    /// Reads the first of `ids` from the delay log of `partition`. Fails if it can neither return nor pass any of them.
+    async fn read(
+        &self,
+        caller: &Caller,
+        partition: TopicId,
+        ids: Range<MessageId>,
+        deadline: Instant,
+    ) -> Result<ReadBatch, PopError> {
+        let range = ReadRange {
+            topic: partition.delay_log(),
+            principal: caller.principal_tag(),
+            from: ids.start,
+            messages_max: (ids.end - ids.start).min(PAGE_SIZE_MAX as u64),
+            overrun_max: 0,
+            bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+            wait: READ_WAIT,
+            deadline,
+            may_linger: false,
+            filter: None,
+        };
+        let batch =
+            timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
+        if batch.is_empty(ids.start) { Err(PopError::Stale("delayed messages")) } else { Ok(batch) }
+    }
+}
+
+/// Returns the target of a cancellation's audit record.
+pub(crate) fn audit_target(request: &v1::CancelDelayedMessagesRequest) -> String {
+    let ids: Vec<String> = request.delay_ids.iter().take(CANCEL_IDS_MAX).map(u64::to_string).collect();
+    let ids = if request.all { "all".to_owned() } else { ids.join(",") };
+    format!("{} delay_ids={ids}", target("topic", &request.topic))
+}
+
+fn delay_id(partition: TopicId, id: MessageId) -> u64 {
+    PartitionedId { partition: partition.partition(), id }.pack()
+}
+
+fn due_key(message: &CachedMessage) -> DueKey {
+    DueKey { due_ms: message.properties().due_ms, id: message.id() }
+}

@@ -1,0 +1,266 @@
+//! The Read call: reads one partition of a topic from a message ID or a time, without a subscription.
+
+pub(crate) mod fetching;
+pub(crate) mod keys;
+pub(crate) mod partitions;
+pub(crate) mod starts;
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout_at};
+use trunkline_api::{Message as _, v1};
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::{BatchSize, Payload};
+use trunkline_delivery::token::PrincipalTag;
+use trunkline_rpc::Caller;
+use trunkline_runtime::respond_by;
+use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::{MessageId, Partition, TopicId, TopicName};
+
+use crate::error::PopError;
+use crate::log::reading::starts::StartResolver;
+use crate::shared::calls::access::{AccessControl, received_amount};
+use crate::shared::calls::validate::{self, ReadStart};
+use crate::shared::calls::waiting::unless_cut_off;
+use crate::shared::stores::memory::{CachedMessage, MemoryBudget};
+use crate::shared::stores::sizes::message_sizes;
+use crate::shared::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
+
+/// Stores limit a read by the size of its batches, which includes their framing. A read asks for this many more bytes per
+/// message, and the result is cut by its content.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
+/// A Read counts toward a byte rate with at least the bytes that were decompressed for it, divided by this number.
+const DECOMPRESSED_BYTES_DIVISOR: u64 = 16;
+
+/// The limits of one response.
+#[derive(Clone, Copy)]
+pub(crate) struct ResponseLimits {
+    pub(crate) messages_max: u64,
+    pub(crate) bytes_max: u64,
+    /// The most messages that one entry may stand for. Only the first entry may exceed `messages_max`.
+    pub(crate) batch_messages_max: u64,
+    /// Whether an entry may stand for messages whose IDs have gaps.
+    pub(crate) accepts_gaps: bool,
+}
+
+/// Handler of the Read call.
+pub(crate) struct ReadHandler {
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) stores: Arc<StoreClient>,
+    pub(crate) starts: Arc<StartResolver>,
+    /// Counts the messages that streams read ahead.
+    pub(crate) memory: Arc<MemoryBudget>,
+}
+
+impl ReadHandler {
+    /// Like [`Self::read`], and applies the permissions and the rate quota of `caller`.
+    pub(crate) async fn read_as(
+        &self,
+        access: &AccessControl,
+        caller: &Caller,
+        mut request: v1::ReadRequest,
+        deadline: Instant,
+    ) -> Result<v1::ReadResponse, PopError> {
+        let (topic, _, messages_max, ..) = validate::read(&request)?;
+        // In a Read, 0 stands for the highest limit.
+        request.max_messages = u32::try_from(messages_max).unwrap_or(u32::MAX);
+        let read = async {
+            access.check_rate(caller)?;
+            access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
+            // A batch may exceed the caller's own limit, but not one that its quota has set.
+            let allows_overrun = u64::from(request.max_messages) == messages_max;
+            self.read_with(&request, caller.principal_tag(), allows_overrun, deadline).await
+        };
+        let (response, decompressed_bytes) = access.while_consuming(caller, &topic, read).await?;
+        let mut rest = decompressed_bytes / DECOMPRESSED_BYTES_DIVISOR;
+        let sizes = response.messages.iter().flat_map(message_sizes);
+        access.charge(caller, sizes.inspect(|size| rest = rest.saturating_sub(*size)));
+        access.charge_bytes(caller, rest);
+        access.record_read(caller, &topic, response.messages.iter().map(received_amount));
+        Ok(response)
+    }
+
+    /// Validates and serves a Read. Waits up to the request's `wait` for the first message. Not even a whole batch exceeds
+    /// `max_messages`.
+    pub(crate) async fn read(
+        &self,
+        request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
+        deadline: Instant,
+    ) -> Result<v1::ReadResponse, PopError> {
+        self.read_with(request, principal, false, deadline).await.map(|(response, _)| response)
+    }
+
+    /// Returns the ID of the topic `name`. Fails if a reader expects another one. With 0, it expects none.
+    pub(crate) async fn find_topic(
+        &self,
+        name: &TopicName,
+        expected: u64,
+        deadline: Instant,
+    ) -> Result<TopicId, PopError> {
+        let mut topic = self.topics.resolve(name, deadline).await?;
+        if topic.is_some_and(|topic| expected > topic.0) {
+            // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
+            topic = self.topics.confirm(name, deadline).await?;
+        }
+        match topic {
+            None => Err(PopError::NoTopic(name.clone())),
+            Some(topic) if expected > 0 && expected != topic.0 => {
+                Err(PopError::TopicRecreated(name.clone(), TopicId(expected)))
+            }
+            Some(topic) => Ok(topic),
+        }
+    }
+
+    /// With `allows_overrun`, a whole batch at the start of the response may exceed `max_messages`. Also returns
+    /// [`ReadBatch::decompressed_bytes`].
+    async fn read_with(
+        &self,
+        request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
+        allows_overrun: bool,
+        deadline: Instant,
+    ) -> Result<(v1::ReadResponse, u64), PopError> {
+        let (name, .., wait) = validate::read(request)?;
+        let is_empty = |(response, _): &(v1::ReadResponse, u64)| {
+            response.messages.is_empty() && response.expired.is_empty()
+        };
+        let call = pin!(self.read_stores(request, principal, allows_overrun, deadline));
+        unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
+    }
+
+    async fn read_stores(
+        &self,
+        request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
+        allows_overrun: bool,
+        deadline: Instant,
+    ) -> Result<(v1::ReadResponse, u64), PopError> {
+        let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
+        let batch_messages_max = match (request.accept_batches, allows_overrun) {
+            (false, _) => 0,
+            (true, false) => messages_max,
+            (true, true) => u64::from(ENCODED_BATCH_RECORDS_MAX),
+        };
+        // After the wait, a store must still return the bounds of the topic.
+        let until = (Instant::now() + wait).min(respond_by(deadline));
+        loop {
+            let topic = self.find_topic(&name, request.topic_id, deadline).await?;
+            let partition =
+                self.topics.partition_id(&name, topic, "partition", request.partition, deadline).await?;
+            let from = match begin {
+                ReadStart::Id(id) => id,
+                ReadStart::Time(at_ms) => self.starts.at_time(partition, at_ms, deadline).await?,
+            };
+            // Resolve a time only once, so that messages that arrive during the wait are included.
+            begin = ReadStart::Id(from);
+            let wait = until.saturating_duration_since(Instant::now());
+            let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
+            let read = self.stores.read(ReadRange {
+                topic: partition,
+                principal,
+                from,
+                messages_max,
+                overrun_max: batch_messages_max,
+                bytes_max: stored_max,
+                wait,
+                deadline,
+                may_linger: false,
+                filter: None,
+            });
+            let batch = match timeout_at(deadline, read).await {
+                Ok(Err(ReadError::Deleted)) => {
+                    self.topics.evict(&name);
+                    return Err(PopError::NoTopic(name));
+                }
+                Ok(Err(error)) => return Err(error.into()),
+                Ok(Ok(_)) if self.topics.client().is_known_deleted(topic) => {
+                    return Err(PopError::NoTopic(name));
+                }
+                Ok(Ok(batch)) => batch,
+                Err(_) => return Err(self.stores.timeout_error()),
+            };
+            // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
+            // that case.
+            if !batch.is_empty(from) || Instant::now() >= until {
+                // A read from the earliest message (`from` = 0) reports no expired range.
+                let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
+                let accepts_gaps = request.accept_gaps;
+                let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps };
+                let response = response(topic, partition.partition(), &batch, requested, limits);
+                return Ok((response, batch.decompressed_bytes));
+            }
+        }
+    }
+}
+
+/// Returns the entries for the first message and as many more as fit, and the number of these messages. They end before a
+/// batch that the next response could contain whole.
+pub(crate) fn entries(
+    mut messages: &[CachedMessage],
+    limits: ResponseLimits,
+) -> (Vec<v1::ReceivedMessage>, u64) {
+    let ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps } = limits;
+    let (mut entries, mut count, mut bytes, mut encoded) = (Vec::new(), 0_u64, 0_u64, 0_u64);
+    while let Some(first) = messages.first() {
+        let batch = first
+            .starts_batch()
+            .or_else(|| first.starts_batch_with_gaps().filter(|_| accepts_gaps))
+            .filter(|batch| batch.messages <= batch_messages_max && batch.bytes <= bytes_max);
+        let needed = batch.unwrap_or_else(|| BatchSize { messages: 1, bytes: first.bytes() });
+        if count > 0 && (count + needed.messages > messages_max || bytes + needed.bytes > bytes_max) {
+            break;
+        }
+        let whole = batch.and_then(|_| {
+            CachedMessage::whole_batch(messages.iter())
+                .or_else(|| CachedMessage::whole_batch_with_gaps(messages))
+        });
+        let (entry, length) = whole.unwrap_or_else(|| (first.received(), 1));
+        // Such a response can have more messages than there is room for their framing.
+        if accepts_gaps {
+            encoded += entry.encoded_len() as u64;
+            if count > 0 && encoded > RESPONSE_CONTENT_BYTES_MAX {
+                break;
+            }
+        }
+        entries.push(entry);
+        count += length as u64;
+        bytes += messages[..length].iter().map(Payload::bytes).sum::<u64>();
+        messages = &messages[length..];
+    }
+    (entries, count)
+}
+
+/// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
+fn response(
+    topic: TopicId,
+    partition: Partition,
+    batch: &ReadBatch,
+    from: MessageId,
+    limits: ResponseLimits,
+) -> v1::ReadResponse {
+    let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
+    let (messages, count) = entries(&batch.messages, limits);
+    let first_left_out = usize::try_from(count).ok().and_then(|count| batch.messages.get(count));
+    let next = first_left_out.map_or(batch.next(from), CachedMessage::id);
+    let expired = if from < first {
+        vec![v1::ExpiredRange {
+            from: from.0,
+            to: first.0,
+            token: bytes::Bytes::new(),
+            partition: partition.get(),
+        }]
+    } else {
+        Vec::new()
+    };
+    v1::ReadResponse {
+        messages,
+        next: next.0,
+        watermark: batch.watermark.0,
+        expired,
+        topic_id: topic.0,
+        compacted_below: batch.compacted_below().0,
+        tombstones_removed_below: batch.tombstones_removed_below().0,
+    }
+}

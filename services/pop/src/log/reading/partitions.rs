@@ -1,0 +1,105 @@
+//! Lookups that cover several partitions of a topic, with few calls.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
+use trunkline_wire::internal::{TopicDescription, TopicQuery};
+
+use crate::error::PopError;
+use crate::shared::stores::StoreClient;
+
+/// Maximum number of partitions for which one request makes separate calls at the same time.
+pub(crate) const CONCURRENCY_MAX: usize = 16;
+/// Timeout for a batched query of the stores, before the remaining partitions are queried separately.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The IDs that a store can serve in one partition. All are 0 if no store knows the partition yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    /// The lowest ID that has not expired.
+    pub(crate) earliest: MessageId,
+    pub(crate) watermark: MessageId,
+    /// The ID below which the partition has been compacted, or 0.
+    pub(crate) compacted_below: MessageId,
+}
+
+impl From<TopicDescription> for Bounds {
+    fn from(found: TopicDescription) -> Self {
+        Self {
+            earliest: MessageId(found.earliest),
+            watermark: MessageId(found.watermark),
+            compacted_below: MessageId(found.compacted_below),
+        }
+    }
+}
+
+/// Runs `calls`, [`CONCURRENCY_MAX`] at a time. Returns their results in order, or the first error.
+pub(crate) async fn try_all<T, E>(calls: Vec<impl Future<Output = Result<T, E>>>) -> Result<Vec<T>, E> {
+    futures::stream::iter(calls).buffered(CONCURRENCY_MAX).try_collect().await
+}
+
+/// Returns the topic IDs of all partitions, in order. `known` is a number of partitions that the topic certainly has,
+/// although this server may not have learned of them yet.
+pub(crate) async fn ids(
+    topics: &TopicResolver,
+    name: &TopicName,
+    topic: TopicId,
+    known: usize,
+    deadline: Instant,
+) -> Result<Vec<TopicId>, PopError> {
+    let count = topics.partition_count(name, topic, deadline).await?;
+    let count = count.ok_or_else(|| PopError::NoTopic(name.clone()))?;
+    let partitions = PartitionCount::MAX.partitions().take(known.max(count.get() as usize));
+    let layout = topics.client().layout();
+    Ok(partitions.map(|partition| layout.partition_id(topic, partition)).collect())
+}
+
+/// Returns the bounds of each of `partitions`, with the guarantees of [`StoreClient::bounds`].
+pub(crate) async fn bounds(
+    topics: &TopicResolver,
+    stores: &StoreClient,
+    partitions: &[TopicId],
+    deadline: Instant,
+) -> Result<Vec<Bounds>, PopError> {
+    let described = if partitions.len() > 1 {
+        let queries =
+            Vec::from_iter(partitions.iter().map(|id| TopicQuery { topic_id: id.0, message_id: 0 }));
+        topics.client().describe(&queries, deadline.min(Instant::now() + BATCH_TIMEOUT)).await
+    } else {
+        vec![None]
+    };
+    let complete = |(partition, found): (TopicId, Option<TopicDescription>)| async move {
+        // The batched query does not ask another datacenter for a partition that the local stores do not know.
+        if let Some(found) = found.filter(|found| !found.unknown_topic) {
+            return Ok(Bounds::from(found));
+        }
+        let read = stores.bounds(partition, deadline).await?;
+        Ok::<_, PopError>(Bounds {
+            earliest: read.earliest,
+            watermark: read.watermark,
+            compacted_below: read.compacted_below(),
+        })
+    };
+    let calls = Vec::from_iter(partitions.iter().copied().zip(described).map(complete));
+    try_all(calls).await
+}
+
+/// Returns the commit time of each message in Unix milliseconds, or `None` if no reachable store knows it.
+pub(crate) async fn commit_times(
+    topics: &TopicResolver,
+    stores: &StoreClient,
+    messages: &[(TopicId, MessageId)],
+    deadline: Instant,
+) -> Vec<Option<u64>> {
+    if let &[(partition, id)] = messages {
+        return vec![stores.commit_time(partition, id, deadline).await];
+    }
+    let queries = Vec::from_iter(
+        messages.iter().map(|(partition, id)| TopicQuery { topic_id: partition.0, message_id: id.0 }),
+    );
+    let described = topics.client().describe(&queries, deadline).await;
+    described.into_iter().map(|found| found.map(|found| found.commit_time_ms).filter(|ms| *ms > 0)).collect()
+}

@@ -1,0 +1,240 @@
+//! Runs Pops and operations on deliveries at a subscription's dispatcher, for unary calls and for Consume
+//! streams.
+
+pub(crate) mod spans;
+pub(crate) mod stream;
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+
+use tokio::time::Instant;
+use trunkline_api::v1;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::ClientReport;
+use trunkline_delivery::token::{PrincipalTag, Token};
+use trunkline_rpc::spans::MessageTracer;
+use trunkline_rpc::{CallTrace, Caller, Process, ResponseMeter, Traces};
+use trunkline_runtime::Shutdown;
+use trunkline_types::{ConsumerName, DatacenterName, TopicName};
+
+use crate::error::PopError;
+use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::shared::calls::validate;
+use crate::shared::calls::waiting::unless_cut_off;
+use crate::shared::positions::SubscriptionKey;
+use crate::subscriptions::routing::DispatchRouter;
+use crate::subscriptions::routing::forwarding::{DispatcherCall, RoutedPop};
+use spans::SettleSpans;
+
+/// The names of a subscription, and the principal that receives and settles its deliveries.
+pub(crate) struct Subscriber {
+    pub(crate) topic: TopicName,
+    consumer: ConsumerName,
+    principal: Option<PrincipalTag>,
+    /// The trace of the call that receives or settles them.
+    trace: CallTrace,
+}
+
+impl Subscriber {
+    pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
+        Self { topic, consumer, principal: caller.principal_tag(), trace: caller.trace.clone() }
+    }
+
+    fn tracer<'a>(&'a self, traces: &'a Traces) -> Option<MessageTracer<'a>> {
+        traces.messages(&self.trace, self.principal, self.topic.as_str(), self.consumer.as_str())
+    }
+}
+
+/// Handler of the calls that receive and settle deliveries.
+pub(crate) struct DeliveryHandler {
+    /// The datacenter of this server.
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) process: Process,
+    pub(crate) traces: Traces,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) dispatch: Arc<DispatchRouter>,
+}
+
+impl DeliveryHandler {
+    /// Runs a Pop. `round` is 0 for a unary Pop, and counts from 1 for a Consume stream. `meter` belongs to the
+    /// client's connection.
+    ///
+    /// One message can wake many waiting calls at once. Sending all their responses would exceed the response
+    /// budget and close the connection, although the client reads as fast as it can. If the connection has filled
+    /// up during the wait, the deliveries are therefore released, and the result is [`PopError::ConnectionFull`].
+    pub(crate) async fn pop(
+        &self,
+        subscriber: &Subscriber,
+        request: &v1::PopRequest,
+        report: ClientReport,
+        round: u64,
+        deadline: Instant,
+        meter: Option<&dyn ResponseMeter>,
+    ) -> Result<v1::PopResponse, PopError> {
+        let make_call = |key: &SubscriptionKey| {
+            let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
+            Ok(RoutedPop { call: PopCall { report: report.clone(), ..call }, request })
+        };
+        let wait = validate::wait(request.wait)?;
+        let call = pin!(self.call_dispatcher(subscriber, deadline, make_call));
+        let is_empty =
+            |response: &v1::PopResponse| response.deliveries.is_empty() && response.expired.is_empty();
+        let acks =
+            subscriber.tracer(&self.traces).map(|tracer| SettleSpans::of_pop(&tracer, &request.ack_tokens));
+        let response = unless_cut_off(self.topics.client(), &subscriber.topic, wait, call, is_empty).await;
+        if let Some(acks) = acks {
+            acks.finish(response.as_ref().err());
+        }
+        let response = response?;
+        if is_full(meter) && self.release_unsent(subscriber, &response).await {
+            return Err(PopError::ConnectionFull);
+        }
+        if let Some(tracer) = subscriber.tracer(&self.traces) {
+            spans::record_deliveries(&tracer, &response.deliveries);
+        }
+        Ok(response)
+    }
+
+    /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
+    pub(crate) async fn run_ack_op(
+        &self,
+        subscriber: &Subscriber,
+        deadline: Instant,
+        make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, PopError>,
+    ) -> Result<v1::AckResponse, PopError> {
+        let principal = subscriber.principal;
+        // The operation is built again if the topic has been re-created.
+        let spans = OnceLock::<SettleSpans>::new();
+        let make_call = |key: &SubscriptionKey| -> Result<AckCall, PopError> {
+            let mut op = make_op(key)?;
+            if let Some(tracer) = subscriber.tracer(&self.traces) {
+                spans.get_or_init(|| SettleSpans::of_op(&tracer, &mut op));
+            }
+            Ok(AckCall { op, principal, deadline })
+        };
+        let result = self.call_dispatcher(subscriber, deadline, make_call).await;
+        if let Some(spans) = spans.into_inner() {
+            spans.finish(result.as_ref().err());
+        }
+        result
+    }
+
+    /// Runs a Pop that a quota rejects, without delivering anything. It still acknowledges, so that the delay causes no
+    /// redeliveries, and it counts as use of the subscription. Errors are ignored, because the client repeats the Pop.
+    pub(crate) async fn run_throttled_pop(
+        &self,
+        subscriber: &Subscriber,
+        request: &v1::PopRequest,
+        report: ClientReport,
+        deadline: Instant,
+    ) {
+        let request = &v1::PopRequest { wait: None, ..request.clone() };
+        let until = deadline.min(Instant::now() + self.process.failure_timeout());
+        let make_call = |key: &SubscriptionKey| {
+            let call = validate::pop_call(request, subscriber.principal, 0, key, until)?;
+            Ok(RoutedPop { call: PopCall { report: report.clone(), messages_max: 0, ..call }, request })
+        };
+        let _ = self.call_dispatcher(subscriber, until, make_call).await;
+    }
+
+    /// Applies the acknowledgements of a Pop that will be held or rejected, so that the delay causes no redeliveries. Errors
+    /// are ignored, because the Pop repeats them.
+    pub(crate) async fn acknowledge_early(
+        &self,
+        subscriber: &Subscriber,
+        request: &v1::PopRequest,
+        report: &ClientReport,
+        deadline: Instant,
+    ) {
+        if validate::is_anonymous(request) {
+            self.run_throttled_pop(subscriber, request, report.clone(), deadline).await;
+        } else if !request.ack_tokens.is_empty() {
+            let ack = |key: &SubscriptionKey| {
+                Ok(AckOp::AckUnconfirmed(validate::tokens("ack_tokens", &request.ack_tokens, key)?))
+            };
+            let _ = self.run_ack_op(subscriber, deadline, ack).await;
+        }
+    }
+
+    /// Reports to the dispatcher, in the background, that the download for the delivery `token` waits for a rate quota.
+    pub(crate) fn report_throttled_download(self: &Arc<Self>, subscriber: Subscriber, token: Token) {
+        let (handler, until) = (self.clone(), Instant::now() + self.process.failure_timeout());
+        self.process.spawn("fetch-throttled", async move {
+            // The report is repeated.
+            let _ = handler.run_ack_op(&subscriber, until, |_| Ok(AckOp::Throttled(token))).await;
+        });
+    }
+
+    /// Releases the deliveries of a response that will not be sent.
+    ///
+    /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in
+    /// IMMEDIATE.
+    async fn release_unsent(&self, subscriber: &Subscriber, response: &v1::PopResponse) -> bool {
+        let deliveries = response.deliveries.iter().map(|delivery| &delivery.token);
+        let tokens: Vec<_> =
+            deliveries.chain(response.expired.iter().map(|range| &range.token)).cloned().collect();
+        let release = |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &tokens, key)?));
+        !response.deliveries.is_empty()
+            && self
+                .run_ack_op(subscriber, Instant::now() + self.process.failure_timeout(), release)
+                .await
+                .is_ok()
+    }
+
+    /// Resolves the topic name, and runs the call that `make_call` builds at the subscription's dispatcher.
+    ///
+    /// A cached topic ID may belong to a deleted topic. After an error that this could explain, the name is
+    /// looked up again, and the call is repeated if the ID has changed.
+    async fn call_dispatcher<E: DispatcherCall>(
+        &self,
+        Subscriber { topic, consumer, .. }: &Subscriber,
+        deadline: Instant,
+        make_call: impl Fn(&SubscriptionKey) -> Result<E, PopError>,
+    ) -> Result<E::Response, PopError> {
+        if self.shutdown.is_draining() {
+            return Err(PopError::Draining);
+        }
+        let cached_id = self.topics.cached(topic).await;
+        let mut cached_error = None;
+        if let Some(id) = cached_id {
+            let key = validate::key(id, consumer);
+            let result = match make_call(&key) {
+                Ok(call) => self.run(&key, topic, &call).await,
+                Err(error) => Err(error),
+            };
+            match result {
+                Err(error) if error.suggests_stale_topic_id() => cached_error = Some(error),
+                result => return result,
+            }
+        }
+        let Some(id) = Box::pin(self.topics.find(topic, deadline)).await? else {
+            return Err(PopError::NotSubscribed(topic.clone(), consumer.clone()));
+        };
+        if let Some(error) = cached_error.filter(|_| cached_id == Some(id)) {
+            return Err(error);
+        }
+        let key = validate::key(id, consumer);
+        self.run(&key, topic, &make_call(&key)?).await
+    }
+
+    /// Runs the call at the dispatcher. Discards the result if the topic was deleted in the meantime, because a
+    /// dispatcher in another datacenter may learn of the deletion later than this server.
+    async fn run<E: DispatcherCall>(
+        &self,
+        key: &SubscriptionKey,
+        topic: &TopicName,
+        call: &E,
+    ) -> Result<E::Response, PopError> {
+        let result = self.dispatch.run(key, topic, call).await;
+        if self.topics.client().is_known_deleted(key.topic) {
+            return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
+        }
+        result
+    }
+}
+
+/// Returns whether the client's connection has used up its share of the response budget.
+pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
+    meter.is_some_and(|meter| meter.headroom() == 0)
+}

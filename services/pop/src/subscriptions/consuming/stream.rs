@@ -1,0 +1,393 @@
+//! The Consume stream. It pops on behalf of its client while the client has credit, and applies the client's
+//! acks, nacks, releases and deadline extensions.
+//!
+//! The dispatcher, local or remote, treats the stream as one more client, so the stream survives a change of
+//! dispatcher. A stream without a consumer name reads the topic directly.
+//!
+//! - `source`: fetches the messages, with `partitions` for a stream that reads all partitions without a subscription.
+//! - `credit`: flow control.
+//! - `acks`: applies operations on deliveries.
+
+mod acks;
+mod credit;
+mod partitions;
+mod source;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_api::status::reason;
+use trunkline_api::{Code, v1};
+use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::data_access::Amount;
+use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
+use trunkline_runtime::Shutdown;
+use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
+
+use crate::error::{PopError, invalid};
+use crate::log::reading::ReadHandler;
+use crate::metrics::Metrics;
+use crate::shared::calls::access::{AccessControl, delivered_bytes};
+use crate::shared::calls::decoded::AckOp;
+use crate::shared::calls::validate;
+use crate::subscriptions::consuming::spans::record_reads;
+use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
+use acks::{AckResults, PendingAcks};
+use credit::Credit;
+use source::{MessageSource, SourceBatch, prefix_with_start};
+
+/// How long transient pop errors are retried before the stream ends with the error.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_FIRST: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+/// How long a stream may take to finish pending acks and responses when the server shuts down.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Responses that may wait for the client before the stream stops reading its acks.
+const OUTBOX_MAX: usize = 256;
+/// The size limit of a stream's first pop. The limit grows with the responses that the client reads, so that a client
+/// that reads nothing holds little memory.
+const POP_BYTES_FIRST: usize = 128 * 1024;
+const POP_BYTES_GROWTH: usize = 4;
+/// One pop asks for at most this fraction of the connection's headroom, which all of its streams share.
+const HEADROOM_DIVISOR: usize = 64;
+/// How often a stream checks its connection's headroom while there is none.
+const HEADROOM_POLL: Duration = Duration::from_millis(100);
+/// A stream that has not popped for this long reports the reason to the dispatcher, which shows it to operators.
+const PAUSE_REPORT_AFTER: Duration = Duration::from_secs(2);
+/// How often the report is repeated. An idle stream renews its pop at the same rate.
+const PAUSE_REPORT_INTERVAL: Duration = Duration::from_secs(20);
+
+type Outbox = crate::shared::calls::outbox::Outbox<v1::ConsumeResponse>;
+type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
+
+/// Handler of the Consume call.
+pub(crate) struct ConsumeHandler {
+    pub(crate) access: Arc<AccessControl>,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) ctx: NodeContext,
+    pub(crate) deliveries: Arc<DeliveryHandler>,
+    pub(crate) reader: Arc<ReadHandler>,
+    pub(crate) metrics: Metrics,
+}
+
+impl ConsumeHandler {
+    /// Waits until the server shuts down, or its datacenter is removed from the cluster.
+    async fn draining(&self) {
+        tokio::select! {
+            biased;
+            () = self.shutdown.draining() => {}
+            () = wait_for_service(&self.ctx, false) => {}
+        }
+    }
+
+    /// Counts a stream that a quota rejects as use of its subscription, so that the subscription is not deleted as idle
+    /// while its client waits for a free stream.
+    async fn record_use(
+        &self,
+        caller: &Caller,
+        requests: &mut Receiver<v1::ConsumeRequest>,
+    ) -> Result<(), PopError> {
+        let until = Instant::now() + self.deliveries.process.failure_timeout();
+        let Ok(Ok(Some(v1::ConsumeRequest { start: Some(start), .. }))) =
+            timeout_at(until, requests.next()).await
+        else {
+            return Ok(());
+        };
+        let names = (validate::topic(&start.topic)?, validate::consumer(&start.consumer)?);
+        let subscriber = Subscriber::new(names, caller);
+        // A release of no deliveries reaches the dispatcher, and changes nothing.
+        let release = self.deliveries.run_ack_op(&subscriber, until, |_| Ok(AckOp::Release(Vec::new())));
+        self.access.while_consuming(caller, &subscriber.topic, release).await.map(drop)
+    }
+
+    /// Serves one stream until one side ends it, or the caller's permission is revoked.
+    pub(crate) async fn consume(
+        &self,
+        CallContext { meter, caller, .. }: CallContext,
+        mut requests: Receiver<v1::ConsumeRequest>,
+        responses: Responder<v1::ConsumeResponse>,
+    ) -> Result<(), PopError> {
+        if self.shutdown.is_draining() {
+            return Err(PopError::Draining);
+        }
+        let _permit = match self.access.open_stream(&caller) {
+            Ok(permit) => permit,
+            Err(exceeded) => {
+                // Errors are ignored, because the client opens the stream again.
+                let _ = self.record_use(&caller, &mut requests).await;
+                return Err(exceeded.into());
+            }
+        };
+        let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
+        let missing_start =
+            || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
+        let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
+        let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
+        caller.trace.set_names(&start.topic, &start.consumer);
+        let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
+        let serve = async {
+            let _open = self.metrics.track_stream();
+            let source = MessageSource::new(&self.deliveries, &self.reader, &caller, topic.clone(), &start)?;
+            let mut stream = ConsumeStream::new(self, &caller, meter, source);
+            stream.handle_request(first)?;
+            let ended = stream.run(&mut requests, Outbox::new(responses)).await;
+            // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
+            // stream.
+            if let Err(error) = &ended
+                && (error.code() == Code::Unavailable
+                    || matches!(error, PopError::Overloaded(_))
+                    || error.is_rpc_with(reason::OVERLOADED))
+            {
+                stream.source.keep_deliveries();
+            }
+            ended
+        };
+        self.access.while_consuming(&caller, &topic, serve).await
+    }
+}
+
+/// The state of one Consume stream.
+struct ConsumeStream<'a> {
+    handler: &'a ConsumeHandler,
+    caller: &'a Caller,
+    meter: Option<Arc<dyn ResponseMeter>>,
+    pending_acks: PendingAcks,
+    source: MessageSource,
+    credit: Credit,
+    delivery: Option<v1::DeliveryOptions>,
+    /// Whether the client has sent `stop`, and no credit since.
+    is_stopped: bool,
+    /// The pop in flight, if any.
+    pending_pop: Option<PopFuture>,
+    /// The size limit of the next pop, unless the credit is lower.
+    pop_bytes: usize,
+    /// The start of the current run of failed pops.
+    failing_since: Option<Instant>,
+    backoff: Backoff,
+}
+
+impl<'a> ConsumeStream<'a> {
+    fn new(
+        handler: &'a ConsumeHandler,
+        caller: &'a Caller,
+        meter: Option<Arc<dyn ResponseMeter>>,
+        source: MessageSource,
+    ) -> Self {
+        Self {
+            pending_acks: PendingAcks::new(handler.deliveries.clone(), source.subscription().cloned()),
+            source,
+            handler,
+            caller,
+            meter,
+            credit: Credit::default(),
+            delivery: None,
+            is_stopped: false,
+            pending_pop: None,
+            pop_bytes: POP_BYTES_FIRST,
+            failing_since: None,
+            backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+        }
+    }
+
+    async fn run(
+        &mut self,
+        requests: &mut Receiver<v1::ConsumeRequest>,
+        mut outbox: Outbox,
+    ) -> Result<(), PopError> {
+        let mut draining = std::pin::pin!(self.handler.draining());
+        let mut pause_report = std::pin::pin!(tokio::time::sleep(PAUSE_REPORT_AFTER));
+        loop {
+            let mut is_paused = false;
+            if self.pending_pop.is_none() && outbox.is_empty() {
+                match outbox.headroom() {
+                    0 => is_paused = true,
+                    headroom => {
+                        self.pop_bytes = self.pop_bytes.min(headroom.div_ceil(HEADROOM_DIVISOR));
+                        self.pending_pop = self.pop(Duration::ZERO);
+                    }
+                }
+            }
+            let has_capacity = self.pending_acks.has_capacity() && outbox.len() < OUTBOX_MAX;
+            tokio::select! {
+                biased;
+                sent = outbox.sent() => sent.map(drop)?,
+                () = &mut draining => {
+                    self.pending_pop = None;
+                    // Give pending acks and queued responses a chance to reach the client.
+                    let _ = timeout(DRAIN_TIMEOUT, self.finish(&mut outbox)).await;
+                    return Err(PopError::Draining);
+                }
+                results = self.pending_acks.next() => {
+                    outbox.push(ack_response(results));
+                }
+                request = requests.next(), if has_capacity => match request {
+                    Ok(Some(request)) => self.handle_request(request)?,
+                    Ok(None) => {
+                        self.pending_pop = None;
+                        if self.is_stopped {
+                            self.source.release_at_end();
+                        }
+                        return self.finish(&mut outbox).await;
+                    }
+                    Err(error) => return Err(error.into()),
+                },
+                () = async { tokio::time::sleep(HEADROOM_POLL).await }, if is_paused => {}
+                () = &mut pause_report => {
+                    self.report_pause();
+                    pause_report.as_mut().reset(Instant::now() + PAUSE_REPORT_INTERVAL);
+                }
+                result = finished(&mut self.pending_pop) => {
+                    pause_report.as_mut().reset(Instant::now() + PAUSE_REPORT_AFTER);
+                    if let Some((response, content_bytes)) = self.handle_pop_result(result)? {
+                        // The limit applies before compression, so a compressed batch counts with its content.
+                        let bytes = outbox.push(response).max(content_bytes);
+                        self.pop_bytes = (POP_BYTES_GROWTH * bytes).max(POP_BYTES_FIRST);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reports to the dispatcher why the stream does not pop, unless it does.
+    fn report_pause(&self) {
+        let is_throttled = self.handler.access.stream_quotas().check(self.caller).is_err();
+        let state = match self.pending_pop {
+            None if self.credit.remaining().is_none() => v1::ClientState::NoCredit,
+            None => v1::ClientState::NotReading,
+            Some(_) if is_throttled => v1::ClientState::Throttled,
+            Some(_) => return,
+        };
+        self.source.report_pause(state, self.credit.unused());
+    }
+
+    /// Waits until all ack batches have completed and all responses are sent.
+    async fn finish(&mut self, outbox: &mut Outbox) -> Result<(), PopError> {
+        while !self.pending_acks.is_empty() || !outbox.is_empty() {
+            tokio::select! {
+                biased;
+                sent = outbox.sent() => sent.map(drop)?,
+                results = self.pending_acks.next() => {
+                    outbox.push(ack_response(results));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the credit and `stop` flag of a request, and starts its ack operations.
+    fn handle_request(&mut self, request: v1::ConsumeRequest) -> Result<(), PopError> {
+        if request.start.is_some() {
+            return Err(invalid("start", "must be in the first request only"));
+        }
+        validate::delivery_options(request.delivery)?;
+        self.delivery = request.delivery.or(self.delivery);
+        self.credit.add(request.credit_messages, request.credit_bytes)?;
+        self.is_stopped =
+            request.stop || (self.is_stopped && request.credit_messages == 0 && request.credit_bytes == 0);
+        if request.stop {
+            self.credit = Credit::default();
+            self.pending_pop = None;
+        }
+        self.pending_acks.add(request)
+    }
+
+    /// Returns a future that sleeps for `pause`, and then pops as much as the credit and the rate quota allow.
+    /// Returns `None` if there is no credit.
+    fn pop(&self, pause: Duration) -> Option<PopFuture> {
+        let (messages, bytes) = self.credit.remaining()?;
+        let mut max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
+        let mut max_bytes = bytes.min(self.pop_bytes.min(POP_BYTES_MAX) as u64);
+        let (access, caller) = (self.handler.access.clone(), self.caller.clone());
+        access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
+        let fetch =
+            self.source.pop(self.meter.clone(), max_messages, max_bytes, self.delivery, self.credit.unused());
+        Some(Box::pin(async move {
+            // Even a sleep of zero lasts until the timer's next millisecond.
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            access.stream_quotas().wait(&caller).await;
+            match fetch.await {
+                // The stream pauses, and asks for the messages again when the connection has headroom.
+                Err(PopError::ConnectionFull) => Ok(SourceBatch::default()),
+                result => result,
+            }
+        }))
+    }
+
+    /// Handles the result of a pop, and returns the response to send, if any, with the size of its content in bytes.
+    /// Schedules a retry after a transient error.
+    fn handle_pop_result(
+        &mut self,
+        result: Result<SourceBatch, PopError>,
+    ) -> Result<Option<(v1::ConsumeResponse, usize)>, PopError> {
+        match result {
+            Ok(SourceBatch {
+                response: v1::PopResponse { deliveries, expired, ack_deadline, terms },
+                next,
+            }) => {
+                self.source.advance(next);
+                if let MessageSource::Topic { name, .. } | MessageSource::Partitions { name, .. } =
+                    &self.source
+                {
+                    let messages = deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
+                    record_reads(&self.handler.ctx.traces, self.caller, name.as_str(), messages);
+                }
+                let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
+                self.failing_since = None;
+                self.backoff.reset();
+                let sizes: Vec<u64> = delivered_bytes(&deliveries).collect();
+                let bytes: u64 = sizes.iter().sum();
+                self.credit.spend(sizes.len() as u64, bytes);
+                let amount = Amount { messages: sizes.len() as u64, bytes };
+                self.handler.access.record_read(self.caller, self.source.topic(), [amount]);
+                self.handler.access.stream_quotas().charge(self.caller, sizes);
+                let is_empty = deliveries.is_empty() && expired.is_empty();
+                let response = v1::ConsumeResponse {
+                    deliveries,
+                    expired,
+                    topic_id,
+                    ack_deadline,
+                    terms,
+                    ..Default::default()
+                };
+                Ok((!is_empty).then_some((response, usize::try_from(bytes).unwrap_or(POP_BYTES_MAX))))
+            }
+            Err(error) => {
+                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                let is_transient = matches!(error.code(), Code::Unavailable | Code::ResourceExhausted);
+                if !is_transient || matches!(error, PopError::CutOff) || since.elapsed() >= RETRY_TIMEOUT {
+                    return Err(error);
+                }
+                let pause = self.backoff.next(&self.handler.ctx.process);
+                self.pending_pop = self.pop(pause);
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// A client may disconnect right after its last ack, which must not count as a failed attempt.
+impl Drop for ConsumeStream<'_> {
+    fn drop(&mut self) {
+        if let MessageSource::Subscription { close_guard, .. } = &mut self.source {
+            close_guard.last_acks = self.pending_acks.take_queued();
+        }
+    }
+}
+
+fn ack_response(results: AckResults) -> v1::ConsumeResponse {
+    let AckResults { acked, extended, errors } = results;
+    v1::ConsumeResponse { acked, extended, errors, ..v1::ConsumeResponse::default() }
+}
+
+/// Waits for the pop in flight and clears the slot. Stays pending while the slot is empty. Cancel safe.
+async fn finished(pending_pop: &mut Option<PopFuture>) -> Result<SourceBatch, PopError> {
+    let Some(future) = pending_pop else { return std::future::pending().await };
+    let result = future.await;
+    *pending_pop = None;
+    result
+}

@@ -1,0 +1,195 @@
+//! The content of a dead letter, and of the copy that a redrive makes of it.
+//!
+//! A dead letter names its subscription twice. Its `trunkline-dead-letter-*` attributes are meant for applications, and
+//! any publisher can imitate them. Its provenance can only have been written by a pop server.
+
+use trunkline_api::v1::{self, Provenance, ProvenanceKind};
+use trunkline_delivery::dispatcher::ExhaustedMessage;
+use trunkline_types::{MessageId, Partition, PartitionedId, ProducerSeq, TopicName};
+use trunkline_wire::convert::StoredMessage;
+use trunkline_wire::internal::RecordProperties;
+
+use crate::shared::positions::SubscriptionKey;
+use crate::shared::stores::memory::CachedMessage;
+
+const REASON: &str = "trunkline-dead-letter-reason";
+const ERROR: &str = "trunkline-dead-letter-error";
+const ATTEMPTS: &str = "trunkline-dead-letter-attempts";
+const TOPIC: &str = "trunkline-dead-letter-topic";
+const MESSAGE_ID: &str = "trunkline-dead-letter-message-id";
+const CONSUMER: &str = "trunkline-dead-letter-consumer";
+
+/// The subscription in which messages have failed.
+pub(crate) struct FailedSubscription {
+    pub(crate) topic: TopicName,
+    pub(crate) key: SubscriptionKey,
+    /// Distinguishes subscriptions that were created under the same name.
+    pub(crate) instance: u64,
+}
+
+/// The partition of a subscription's topic to which a redrive returns a dead letter.
+#[derive(Clone, Copy)]
+pub(super) struct Destination {
+    pub(super) partition: Partition,
+    /// The restore that has created the partition.
+    pub(super) restore: Option<v1::TopicRestore>,
+}
+
+impl FailedSubscription {
+    /// Returns the dead letter of a message that has used up its delivery attempts or its TTL.
+    pub(super) fn dead_letter(
+        &self,
+        exhausted: &ExhaustedMessage<CachedMessage>,
+        dedup_key: ProducerSeq,
+    ) -> StoredMessage {
+        let (mut failed, counts) = (exhausted.message.received(), exhausted.counts);
+        let mut content = failed.message.take().unwrap_or_default();
+        let reason = match counts.nacks {
+            _ if exhausted.ttl_expired => "ttl",
+            0 if exhausted.is_left_out => "next-pop",
+            0 => "deadline",
+            _ => "nack",
+        };
+        let added = [
+            (REASON, reason.to_owned()),
+            (ERROR, exhausted.error.as_deref().unwrap_or_default().to_owned()),
+            (ATTEMPTS, counts.deliveries.to_string()),
+            (TOPIC, self.topic.as_str().to_owned()),
+            (MESSAGE_ID, failed.partitioned_id().to_string()),
+            (CONSUMER, self.key.consumer.as_str().to_owned()),
+        ];
+        // Without an error text, the message's own attribute is still removed, because it would pass for that text.
+        let replace = |(name, value): (&str, String)| {
+            let own = content.remove_attribute(name);
+            content.attributes.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
+            own.map(|own| (name.to_owned(), own))
+        };
+        let replaced_attributes = added.into_iter().filter_map(replace).collect();
+        let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
+        let original_id = redrive.map_or(failed.message_id, |earlier| earlier.original_id);
+        let provenance = self.provenance(ProvenanceKind::DeadLetter, failed.partition, original_id);
+        let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
+        let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
+        let provenance = Provenance { previous_publish_time: publish_time(&failed), ..provenance };
+        copy(content, provenance, dedup_key)
+    }
+
+    /// Parses a message of the dead letter topic, and restores its original attributes. Returns `None` unless its
+    /// attributes name this subscription.
+    pub(super) fn parse(&self, mut received: v1::ReceivedMessage) -> Option<v1::DeadLetter> {
+        let content = received.message.as_mut()?;
+        let [reason, error, attempts, topic, message_id, consumer] =
+            [REASON, ERROR, ATTEMPTS, TOPIC, MESSAGE_ID, CONSUMER]
+                .map(|name| content.remove_attribute(name).unwrap_or_default());
+        if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
+            return None;
+        }
+        let (original_partition, original_id, is_verified) = match received.provenance.as_deref() {
+            // A subscription of the dead letter topic has had this dead letter redriven. The copy is only meant for it.
+            Some(provenance) if provenance.kind() != ProvenanceKind::DeadLetter => return None,
+            Some(provenance) => {
+                content.attributes.extend(provenance.replaced_attributes.clone());
+                let is_same = provenance.topic_id == self.key.topic.0
+                    && provenance.subscription_instance == self.instance;
+                (provenance.partition, provenance.original_id, is_same)
+            }
+            None => {
+                let named: PartitionedId = message_id.parse().unwrap_or_default();
+                (named.partition.get(), named.id.0, false)
+            }
+        };
+        Some(v1::DeadLetter {
+            message: Some(received),
+            original_id,
+            original_partition,
+            attempts: attempts.parse().unwrap_or(0),
+            reason,
+            error,
+            redriven: false,
+            unverified: !is_verified,
+        })
+    }
+
+    /// Returns the copy of a dead letter that only this subscription receives. `skipped` is the ID of an earlier copy that
+    /// the subscription has skipped.
+    pub(super) fn redriven(
+        &self,
+        dead_letter: &v1::DeadLetter,
+        skipped: Option<MessageId>,
+        to: Destination,
+        dedup_key: ProducerSeq,
+    ) -> StoredMessage {
+        let mut provenance =
+            self.provenance(ProvenanceKind::Redrive, to.partition.get(), dead_letter.original_id);
+        let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
+        if let Some(skipped) = skipped {
+            provenance.previous_id = skipped.0;
+        } else if let Some(failed) = failed.filter(|failed| self.has_issued(failed, to)) {
+            provenance.previous_id = failed.previous_id;
+            provenance.previous_expire_time = failed.previous_expire_time;
+        }
+        let content =
+            dead_letter.message.as_ref().and_then(|received| received.message.clone()).unwrap_or_default();
+        copy(content, provenance, dedup_key)
+    }
+
+    /// Returns whether the partition `to` has issued the `previous_id` of a dead letter.
+    pub(super) fn has_issued(&self, failed: &Provenance, to: Destination) -> bool {
+        // A restored partition has issued the IDs above its last restored one again, for other messages.
+        let is_restored = to.restore.is_some_and(|restore| {
+            failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
+        });
+        failed.partition == to.partition.get() && (failed.topic_id == self.key.topic.0 || is_restored)
+    }
+
+    /// Returns the ID that the message of `dead_letter` may have in the partition `to`, if only a comparison with
+    /// [`Self::link`] can show that. A topic knows only its latest restore, and the dead letter may predate an earlier one.
+    pub(super) fn unconfirmed_id(
+        &self,
+        dead_letter: &v1::DeadLetter,
+        to: Destination,
+    ) -> Option<PartitionedId> {
+        let (failed, restore) = (dead_letter.message.as_ref()?.provenance.as_deref()?, to.restore?);
+        let is_restored = failed.partition == to.partition.get()
+            && (restore.first_id..=restore.last_id).contains(&failed.previous_id);
+        let id = PartitionedId { partition: to.partition, id: MessageId(failed.previous_id) };
+        (is_restored && !self.has_issued(failed, to)).then_some(id)
+    }
+
+    /// Attributes a parsed dead letter to the subscription's topic, if it is a copy of `candidate`, a message of that topic.
+    pub(super) fn link(&self, dead_letter: &mut v1::DeadLetter, candidate: &v1::ReceivedMessage) {
+        let Some(received) = &mut dead_letter.message else { return };
+        // The time is not enough, because many messages can have the same due time.
+        let has_same_content = received.message == candidate.message && received.large == candidate.large;
+        if let Some(failed) = &mut received.provenance
+            && has_same_content
+            && failed.previous_id == candidate.message_id
+            && failed.previous_publish_time == publish_time(candidate)
+        {
+            failed.topic_id = self.key.topic.0;
+        }
+    }
+
+    fn provenance(&self, kind: ProvenanceKind, partition: u32, original_id: u64) -> Provenance {
+        Provenance {
+            kind: kind.into(),
+            topic_id: self.key.topic.0,
+            consumer: self.key.consumer.as_str().to_owned(),
+            subscription_instance: self.instance,
+            partition,
+            original_id,
+            ..Provenance::default()
+        }
+    }
+}
+
+fn publish_time(received: &v1::ReceivedMessage) -> Option<prost_types::Timestamp> {
+    received.due_time.or(received.push_time)
+}
+
+/// Returns a copy of a message, which has neither a TTL nor a delay.
+fn copy(content: v1::Message, provenance: Provenance, dedup_key: ProducerSeq) -> StoredMessage {
+    let properties =
+        RecordProperties { provenance: Some(Box::new(provenance)), ..RecordProperties::default() };
+    StoredMessage { content, properties, producer_seq: Some(dedup_key) }
+}

@@ -1,0 +1,152 @@
+//! Tracks whether a worker still owns its subscription, and where its calls go when it no longer does.
+//!
+//! A dispatcher normally learns of a seek, an update or a deletion from the server that made the change, and from the
+//! voters' change feed. If both fail, it finds out from its next commit, or from a periodic check.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_wire::internal::StoredSubscription;
+
+use super::context::Dispatched;
+use super::in_flight::InFlight;
+use super::reply::Reply;
+use crate::error::PopError;
+use crate::shared::positions::change::{ChangeEffect, SubscriptionChange};
+use crate::shared::positions::route::Route;
+
+/// A worker that receives calls checks its ownership if no commit has confirmed it for this long.
+const INTERVAL: Duration = Duration::from_secs(20);
+/// How long after a call the ownership check waits for something to commit. A commit confirms ownership too, so a
+/// subscription that is popped once a minute needs no linearizable read each time.
+const COMMIT_GRACE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A worker's knowledge of its ownership.
+pub(super) struct OwnershipTracker {
+    /// The revision of the options in use.
+    revision: u64,
+    /// The linearizable read of the subscription.
+    check: InFlight<Option<SubscriptionChange>>,
+    /// When ownership was last confirmed or checked.
+    confirmed_at: Instant,
+    /// The time of the first call after `confirmed_at`.
+    first_call_at: Option<Instant>,
+    /// The route to the next dispatcher, if it is known.
+    newer_route: Option<Route>,
+    /// Whether the topic is deleted, in which case there will be no next dispatcher.
+    is_topic_deleted: bool,
+    has_ended: bool,
+}
+
+impl OwnershipTracker {
+    pub(super) fn new(revision: u64) -> Self {
+        Self {
+            revision,
+            check: InFlight::idle(),
+            confirmed_at: Instant::now(),
+            first_call_at: None,
+            newer_route: None,
+            is_topic_deleted: false,
+            has_ended: false,
+        }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    pub(super) fn end(&mut self) {
+        self.has_ended = true;
+    }
+
+    pub(super) fn on_topic_deleted(&mut self, of: &Dispatched) {
+        of.context.topics.evict(&of.topic);
+        (self.is_topic_deleted, self.has_ended) = (true, true);
+    }
+
+    pub(super) fn record_call(&mut self) {
+        self.first_call_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Records that the worker has adopted the options of `revision`.
+    pub(super) fn record_revision(&mut self, revision: u64) {
+        self.revision = revision;
+    }
+
+    /// Handles a successful commit. Starts a check if its `revision` shows that the worker has missed an update.
+    pub(super) fn on_committed(&mut self, of: &Dispatched, revision: u64) {
+        self.postpone();
+        if revision > self.revision {
+            self.start_check(of);
+        }
+    }
+
+    /// Handles a rejected commit. `current` is the subscription, unless it was deleted.
+    pub(super) fn on_rejected(&mut self, current: Option<Box<StoredSubscription>>) {
+        self.newer_route = current.map(|current| Route::from(*current));
+    }
+
+    /// Applies a change. A seek, deletion or takeover ends the ownership. Returns the subscription if it has new options.
+    pub(super) fn apply(
+        &mut self,
+        of: &Dispatched,
+        change: SubscriptionChange,
+    ) -> Option<Box<StoredSubscription>> {
+        match (change.effect_on(of.epoch), change) {
+            (ChangeEffect::StillOwner, SubscriptionChange::Updated(current))
+                if current.revision > self.revision =>
+            {
+                return Some(current);
+            }
+            (ChangeEffect::Outdated | ChangeEffect::StillOwner, _) => {}
+            (ChangeEffect::OwnershipLost, SubscriptionChange::Updated(current)) => {
+                (self.newer_route, self.has_ended) = (Some(Route::from(*current)), true);
+            }
+            (ChangeEffect::OwnershipLost, SubscriptionChange::Deleted(_)) => self.end(),
+        }
+        None
+    }
+
+    /// Returns the reply to a call that has failed with `error`. Without an error, the call is redirected to the
+    /// next dispatcher.
+    pub(super) fn rejection<A>(&self, error: Option<PopError>) -> Reply<A> {
+        error.map_or_else(|| Reply::NotDispatcher(self.newer_route.clone()), Reply::Rejected)
+    }
+
+    /// Returns the reply for calls that are pending when the worker ends.
+    pub(super) fn final_reply<A>(&self, of: &Dispatched) -> Reply<A> {
+        self.rejection(
+            self.is_topic_deleted.then(|| PopError::NotSubscribed(of.topic.clone(), of.key.consumer.clone())),
+        )
+    }
+
+    /// Returns when the next check is due, unless a commit succeeds first. Returns `None` if a check is in flight, if
+    /// there was no call since the last one, or if the dispatcher `is_committing`. However slow that commit is, a check
+    /// would only queue behind it.
+    pub(super) fn check_due(&self, is_committing: bool) -> Option<Instant> {
+        let first_call_at = self.first_call_at.filter(|_| self.check.is_idle() && !is_committing)?;
+        Some((first_call_at + COMMIT_GRACE).max(self.confirmed_at + INTERVAL))
+    }
+
+    pub(super) fn start_check(&mut self, of: &Dispatched) {
+        let (positions, key, instance) = (of.context.positions.clone(), of.key.clone(), of.epoch.instance);
+        let until = Instant::now() + TIMEOUT;
+        // The nearest voter's state may be as outdated as this server's.
+        self.check.start(async move {
+            Some(SubscriptionChange::from_lookup(positions.find_confirmed(&key, until).await.ok()?, instance))
+        });
+    }
+
+    /// Resolves with the subscription's current state, or `None` if the check failed. Pending while no check is in
+    /// flight. Cancel safe.
+    pub(super) async fn checked(&mut self) -> Option<SubscriptionChange> {
+        let current = self.check.finished().await;
+        self.postpone();
+        current
+    }
+
+    fn postpone(&mut self) {
+        (self.confirmed_at, self.first_call_at) = (Instant::now(), None);
+    }
+}
