@@ -26,7 +26,7 @@ pub enum TrafficClass {
     Consensus,
     /// Replication of records between stores.
     Replication,
-    /// Appends from push servers, and reads by pop servers.
+    /// Appends from push servers, reads by pop servers, and index copies between stores.
     Records,
     /// Chunks of large payloads.
     Payloads,

@@ -8,6 +8,7 @@ mod responses;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -77,7 +78,9 @@ impl SessionServer {
         let (path, restarts) = self.router.new_path();
         let groups =
             requested.iter().map(|(member, _)| (member.number(), GroupReporting::default())).collect();
+        let is_store_congested = &AtomicBool::new(false);
         let reports = ReportReceiver {
+            is_store_congested,
             server: self,
             store,
             incarnation: envelope.incarnation(),
@@ -87,7 +90,9 @@ impl SessionServer {
         };
         let streams: FuturesUnordered<_> = requested
             .into_iter()
-            .map(|(member, cursor)| events::stream(member, store, cursor, sender.clone()))
+            .map(|(member, cursor)| {
+                events::stream(&self.ctx, is_store_congested, member, store, cursor, sender.clone())
+            })
             .collect();
         let mut map_changes = self.ctx.map.clone();
         let retired = map_changes.wait_for(|map| map.member(store).is_none());
@@ -142,6 +147,7 @@ async fn first_stream_error<F: Future<Output = Result<(), StreamError>>>(
 /// report sessions have ended.
 struct ReportReceiver<'a> {
     server: &'a SessionServer,
+    is_store_congested: &'a AtomicBool,
     store: NodeId,
     incarnation: Incarnation,
     path: ReturnPath,
@@ -198,7 +204,14 @@ impl ReportReceiver<'_> {
                     self.sender.send(kind).await?;
                 }
                 // This branch comes last, because it may always be ready.
-                message = inbound.next() => self.handle_requests(message?.requests.into_iter(), &mut aliases)?,
+                message = inbound.next() => {
+                    let SessionRequests { requests, congested } = message?;
+                    // A heartbeat does not report the load.
+                    if !matches!(requests[..], [SessionRequest { kind: Some(session_request::Kind::Heartbeat(_)) }]) {
+                        self.is_store_congested.store(congested, Ordering::Relaxed);
+                    }
+                    self.handle_requests(requests.into_iter(), &mut aliases)?;
+                }
             }
         }
     }

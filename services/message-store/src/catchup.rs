@@ -248,7 +248,13 @@ impl CatchUp {
         (copy.buckets, copy.sources) = (buckets.clone(), sources.clone());
         copy.replace_stream(self.handle.next_stream_id());
         sources.sort_by_key(|source| !copy.preferred.contains(&source.address));
-        let plan = CopyPlan { group, event_index: copy.event_index, buckets, sources };
+        let plan = CopyPlan {
+            group,
+            event_index: copy.event_index,
+            buckets,
+            sources,
+            yields: copy.paused_until.is_none(),
+        };
         let task = index_fetch::fetch(self.ctx.clone(), self.handle.clone(), self.storage.clone(), plan);
         let guard = self.ctx.process.spawn("store-copy-index", task).abort_on_drop();
         self.index_tasks.insert(group, guard);

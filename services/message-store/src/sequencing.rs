@@ -17,7 +17,7 @@ use trunkline_ordering::store::{
 };
 use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
+use trunkline_types::limits::{PROGRESS_INTERVAL, SESSION_BATCH_BYTES_MAX};
 use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::alias::AliasEncoder;
 use trunkline_wire::convert::{Malformed, number};
@@ -114,6 +114,8 @@ pub(crate) struct Sequencer {
     /// The running hash of each group's latest events. Each new session compares it with the voter's.
     checkpoints: BTreeMap<u16, AppliedHash>,
     unknown_topics: UnknownTopics,
+    /// When order events last changed the index.
+    applied_at: Option<Instant>,
     /// The task that maintains the session of each plan.
     tasks: Vec<(SessionPlan, TaskGuard)>,
 }
@@ -136,6 +138,7 @@ impl Sequencer {
             groups: BTreeMap::new(),
             checkpoints,
             unknown_topics: UnknownTopics::default(),
+            applied_at: None,
             tasks: Vec::new(),
         }
     }
@@ -348,6 +351,7 @@ impl Sequencer {
             }
             if !rows.is_empty() {
                 state.backoff.reset();
+                self.applied_at = Some(Instant::now());
                 self.stage_applied(store, group, &mut rows, &mut settled);
             }
         }
@@ -474,7 +478,10 @@ impl Sequencer {
         let Some(session) = self.sessions.get(&plan).filter(|_| !requests.is_empty()) else {
             return false;
         };
-        session.tx.send(SessionRequests { requests });
+        // Reading the load starts its measurement, which an idle store must not pay for.
+        let is_busy = self.applied_at.is_some_and(|at| at.elapsed() < PROGRESS_INTERVAL);
+        let congested = is_busy && self.ctx.load.is_congested();
+        session.tx.send(SessionRequests { requests, congested });
         true
     }
 

@@ -1,11 +1,16 @@
 //! Streams the order events of one group to a store, in log order, as soon as they are applied on this voter.
+//! The events that a store has missed are bulk work, and yield to new messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::Message as _;
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::group::{HistoryRead, OrderEvent};
+use trunkline_ports::{Load, NodeContext, Pacer};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, NodeId};
@@ -18,15 +23,29 @@ use super::responses::ResponseBatcher;
 use crate::convert::{encode_event, entry_events};
 use crate::member::Member;
 
+/// The age from which events are a backlog. A wrong clock affects only the pace.
+const BACKLOG_AGE_MS: u64 = 10_000;
+/// The size of the parts in which a backlog is sent. A store applies one in a few milliseconds.
+const PART_BYTES: usize = 2 << 10;
+/// During congestion, a backlog is sent this many times as fast as it was committed, so that it shrinks at any load.
+const SPEED_MIN: u64 = 4;
+/// A longer time between two commits counts as this long.
+const GAP_MS_MAX: u64 = 100;
+
 /// Sends the events of `member`'s group to `store`, starting at `cursor`. Runs for the lifetime of the
 /// session, and returns only with an error.
 pub(super) async fn stream(
+    ctx: &NodeContext,
+    is_store_congested: &AtomicBool,
     member: Arc<Member>,
     store: NodeId,
     cursor: GroupCursor,
     sender: ResponseBatcher,
 ) -> Result<(), StreamError> {
     EventStream {
+        ctx,
+        is_store_congested,
+        backlog: None,
         group: member.id().to_u32(),
         member,
         buckets: cursor.buckets.into_iter().collect(),
@@ -39,7 +58,11 @@ pub(super) async fn stream(
 }
 
 /// The state of one group's event stream to one store.
-struct EventStream {
+struct EventStream<'a> {
+    ctx: &'a NodeContext,
+    is_store_congested: &'a AtomicBool,
+    /// `None` while the store is up to date.
+    backlog: Option<BacklogPacer>,
     group: u32,
     member: Arc<Member>,
     /// The buckets whose events the store has requested.
@@ -50,7 +73,7 @@ struct EventStream {
     sent_at: Instant,
 }
 
-impl EventStream {
+impl EventStream<'_> {
     async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), StreamError> {
         if let Some(checkpoint) = checkpoint
             && let Some(matches) = self.compare(checkpoint).await
@@ -85,7 +108,7 @@ impl EventStream {
                 .collect();
             let due = self.sent_at + HEARTBEAT_INTERVAL;
             if !entries.is_empty() || (upto > announced && Instant::now() >= due) {
-                self.send(entries, upto).await?;
+                self.send_paced(entries, upto).await?;
                 announced = upto;
             }
             if upto < applied_index {
@@ -134,6 +157,33 @@ impl EventStream {
         Ok(())
     }
 
+    /// Like [`Self::send`], but sends a backlog in parts, at its pace.
+    async fn send_paced(
+        &mut self,
+        entries: Vec<internal::EntryEvents>,
+        applied: u64,
+    ) -> Result<(), StreamError> {
+        let recent_ms = self.ctx.process.wall_clock_ms().saturating_sub(BACKLOG_AGE_MS);
+        if entries.first().is_none_or(|first| first.commit_time_ms >= recent_ms) {
+            self.backlog = None;
+            return self.send(entries, applied).await;
+        }
+        let mut backlog = self.backlog.take().unwrap_or_else(|| BacklogPacer::new(&self.ctx.load));
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        for entry in entries {
+            if bytes >= PART_BYTES {
+                backlog.admit(&part, self.is_store_congested.load(Ordering::Relaxed)).await;
+                self.send(std::mem::take(&mut part), entry.index - 1).await?;
+                bytes = 0;
+            }
+            bytes += entry.encoded_len();
+            part.push(entry);
+        }
+        backlog.admit(&part, self.is_store_congested.load(Ordering::Relaxed)).await;
+        self.backlog = Some(backlog);
+        self.send(part, applied).await
+    }
+
     /// Sends `entries` with the applied index and its hash. Never completes if this voter has diverged.
     async fn send(&mut self, entries: Vec<internal::EntryEvents>, applied: u64) -> Result<(), StreamError> {
         if self.member.raft().has_diverged() {
@@ -155,5 +205,52 @@ impl EventStream {
 
     fn is_requested(&self, bucket: Bucket) -> bool {
         self.buckets.contains(&u32::from(bucket.0))
+    }
+}
+
+/// Paces a backlog of events, in milliseconds of commit time.
+struct BacklogPacer {
+    pacer: Pacer,
+    commit_time_ms: u64,
+}
+
+impl BacklogPacer {
+    fn new(load: &Load) -> Self {
+        let pacer = Pacer::bulk(load, SPEED_MIN * 1_000, Duration::from_millis(GAP_MS_MAX));
+        pacer.start_slowly();
+        Self { pacer, commit_time_ms: 0 }
+    }
+
+    /// Waits until `entries` may be sent.
+    async fn admit(&mut self, entries: &[internal::EntryEvents], is_store_congested: bool) {
+        let gaps = entries.iter().map(|entry| {
+            let previous = std::mem::replace(&mut self.commit_time_ms, entry.commit_time_ms);
+            entry.commit_time_ms.saturating_sub(previous).min(GAP_MS_MAX)
+        });
+        let duration_ms = gaps.sum();
+        self.pacer.set_peer_congested(is_store_congested);
+        self.pacer.admit(duration_ms).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_yields_to_a_congested_store_but_still_shrinks() {
+        // 6,000 commits with this gap between them, and the seconds that they take.
+        for (gap_ms, is_congested, seconds) in
+            [(10, true, 14), (100, true, 149), (60_000, true, 149), (100, false, 2)]
+        {
+            let (mut backlog, start) =
+                (BacklogPacer::new(&Load::new(Load::DEFAULT_QUEUE_DELAY)), Instant::now());
+            for index in 0..6_000 {
+                let entry =
+                    internal::EntryEvents { index, events: Vec::new(), commit_time_ms: index * gap_ms };
+                backlog.admit(&[entry], is_congested).await;
+            }
+            assert_eq!(start.elapsed().as_secs(), seconds, "{gap_ms} ms, congested: {is_congested}");
+        }
     }
 }

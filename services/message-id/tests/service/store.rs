@@ -224,7 +224,7 @@ impl FakeStore {
 }
 
 fn single_request(kind: Says) -> SessionRequests {
-    SessionRequests { requests: vec![SessionRequest { kind: Some(kind) }] }
+    SessionRequests { requests: vec![SessionRequest { kind: Some(kind) }], congested: false }
 }
 
 fn enqueue(message: Option<SessionResponses>, received: &mut VecDeque<Kind>) {

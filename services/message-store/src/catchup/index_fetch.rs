@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use trunkline_api::{Code, Message as _};
 use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC};
-use trunkline_ports::{NodeContext, Storage};
+use trunkline_ports::{NodeContext, Pacer, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::CONNECT_TIMEOUT;
@@ -26,6 +26,10 @@ use crate::handle::WorkerHandle;
 /// The first delay is short, because a source is often only a few events behind, and the group may be paused.
 const BACKOFF_FIRST: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The bytes per second that a copy keeps while this store is congested. They grow by as much in each [`RATE_STEP`], so
+/// that the copy overtakes any load.
+const CONGESTED_RATE: u64 = 64 << 10;
+const RATE_STEP: Duration = Duration::from_secs(10);
 
 /// The buckets to copy and the stores to copy them from, nearest first.
 #[derive(Debug)]
@@ -36,6 +40,8 @@ pub(super) struct CopyPlan {
     pub(super) event_index: u64,
     pub(super) buckets: BTreeSet<Bucket>,
     pub(super) sources: Vec<CopySource>,
+    /// Whether the copy yields to new messages. It must not if it pauses buckets that are up to date.
+    pub(super) yields: bool,
 }
 
 /// A store to copy from, and the needed buckets that it holds.
@@ -47,8 +53,10 @@ pub(super) struct CopySource {
 
 /// Copies each bucket from the first source that provides it. Retries until all buckets are copied.
 pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, storage: Arc<dyn Storage>, plan: CopyPlan) {
-    let CopyPlan { group, event_index, buckets, sources } = plan;
+    let CopyPlan { group, event_index, buckets, sources, yields } = plan;
     let mut fetcher = IndexFetcher {
+        pacer: yields.then(|| Pacer::bulk(&ctx.load, CONGESTED_RATE, Duration::from_secs(1))),
+        started_at: Instant::now(),
         ctx,
         handle,
         storage,
@@ -84,6 +92,8 @@ pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, storage: Arc<d
 }
 
 struct IndexFetcher {
+    pacer: Option<Pacer>,
+    started_at: Instant,
     ctx: NodeContext,
     handle: WorkerHandle,
     storage: Arc<dyn Storage>,
@@ -141,7 +151,8 @@ impl IndexFetcher {
         local: LocalIndex,
     ) -> Result<u64, TransferError> {
         let group = self.group;
-        let peer = Peer::new(address.clone(), TrafficClass::Calls);
+        // A paced stream fills its window, so it uses a connection that stores need for nothing else.
+        let peer = Peer::new(address.clone(), TrafficClass::Records);
         let opening = self.ctx.network.open(&peer, COPY_INDEX, CallOptions::default());
         let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
         let request = CopyIndexRequest {
@@ -161,7 +172,13 @@ impl IndexFetcher {
             if validator.event_index < self.required_index || validator.is_ahead_of(&frame) {
                 return Err(TransferError::Incomplete("the source has not applied enough order events"));
             }
-            let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
+            let bytes = frame.encoded_len();
+            if let Some(pacer) = &self.pacer {
+                let steps = self.started_at.elapsed().as_secs() / RATE_STEP.as_secs();
+                pacer.set_rate_min(CONGESTED_RATE * (steps + 1));
+                pacer.admit(bytes as u64).await;
+            }
+            let permit = self.handle.reserve_replication(bytes).await?;
             let part = validator.validate(frame)?;
             // Rows from this copy are about to be written, so older copies are no longer acceptable.
             self.required_index = part.event_index;

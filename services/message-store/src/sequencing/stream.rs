@@ -122,7 +122,7 @@ async fn receive(
 
 fn heartbeat() -> SessionRequests {
     let kind = session_request::Kind::Heartbeat(Heartbeat {});
-    SessionRequests { requests: vec![SessionRequest { kind: Some(kind) }] }
+    SessionRequests { requests: vec![SessionRequest { kind: Some(kind) }], congested: false }
 }
 
 /// Completes when the `nearest` voter is ready. Never completes if `nearest` is `None`.
