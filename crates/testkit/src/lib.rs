@@ -2,7 +2,7 @@
 //! disk that loses unsynced writes.
 //!
 //! Everything runs on one Tokio runtime with a paused clock and takes its randomness from one seed, so the
-//! same seed gives the same history. Unit tests of services use individual doubles. `tests/simulation` builds
+//! same seed gives the same history. Unit tests of services use individual doubles. `tests/cluster` builds
 //! a whole cluster from them.
 //!
 //! - [`random`]: the seeded random number generator.

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage as _};
 use trunkline_rpc::Router;
-use trunkline_simulation::services::{self, NoHooks};
+use trunkline_test_cluster::services::{self, NoHooks};
 use trunkline_testkit::{MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{Node, Role};
 

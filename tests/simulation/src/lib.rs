@@ -2,13 +2,8 @@
 //! one seed determines the whole run.
 //!
 //! Infrastructure:
-//! - [`simulation`]: runs a scenario with one seed on a runtime with a paused clock.
-//! - [`history`]: the log of a run and its hash.
-//! - [`log_capture`]: captures the tracing events of the services.
+//! - [`trunkline_test_cluster`]: the cluster, and the runtime on which a scenario runs.
 //! - [`raft`]: a cluster of bare Raft nodes with a recording state machine.
-//! - [`pipes`]: simulated TCP under the real HTTP/2 stack, for the `over_http2` tests.
-//! - [`cluster`]: a whole cluster, on in-memory disks that survive crashes.
-//! - [`services`]: starts a node's service and applies a mutant's hooks.
 //!
 //! The randomized fault scenario:
 //! - [`run`]: runs a phase with faults, a phase without new faults, a full recovery, and the checks.
@@ -34,27 +29,18 @@
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
-#[cfg(not(tokio_unstable))]
-compile_error!(
-    "the simulator needs `--cfg tokio_unstable`: unset RUSTFLAGS, which overrides .cargo/config.toml, or add the flag to it"
-);
-
 pub mod bit_rot;
 pub mod buffering_clients;
 pub mod check;
-pub mod cluster;
 pub mod cut_off;
 pub mod early_commits;
 pub mod faults;
 pub mod features;
-pub mod history;
 pub mod load;
-pub mod log_capture;
 pub mod lost_payload;
 pub mod oracle;
 pub mod overload;
 pub mod paused_gateway;
-pub mod pipes;
 pub mod plan;
 pub mod raft;
 pub mod rare;
@@ -62,20 +48,13 @@ pub mod replaced_dispatcher;
 pub mod report;
 pub mod revoked_credentials;
 pub mod revoked_owner;
-mod roles;
 pub mod run;
-pub mod services;
-pub mod simulation;
 pub mod slow_clients;
 pub mod stranded_writes;
 pub mod upgrade;
 pub mod webhooks;
 pub mod wrong_clocks;
 
-/// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-pub use history::History;
-pub use pipes::Pipes;
-pub use simulation::{Simulation, World};
+pub use trunkline_test_cluster::{
+    History, Pipes, Simulation, World, cluster, history, log_capture, pipes, services, simulation,
+};

@@ -61,11 +61,17 @@ const OWNERS: [(&str, &[&str]); 12] = [
     ("protox", &["trunkline-api", "trunkline-wire"]),
     // Only the binary plugs these into the ports.
     ("trunkline-storage", &["trunkline-node", "trunkline-fuzz"]),
-    ("trunkline-consensus", &["trunkline-node", "trunkline-simulation", "trunkline-fuzz"]),
+    (
+        "trunkline-consensus",
+        &["trunkline-node", "trunkline-test-cluster", "trunkline-simulation", "trunkline-fuzz"],
+    ),
     // Only the binary reads configuration.
     ("figment", &["trunkline-node"]),
     // Test doubles stay out of production code.
-    ("trunkline-testkit", &["trunkline-simulation", "trunkline-integration", "trunkline-fuzz"]),
+    (
+        "trunkline-testkit",
+        &["trunkline-test-cluster", "trunkline-simulation", "trunkline-integration", "trunkline-fuzz"],
+    ),
 ];
 
 /// Checks that each crate depends only on crates of a strictly lower layer. Dev-dependencies are exempt.

@@ -132,7 +132,7 @@ impl Simulation {
 }
 
 /// Returns [`World::random`] of `seed`.
-pub(crate) fn scenario_random(seed: u64) -> Random {
+pub fn scenario_random(seed: u64) -> Random {
     Random::new(seed).fork("scenario")
 }
 

@@ -29,7 +29,7 @@ const START_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The nodes on which gateways can run, and the network of their clients. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Gateways {
+pub struct Gateways {
     pipes: Pipes,
     /// The latest incarnation of each push and pop node, by name.
     nodes: Arc<Mutex<BTreeMap<String, PublicNode>>>,
@@ -72,7 +72,7 @@ impl Gateways {
     }
 
     /// Runs a gateway in each of `datacenters`, whose positions are their broker IDs. Never returns.
-    pub(crate) async fn run(&self, datacenters: &[&str]) {
+    pub async fn run(&self, datacenters: &[&str]) {
         join_all((0..).zip(datacenters).map(|(own, _)| self.run_one(datacenters, own))).await;
     }
 
@@ -102,7 +102,7 @@ impl Gateways {
     }
 
     /// Asks the broker with the ID `broker`, which is `datacenter`, for the leader of `home`, and connects to that.
-    pub(crate) async fn connect(
+    pub async fn connect(
         &self,
         datacenter: &str,
         broker: u16,

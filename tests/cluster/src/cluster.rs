@@ -20,7 +20,7 @@ use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, SupportedV
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use self::admin::{Admin, desired_cluster, node_reference};
-pub(crate) use self::gateways::Gateways;
+pub use self::gateways::Gateways;
 use self::maps::StoredMap;
 use crate::roles;
 use crate::services::{self, NoHooks, Options, PortHooks};
@@ -275,7 +275,7 @@ impl Cluster {
     }
 
     /// Gives a node a binary with other feature versions, from its next start on.
-    pub(crate) fn install(&mut self, name: &str, supported: SupportedVersions) {
+    pub fn install(&mut self, name: &str, supported: SupportedVersions) {
         self.disks.get_mut(name).expect("every node has a disk").supported = supported;
     }
 
@@ -450,7 +450,8 @@ impl Cluster {
         &self.clients
     }
 
-    pub(crate) fn gateways(&self) -> &Gateways {
+    /// Returns the Kafka gateways.
+    pub fn gateways(&self) -> &Gateways {
         &self.gateways
     }
 

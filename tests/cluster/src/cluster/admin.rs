@@ -93,22 +93,38 @@ impl Admin {
         })
     }
 
-    pub(crate) async fn cancel(&self, change_id: u64) -> Result<(), Status> {
+    /// Cancels a running change.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn cancel(&self, change_id: u64) -> Result<(), Status> {
         let request = MapCancelChangeRequest { cluster: self.map().cluster.0, change_id };
         self.call_voter(map_service::CANCEL_CHANGE, &request).await.map(drop)
     }
 
-    pub(crate) async fn set_rate(&self, change_id: u64, rate_limit: u64) -> Result<(), Status> {
+    /// Sets the rate limit of a running change, in bytes per second.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn set_rate(&self, change_id: u64, rate_limit: u64) -> Result<(), Status> {
         let request = MapSetChangeRateRequest { cluster: self.map().cluster.0, change_id, rate_limit };
         self.call_voter(map_service::SET_CHANGE_RATE, &request).await.map(drop)
     }
 
-    pub(crate) async fn finalize_upgrade(&self, version: FeatureVersion) -> Result<(), Status> {
+    /// Activates a feature version.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn finalize_upgrade(&self, version: FeatureVersion) -> Result<(), Status> {
         let request = MapFinalizeUpgradeRequest { cluster: self.map().cluster.0, feature_version: version.0 };
         self.call_voter(map_service::FINALIZE_UPGRADE, &request).await.map(drop)
     }
 
-    pub(crate) async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
+    /// Declares a datacenter lost.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
         let map = self.map();
         let envelope = Envelope { cluster: map.cluster.0, map_version: map.version, ..Envelope::default() };
         let request = OrderDeclareDatacenterRequest {
@@ -120,7 +136,7 @@ impl Admin {
     }
 
     /// Waits until every ordering group has committed a fence for the map `version` or a later one.
-    pub(crate) async fn wait_for_fence(&self, version: u64) {
+    pub async fn wait_for_fence(&self, version: u64) {
         let map = self.map();
         for group in (0..map.ordering_groups).map(GroupId::ordering) {
             let request = GetFenceRequest { cluster: map.cluster.0, group: group.to_u32() };
@@ -136,7 +152,11 @@ impl Admin {
         }
     }
 
-    pub(crate) async fn poll_store(&self, store: &Node) -> Result<PollStoreResponse, Status> {
+    /// Returns a store's progress in the running change.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn poll_store(&self, store: &Node) -> Result<PollStoreResponse, Status> {
         let request = PollStoreRequest { cluster: self.map().cluster.0, with_buckets: false };
         self.call(store, store_change_service::POLL_STORE, &request).await
     }
