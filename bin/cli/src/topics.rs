@@ -10,7 +10,7 @@ use serde::Serialize;
 use trunkline_client::api::{
     AckLevel, Compression, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats,
 };
-use trunkline_health::unfenced_warning;
+use trunkline_health::unconditional_warning;
 use trunkline_types::{ByteSize, Partition, PartitionCount, PartitionedId};
 
 use self::compaction::{Compaction, CompactionArgs};
@@ -490,7 +490,7 @@ async fn list(
 
 fn describe(context: &mut Context, topic: &Topic, state: Option<&GetTopicResponse>) -> Result<(), Failure> {
     let options = topic.options.clone().unwrap_or_default();
-    if let Some(warning) = unfenced_warning(&options) {
+    if let Some(warning) = unconditional_warning(&options) {
         context.note(&format!("warning: {warning}"));
     }
     Ok(context.out.print(&line(topic, &options, state), write_text)?)

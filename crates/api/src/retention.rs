@@ -49,8 +49,8 @@ impl TopicOptions {
         }
     }
 
-    /// Returns whether pushes are fenced (I13), as [`CleanupPolicy`] describes.
-    pub fn fences_pushes(&self) -> bool {
+    /// Returns whether pushes are conditional (I13), as [`CleanupPolicy`] describes.
+    pub fn has_conditional_pushes(&self) -> bool {
         self.is_compacted()
             && !self.kafka_local_acks
             && !matches!(self.default_ack_level(), AckLevel::None | AckLevel::Local)

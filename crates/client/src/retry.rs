@@ -68,7 +68,7 @@ pub(crate) fn with_progress(error: Status, changed: &str, count: u64) -> Status 
     maybe_stored(&Status::with_details(error.code(), message, error.details().to_vec().into()))
 }
 
-/// Returns whether a fenced push was discarded. Its retry stays at the endpoint, which now knows the store that has won.
+/// Returns whether a conditional push was discarded. Its retry stays at the endpoint, which now knows the store that has won.
 pub(crate) fn is_conflict(error: &Status) -> bool {
     reason_of(error).as_deref() == Some(reason::WRITE_CONFLICT)
 }

@@ -24,7 +24,7 @@ pub fn timeout_ms(deadline: Instant) -> u32 {
     u32::try_from(timeout_ms.max(1)).unwrap_or(u32::MAX)
 }
 
-/// Returns the error for a fenced record that was discarded. `writer` is that of the store's `Conflict`.
+/// Returns the error for a conditional record that was discarded. `writer` is that of the store's `Conflict`.
 fn write_conflict(writer: u64) -> Status {
     let message = "a push through another store came first in this partition of a compacted topic; retry";
     let error = status::not_stored(&status::unavailable(status::reason::WRITE_CONFLICT, message));
@@ -51,7 +51,7 @@ pub enum AppendOutcome<E> {
     Duplicate(Option<MessageId>),
     /// The record is durable in every datacenter. Holds their names.
     Everywhere(Vec<String>),
-    /// The record was certainly not stored, or the fence has discarded it (I13).
+    /// The record was certainly not stored, or a write conflict has discarded it (I13).
     Rejected(E),
     /// The record was discarded, and is being sent again, so its earlier outcomes no longer apply. No store reports this.
     Resent,

@@ -236,7 +236,7 @@ impl RaftNode {
             tokio::select! {
                 biased;
                 () = self.shared.0.stopped.cancelled() => return,
-                changed = map.wait_for(|map| map.fence > 0) => if changed.is_err() { return },
+                changed = map.wait_for(|map| map.cutover > 0) => if changed.is_err() { return },
             }
             join_all(self.members.all().into_iter().map(reconcile_membership)).await;
             self.shared.0.peers.retain_members(&map.borrow().clone());

@@ -10,9 +10,9 @@ pub const COMPACTION_WARNING: &str = "Compaction permanently deletes all but the
 pub const MOVED_KEYS_WARNING: &str = "The topic is compacted. A key that moves leaves its old value in its earlier \
     partition, until it is deleted by a tombstone that names no partition. Kafka's tombstones only hide that value.";
 
-/// Returns a warning if the topic is compacted, but does not fence its pushes.
-pub fn unfenced_warning(options: &TopicOptions) -> Option<&'static str> {
-    (options.is_compacted() && !options.fences_pushes()).then_some(
+/// Returns a warning if the topic is compacted, but its pushes are not conditional.
+pub fn unconditional_warning(options: &TopicOptions) -> Option<&'static str> {
+    (options.is_compacted() && !options.has_conditional_pushes()).then_some(
         "A write that was stranded in a lost datacenter can overwrite a newer value when that datacenter returns. To \
          prevent this, set the default ack level to ordered, and turn Kafka's local acks off.",
     )

@@ -19,7 +19,7 @@ use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, PollStoreResponse, ProblemSeverity, StatusResponse};
 
 pub use crate::backup::LastBackup;
-pub use crate::compaction::{COMPACTION_WARNING, MOVED_KEYS_WARNING, unfenced_warning};
+pub use crate::compaction::{COMPACTION_WARNING, MOVED_KEYS_WARNING, unconditional_warning};
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};

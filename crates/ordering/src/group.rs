@@ -38,14 +38,14 @@ mod run;
 mod snapshot;
 mod state;
 mod topics;
-mod write_fence;
+mod write_conflicts;
 
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
 pub use compaction::{CompactionBounds, CompactionOutcome, CompactionPolicy, CompactionStep, WrittenCopies};
 pub use digest::digest;
 pub use entry::{
-    ApplyResult, CompactEntry, DrainedStore, Entry, Fence, InvalidApplyResult, InvalidEntry, Trim, TrimPart,
+    ApplyResult, CompactEntry, Cutover, DrainedStore, Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart,
 };
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use history::{EventHistory, HistoryRead};

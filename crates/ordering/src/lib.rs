@@ -63,7 +63,7 @@
 //! # Resizing
 //!
 //! The versioned *cluster map* determines the replicas of each bucket. While a bucket moves, the stores that gain it
-//! are *learners* until they become replicas, and those that have lost it are *leavers*. A *fence* is a Raft entry
+//! are *learners* until they become replicas, and those that have lost it are *leavers*. A *cutover* is a Raft entry
 //! after which a group rejects the proposals that were made under an older map.
 
 mod closed_logs;

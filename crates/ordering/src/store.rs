@@ -9,7 +9,7 @@
 //! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to
 //!   [ordering groups](crate#ordering).
 //! - [`PendingAppends`] decides when a push is acknowledged.
-//! - [`FencedAppends`] tracks the fenced pushes that have no result yet (I13).
+//! - [`ConditionalAppends`] tracks the conditional pushes that have no result yet (I13).
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds replicated records whose large payload has not arrived yet.
 //! - [`Backlog`] decides whether the store has caught up during a resize.
@@ -25,10 +25,10 @@ mod appends;
 mod backlog;
 mod bucket_state;
 mod catalog;
+mod conditional;
 mod copy;
 mod effects;
 mod events;
-mod fencing;
 mod log;
 mod pending_payloads;
 mod producers;
@@ -50,10 +50,10 @@ pub use appends::{AppendProgress, AppendStage, AppendUpdate, PendingAppends};
 pub use backlog::Backlog;
 pub use bucket_state::BucketState;
 pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
+pub use conditional::{ConditionalAppends, ConflictResults, latest_writer};
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 pub use events::{EntryEvents, InconsistentEvent, OrderEvent};
-pub use fencing::{FenceResults, FencedAppends, latest_writer};
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};

@@ -219,8 +219,8 @@ crate::named_enum! {
         GainedBucketHasNoIndex = "gain a bucket at the group's cursor, without its index",
         /// The origin logs of a leaver are never closed, because the store keeps running.
         LeaverLogsStayOpen = "never close a leaver's logs",
-        /// A leaver is fenced like a replaced store, which also ends its logs in the buckets that it keeps.
-        LeaverFencedAsReplaced = "fence a leaver like a replaced store",
+        /// A leaver is retired like a replaced store, which also ends its logs in the buckets that it keeps.
+        LeaverRetiredAsReplaced = "retire a leaver like a replaced store",
         /// A leaver serves no records from the switch on.
         LeaverIsNoSource = "forget a leaver at the switch",
         /// A leaver reports that it is drained although it has unordered records.
@@ -289,7 +289,7 @@ crate::named_enum! {
         CommitEpochIgnored = "consumer groups: accept a commit of an earlier epoch",
         /// Reports omit the IDs that a coordinator had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
-        /// A store accepts a fenced batch that was sent before the last write of another store.
+        /// A store accepts a conditional batch that was sent before the last write of another store.
         WriteInTransitAccepted = "compaction: accept a write that was overtaken in transit",
         /// Stores apply the trim of a compaction, but do not learn of its copies.
         CompactionOnlyTrims = "compaction: trim without switching to the copies",
@@ -496,8 +496,8 @@ impl PortHooks for MutantHooks {
             Mutant::DedupeByCoordinator => OrderingBug::Duplicates(Dedupe::ByCoordinator),
             Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
             Mutant::TrimForgetsProducers => OrderingBug::Duplicates(Dedupe::ForgetsAtTrim),
-            Mutant::LeaverLogsStayOpen => OrderingBug::FenceClosesNoLogs,
-            Mutant::LeaverFencedAsReplaced => OrderingBug::FenceRetiresLeavers,
+            Mutant::LeaverLogsStayOpen => OrderingBug::CutoverClosesNoLogs,
+            Mutant::LeaverRetiredAsReplaced => OrderingBug::CutoverRetiresLeavers,
             Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,
             Mutant::ReleaseTimeUnchecked => OrderingBug::TrustsDueTimes,
             Mutant::StaleRoundAccepted => OrderingBug::AcceptsStaleRounds,

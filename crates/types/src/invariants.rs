@@ -65,8 +65,8 @@ invariants! {
         "A consumer group's offset is that of its last confirmed commit, or of one whose outcome is unknown, until it is deleted or \
          expires. Once a generation has begun, no member of an earlier one can commit. A commit never replaces one that its member has \
          made in a later commit epoch.";
-    FENCED_WRITES = "I13", "fenced writes",
-        "If a store accepted a fenced push before another push to the same partition began, it gets a lower ID than that one, or none.";
+    CONDITIONAL_WRITES = "I13", "conditional writes",
+        "If a store accepted a conditional push before another push to the same partition began, it gets a lower ID than that one, or none.";
 }
 
 #[cfg(test)]

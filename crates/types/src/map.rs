@@ -185,9 +185,9 @@ pub struct ClusterMap {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<Change>,
     /// The version of the latest start, transition or immediate edit, or 0 if there was none. Every ordering group
-    /// commits a fence for it, after which entries that were proposed under an older map have no effect.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub fence: u64,
+    /// commits a cutover for it, after which entries that were proposed under an older map have no effect.
+    #[serde(rename = "fence", default, skip_serializing_if = "is_zero")]
+    pub cutover: u64,
     /// The ID of the latest change that was cancelled, or 0. It shows how a change ended once the change is gone.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub last_cancelled: u64,
@@ -305,7 +305,7 @@ impl ClusterMap {
         check_number("buckets", self.buckets.into(), buckets_valid, "a power of two of at most 65536")?;
         check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
         check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
-        check_number("fence", self.fence, self.fence <= self.version, "at most the version")?;
+        check_number("fence", self.cutover, self.cutover <= self.version, "at most the version")?;
         let FeatureState { active, required } = self.features;
         let active_valid = (FeatureVersion::FIRST..=required).contains(&active);
         check_number("features.active", active.0.into(), active_valid, "from 1 to the required version")?;

@@ -127,7 +127,7 @@ impl Producer {
                 partitions: known.partitions,
                 local_acks,
                 everywhere: known.everywhere,
-                fenced: known.fenced,
+                conditional: known.conditional,
                 bytes_max,
                 rules,
             })

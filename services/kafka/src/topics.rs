@@ -39,8 +39,8 @@ pub(crate) struct KnownTopic {
     pub(crate) local_acks: bool,
     /// Whether the default ack level is EVERYWHERE.
     pub(crate) everywhere: bool,
-    /// Whether pushes are fenced (I13), and so need the level ORDERED.
-    pub(crate) fenced: bool,
+    /// Whether pushes are conditional (I13), and so need the level ORDERED.
+    pub(crate) conditional: bool,
     /// The size limit of a record batch as it is sent.
     pub(crate) batch_bytes_max: usize,
     pub(crate) rules: BatchRules,
@@ -55,7 +55,7 @@ impl KnownTopic {
             partitions: topic.partition_count().get(),
             local_acks: options.kafka_local_acks,
             everywhere: options.default_ack_level() == AckLevel::Everywhere,
-            fenced: options.fences_pushes(),
+            conditional: options.has_conditional_pushes(),
             batch_bytes_max: settings.batch_bytes_max(),
             rules: settings.rules(),
         }

@@ -144,8 +144,8 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
         }
-        OrderEvent::Fenced { map_version } => {
-            order_event::Kind::Fenced(internal::Fenced { map_version: *map_version })
+        OrderEvent::Cutover { map_version } => {
+            order_event::Kind::Cutover(internal::Fenced { map_version: *map_version })
         }
         OrderEvent::ProducersForgotten { topic, producers } => {
             let producer_ids = producers.iter().map(|id| Bytes::copy_from_slice(&id.0)).collect();

@@ -311,7 +311,7 @@ impl MapService for Server {
     async fn get_fence(&self, _: CallContext, request: GetFenceRequest) -> Result<GetFenceResponse, Status> {
         check_cluster(&self.ctx.map(), request.cluster)?;
         Ok(GetFenceResponse {
-            fence: self.members.healthy_packed(request.group)?.read(GroupState::fence_version),
+            cutover: self.members.healthy_packed(request.group)?.read(GroupState::cutover_version),
         })
     }
 }

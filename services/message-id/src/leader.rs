@@ -240,17 +240,17 @@ impl LeaderDriver {
             leader.set_replicas(replicas(&map, self.layout));
         }
         self.last_map = map;
-        self.propose_fence();
+        self.propose_cutover();
     }
 
-    /// Proposes the fence that the cluster map requires, if it is due. The limit on proposals in flight does not
+    /// Proposes the cutover that the cluster map requires, if it is due. The limit on proposals in flight does not
     /// apply, so that a busy group does not delay a change of the cluster.
-    fn propose_fence(&mut self) {
+    fn propose_cutover(&mut self) {
         let Some((_, leader)) = &mut self.leading else { return };
         if self.leadership.borrow().is_leader
-            && let Some(fence) = self.member.read(|state| leader.propose_fence(state))
+            && let Some(cutover) = self.member.read(|state| leader.propose_cutover(state))
         {
-            self.submit(fence);
+            self.submit(cutover);
         }
     }
 
@@ -342,7 +342,7 @@ impl LeaderDriver {
     /// Runs the leader's periodic tasks, such as trimming, and proposes the resulting entries.
     fn run_periodic_tasks(&mut self) {
         self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
-        self.propose_fence();
+        self.propose_cutover();
         self.propose_move();
         let now = self.clock.now();
         let may_propose = self.may_propose();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_ordering::group::{DrainedStore, Fence, GroupLayout, Replica, Replicas};
+use trunkline_ordering::group::{Cutover, DrainedStore, GroupLayout, Replica, Replicas};
 use trunkline_placement::{BucketRole, holders, is_moving, voters_by_distance};
 use trunkline_ports::NodeContext;
 use trunkline_types::{Bucket, ClusterMap, GroupId, NodeId, Phase, Role};
@@ -14,7 +14,7 @@ pub(crate) fn layout(map: &ClusterMap, group: u16) -> GroupLayout {
     GroupLayout { group, groups: map.ordering_groups, buckets: map.buckets }
 }
 
-/// Returns the stores of each bucket of a group, and the fence that `map` requires.
+/// Returns the stores of each bucket of a group, and the cutover that `map` requires.
 pub(crate) fn replicas(map: &ClusterMap, layout: GroupLayout) -> Replicas {
     let mut replicas: BTreeMap<Bucket, Vec<Replica>> = BTreeMap::new();
     let mut others: BTreeMap<Bucket, Vec<NodeId>> = BTreeMap::new();
@@ -29,27 +29,27 @@ pub(crate) fn replicas(map: &ClusterMap, layout: GroupLayout) -> Replicas {
             }
         }
     }
-    // Once the fence of `Vote` is committed, any store may learn of the switch before this leader does.
+    // Once the cutover of `Vote` is committed, any store may learn of the switch before this leader does.
     let may_have_switched = map.phase().is_some_and(|phase| phase != Phase::Copy);
     let switching = layout.own_buckets().filter(|bucket| may_have_switched && is_moving(map, *bucket));
     let lost = map.datacenters.iter().enumerate().filter(|(_, datacenter)| datacenter.lost);
     Replicas::new(map.datacenters.len(), replicas)
         .with_lost_datacenters(lost.map(|(index, _)| index).collect())
         .with_switching_buckets(switching.collect())
-        .with_fence(fence(map, &others))
+        .with_cutover(cutover(map, &others))
         .with_other_holders(others)
 }
 
-/// Returns the fence that `map` requires of a group whose buckets have these learners or leavers.
-fn fence(map: &ClusterMap, other_holders: &BTreeMap<Bucket, Vec<NodeId>>) -> Fence {
+/// Returns the cutover that `map` requires of a group whose buckets have these learners or leavers.
+fn cutover(map: &ClusterMap, other_holders: &BTreeMap<Bucket, Vec<NodeId>>) -> Cutover {
     let mut drained: BTreeMap<NodeId, Vec<Bucket>> = BTreeMap::new();
     if map.phase() == Some(Phase::Verify) {
         for (&bucket, leavers) in other_holders {
             leavers.iter().for_each(|leaver| drained.entry(*leaver).or_default().push(bucket));
         }
     }
-    Fence {
-        map_version: map.fence,
+    Cutover {
+        map_version: map.cutover,
         retired: map.retired_nodes(Role::MessageStore).map(|(store, _)| store).collect(),
         drained: drained.into_iter().map(|(store, buckets)| DrainedStore { store, buckets }).collect(),
     }

@@ -19,7 +19,7 @@ use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
-    AppendProgress, AppendStage, AppendUpdate, FenceResults, FencedAppends, LogNo, LogRollover,
+    AppendProgress, AppendStage, AppendUpdate, ConditionalAppends, ConflictResults, LogNo, LogRollover,
     PendingAppends, Run, latest_writer,
 };
 use trunkline_ports::{NodeContext, Span};
@@ -88,7 +88,7 @@ pub(crate) struct Coordinator {
     rollovers: Vec<LogRollover>,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     /// A client stream is identified by its Append stream and its flow.
-    fenced: FencedAppends<PushId, (u64, Flow)>,
+    conditional: ConditionalAppends<PushId, (u64, Flow)>,
     foreign: ForeignWrites,
     streams: BTreeMap<u64, AppendStream>,
     /// Streams that have unsent results, or lack the count of foreign writes.
@@ -118,7 +118,7 @@ impl Coordinator {
             ended: BTreeMap::new(),
             rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
-            fenced: FencedAppends::default(),
+            conditional: ConditionalAppends::default(),
             foreign: ForeignWrites::default(),
             streams: BTreeMap::new(),
             streams_with_results: BTreeSet::new(),
@@ -254,27 +254,30 @@ impl Coordinator {
                 open.stopped.keep_in_one_log(Flow::of(&append))?;
             }
         }
-        let flow = Flow::of_fenced(&append);
+        let flow = Flow::of_conditional(&append);
         let mut stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
         self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
         self.admit(store, topic)?;
         stored.seen_below = 0;
-        if append.fenced {
+        if append.conditional {
             if level < Some(AppendStage::Ordered) || append.upload > 0 {
-                return Err(StoreError::Invalid("fenced", "needs at least the level ORDERED, and no upload"));
+                return Err(StoreError::Invalid(
+                    "conditional",
+                    "needs at least the level ORDERED, and no upload",
+                ));
             }
             if self.foreign.has_one_after(topic, append.foreign_writes) {
                 self.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
                 self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
                 return Ok(());
             }
-            stored.seen_below = self.prepare_fenced(store, push.stream, topic, flow, now)?.0;
+            stored.seen_below = self.prepare_conditional(store, push.stream, topic, flow, now)?.0;
         }
         let runs = convert::batch_runs(&stored)?;
         let (log, first, duplicates) = self.append_batch(store, blobs, stored, &runs, append.upload, now)?;
-        if append.fenced {
-            self.fenced.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
+        if append.conditional {
+            self.conditional.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
         }
         self.metrics.appended.inc_by(count);
         match level {
@@ -293,9 +296,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the `seen_below` of a fenced batch that is about to be appended. Fails if the batch could overtake an earlier
+    /// Returns the `seen_below` of a conditional batch that is about to be appended. Fails if the batch could overtake an earlier
     /// one of its flow.
-    fn prepare_fenced(
+    fn prepare_conditional(
         &mut self,
         store: &mut StoreState,
         stream: u64,
@@ -303,11 +306,11 @@ impl Coordinator {
         flow: Option<Flow>,
         now: Duration,
     ) -> Result<MessageId, StoreError> {
-        if self.fenced.run_count() >= waiting_max(AppendStage::Ordered) {
-            return Err(StoreError::Overloaded("too many fenced pushes are waiting for their IDs"));
+        if self.conditional.run_count() >= waiting_max(AppendStage::Ordered) {
+            return Err(StoreError::Overloaded("too many conditional pushes are waiting for their IDs"));
         }
         let log = self.current_log(store, topic.bucket(), now);
-        let (seen_below, stopped) = self.fenced.prepare(&store.catalog, topic, log);
+        let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
         self.stop_flows(stopped);
         self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
         Ok(seen_below)
@@ -535,7 +538,8 @@ impl Coordinator {
         from: Sequence,
         runs: &[OrderedRun],
     ) {
-        let FenceResults { stopped, conflicts } = self.fenced.ordered(&mut store.catalog, log, from, runs);
+        let ConflictResults { stopped, conflicts } =
+            self.conditional.ordered(&mut store.catalog, log, from, runs);
         self.stop_flows(stopped);
         if store.catalog.logs().get(log).is_none_or(|log| log.log_id.node != self.ctx.identity.node) {
             self.on_foreign_writes(store, runs.iter().filter(|run| !run.is_discarded()).map(|run| run.topic));
@@ -544,11 +548,11 @@ impl Coordinator {
         self.queue_results(store, log, results);
     }
 
-    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one is fenced.
+    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one has conditional pushes.
     pub(crate) fn on_foreign_writes(&mut self, store: &StoreState, topics: impl Iterator<Item = TopicId>) {
         let before = self.foreign.count();
         for id in topics.filter(|id| !id.is_hidden()) {
-            if store.catalog.topic(id).is_some_and(|topic| topic.options().fences_pushes()) {
+            if store.catalog.topic(id).is_some_and(|topic| topic.options().has_conditional_pushes()) {
                 self.foreign.add(id);
             }
         }
@@ -634,7 +638,7 @@ impl Coordinator {
 
     /// Drops pushes that have timed out or whose stream has closed.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
-        let stopped = self.fenced.drop_missed(&mut store.catalog);
+        let stopped = self.conditional.drop_missed(&mut store.catalog);
         self.stop_flows(stopped);
         let now = store.now();
         self.streams.retain(|_, stream| !stream.tx.is_closed());

@@ -24,7 +24,7 @@ type Conditions = (u64, bool, bool);
 /// Evaluates whether the store is complete, and how much it has copied.
 pub(crate) struct ChangeProgress {
     storage: Arc<dyn Storage>,
-    /// The records that the store lacked when it was first polled after the current fence.
+    /// The records that the store lacked when it was first polled after the current cutover.
     backlog: Option<Backlog>,
     /// The fewest records that the store has lacked at a poll since it had the backlog.
     records_missing_min: u64,
@@ -68,7 +68,7 @@ impl ChangeProgress {
         let (catalog, map) = (&store.catalog, &store.layout.map);
         let is_needed = |bucket| store.layout.role(bucket).is_some_and(|role| role != BucketRole::Leaver);
         if self.backlog.is_none() {
-            self.backlog = Backlog::at_fence(catalog, map.fence, is_needed);
+            self.backlog = Backlog::at_cutover(catalog, map.cutover, is_needed);
         }
         // Without a change, the store may be a replacement that copies all its buckets.
         let is_copied =

@@ -137,8 +137,8 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
         }
-        order_event::Kind::Fenced(fenced) => {
-            OrderEvent::Fenced { map_version: number(fenced.map_version, "fenced.map_version")? }
+        order_event::Kind::Cutover(cutover) => {
+            OrderEvent::Cutover { map_version: number(cutover.map_version, "cutover.map_version")? }
         }
         order_event::Kind::IncarnationsEnded(ended) => {
             OrderEvent::IncarnationsEnded { node: NodeId(ended.node), counter: ended.counter }

@@ -74,8 +74,8 @@ pub(crate) struct Append {
     pub(crate) push_stream: u64,
     /// The value of `TaggedBatch.rejects_following`.
     pub(crate) rejects_following: bool,
-    /// The value of `TaggedBatch.fenced`.
-    pub(crate) fenced: bool,
+    /// The value of `TaggedBatch.conditional`.
+    pub(crate) conditional: bool,
     /// The span of the append, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }

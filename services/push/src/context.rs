@@ -140,7 +140,7 @@ impl PushContext {
         }
     }
 
-    /// Fails if the push is fenced, and this datacenter stays cut off for a short time. The push would be stranded here, and
+    /// Fails if the push is conditional, and this datacenter stays cut off for a short time. The push would be stranded here, and
     /// discarded after any write elsewhere (I13). The client can still fail over instead.
     pub(crate) async fn check_connected(
         &self,
@@ -151,7 +151,7 @@ impl PushContext {
         const POLL_INTERVAL: Duration = Duration::from_millis(100);
         const POLLS_MAX: u32 = 20;
         let mut polls = 0;
-        while topic.fences_pushes && self.topics.client().is_cut_off(name) {
+        while topic.has_conditional_pushes && self.topics.client().is_cut_off(name) {
             if polls == POLLS_MAX || Instant::now() + POLL_INTERVAL >= deadline {
                 return Err(PushError::CutOff);
             }

@@ -100,7 +100,7 @@ pub(crate) enum Rejection {
     ProducerLimit,
     /// Like `ProducerLimit`, but the cause may be another push in the same batch.
     SharedBatch,
-    /// The fence has discarded the batch (I13). Holds the store that has won, if it is known.
+    /// A write conflict has discarded the batch (I13). Holds the store that has won, if it is known.
     Conflict(Option<NodeId>),
     Other,
 }
@@ -151,7 +151,7 @@ impl PushError {
         }
     }
 
-    /// Returns whether the fence has discarded the message.
+    /// Returns whether a write conflict has discarded the message.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Rejected(Rejection::Conflict(_), _))
     }

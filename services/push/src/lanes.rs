@@ -171,7 +171,7 @@ pub(crate) async fn await_barrier(
         stream: coordinator.stream,
         push_stream: 0,
         rejects_following: false,
-        fenced: false,
+        conditional: false,
         span: None,
     };
     let waiting = async {

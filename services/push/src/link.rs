@@ -294,7 +294,7 @@ impl LinkTask {
             }
         }
         let mut batches = frame.finish(&mut self.pending);
-        batches.iter_mut().filter(|batch| batch.fenced).for_each(|batch| batch.foreign_writes = lowest);
+        batches.iter_mut().filter(|batch| batch.conditional).for_each(|batch| batch.foreign_writes = lowest);
         batches
     }
 }
@@ -355,9 +355,9 @@ mod tests {
         link.watch().wait_for(|state| *state != LinkState::Connecting).await.unwrap();
 
         let (stream, deadline) = (link.stream().unwrap(), Instant::now() + Duration::from_secs(60));
-        let fenced = Append { fenced: true, stream, deadline, ..append(small(1, 0, false)) };
+        let conditional = Append { conditional: true, stream, deadline, ..append(small(1, 0, false)) };
         for number in 1..=APPENDS {
-            link.append(fenced.clone()).await;
+            link.append(conditional.clone()).await;
             // The store reads nothing, and learns of another store's write after the last append.
             let foreign_writes = u64::from(number == APPENDS);
             responses.send(&AppendResponse { foreign_writes, ..AppendResponse::default() }).await.unwrap();
@@ -373,7 +373,7 @@ mod tests {
             }
         }
         assert!(frames < APPENDS, "no append has waited in the queue");
-        link.append(fenced).await;
+        link.append(conditional).await;
         assert_eq!(requests.next().await.unwrap().unwrap().batches[0].foreign_writes, 1);
     }
 }

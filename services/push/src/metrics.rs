@@ -169,7 +169,7 @@ impl Metrics {
         self.throttled.get_or_create(&BottleneckLabels { bottleneck: bottleneck.as_str() }).inc();
     }
 
-    /// Counts a batch that the fence has discarded.
+    /// Counts a batch that a write conflict has discarded.
     pub(crate) fn record_write_conflict(&self) {
         self.write_conflicts.inc();
     }

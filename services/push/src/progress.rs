@@ -116,7 +116,7 @@ pub(crate) enum Step {
 pub(crate) struct BatchProgress {
     /// The offsets of the messages that have no result yet, in ascending order.
     pending: Vec<(Range<u32>, MessageProgress)>,
-    is_fenced: bool,
+    is_conditional: bool,
 }
 
 impl BatchProgress {
@@ -127,10 +127,10 @@ impl BatchProgress {
         topic: TopicId,
         count: u32,
         level: AckLevel,
-        is_fenced: bool,
+        is_conditional: bool,
     ) -> Self {
         let progress = MessageProgress { cluster, topic, level, so_far: MessageResult::default() };
-        Self { pending: vec![(0..count, progress)], is_fenced }
+        Self { pending: vec![(0..count, progress)], is_conditional }
     }
 
     /// Applies an update. Returns the next action for each of its ranges that had no result yet.
@@ -151,8 +151,8 @@ impl BatchProgress {
     /// Completes the remaining messages, because their deadline has passed.
     pub(crate) fn time_out(&mut self) -> Vec<(Range<u32>, MessageResult)> {
         for (_, progress) in &mut self.pending {
-            // The fence can still discard the message (I13). Clients do not retry one that has a receipt.
-            if self.is_fenced && progress.so_far.reached < AckLevel::Ordered {
+            // A write conflict can still discard the message (I13). Clients do not retry one that has a receipt.
+            if self.is_conditional && progress.so_far.reached < AckLevel::Ordered {
                 progress.so_far = MessageResult::default();
             }
         }

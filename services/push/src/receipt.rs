@@ -109,7 +109,7 @@ fn to_response(
     let is_delayed = receipt.topic.is_delay_log();
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
-        // A replica that has forgotten a discarded fenced push reports it as expired.
+        // A replica that has forgotten a discarded conditional push reports it as expired.
         None if status.never_stored => ReceiptState::NeverStored,
         // A delay log is trimmed only after its messages have got their IDs in the topic, or were cancelled.
         _ if status.expired && is_delayed => ReceiptState::Released,

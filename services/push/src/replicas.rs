@@ -40,7 +40,7 @@ pub(crate) struct RecordStatus {
     /// the original has expired or is delayed.
     pub(crate) sequenced: Option<MessageId>,
     pub(crate) duplicate: bool,
-    /// The record's log was closed before the record's sequence, or the fence has discarded the record.
+    /// The record's log was closed before the record's sequence, or a write conflict has discarded the record.
     pub(crate) never_stored: bool,
     /// The record had an ID and has since been trimmed.
     pub(crate) expired: bool,
@@ -304,7 +304,7 @@ mod tests {
         }
     }
 
-    /// The record may be that of a discarded fenced push.
+    /// The record may be that of a discarded conditional push.
     #[test]
     fn expired_record_without_an_id_is_no_success() {
         let mut status = RecordStatus::default();

@@ -5,7 +5,7 @@
 //!   capacity. A request is admitted as a whole, so that its messages get consecutive IDs (I11).
 //! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
-//! - [`fenced`] sends the batches for compacted topics in its place, and sends them again after a write conflict.
+//! - [`conditional`] sends the batches for compacted topics in its place, and sends them again after a write conflict.
 //! - The [`writer`] waits for the outcomes and responds.
 //!
 //! A missing permission (see [`access`]), the quota of a prefix, a wrong partition or the loss of all stores ends the stream
@@ -15,7 +15,7 @@
 //! With `whole_batches`, most errors stop only their partition; see [`whole`].
 
 mod access;
-mod fenced;
+mod conditional;
 mod reader;
 mod sequences;
 mod submitter;
@@ -44,8 +44,8 @@ use writer::Writer;
 
 /// Maximum number of events queued for the writer.
 const EVENTS_MAX: usize = 1_024;
-/// Maximum number of queued fenced batches. The stream's window bounds their bytes.
-const FENCED_QUEUED_MAX: usize = 1_024;
+/// Maximum number of queued conditional batches. The stream's window bounds their bytes.
+const CONDITIONAL_QUEUED_MAX: usize = 1_024;
 
 /// Serves a stream until the client has closed its side and every message has a result, or until order can no longer be
 /// guaranteed.
@@ -67,10 +67,11 @@ pub(crate) async fn serve(
         (ctx.options.stream_messages_max * RECORDS_PER_MESSAGE).max(ENCODED_BATCH_RECORDS_MAX as usize);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
     let (updates_tx, updates) = mpsc::channel(in_flight_max * OUTCOMES_MAX * 2);
-    let (fenced_tx, fenced_batches) = mpsc::channel(FENCED_QUEUED_MAX);
-    let outputs = Outputs { events: events_tx, updates: updates_tx, fenced: fenced_tx };
+    let (conditional_tx, conditional_batches) = mpsc::channel(CONDITIONAL_QUEUED_MAX);
+    let outputs = Outputs { events: events_tx, updates: updates_tx, conditional: conditional_tx };
     let submitter = Submitter::new(ctx, &access, &window, spans, outputs, &broken);
-    let mut sending = pin!(fenced::run(ctx, &call.caller, responses.clone(), &broken, fenced_batches));
+    let mut sending =
+        pin!(conditional::run(ctx, &call.caller, responses.clone(), &broken, conditional_batches));
     let mut reading =
         pin!(Reader::new(ctx, &access, call.deadline, &window, spans, submitter, &broken).run(requests));
     let mut writing = pin!(Writer::new(ctx, &call.caller, spans, events, updates, &broken).run(responses));

@@ -155,7 +155,7 @@ async fn complete_search<'a>(
     topic: &TopicInfo,
     deadline: Instant,
 ) -> Result<ValueSearch<'a>, PushError> {
-    if !topic.fences_pushes {
+    if !topic.has_conditional_pushes {
         let permit = &ctx.admission.try_acquire(Owner::new(caller, topic.id), AckLevel::Ordered, 1, 0, 0)?;
         let buckets = BTreeSet::from_iter(
             topic.partitions.partitions().map(|one| partition_id(ctx, topic, one).bucket()),

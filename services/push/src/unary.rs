@@ -264,7 +264,7 @@ struct UnaryPush<'a> {
     summary: ContentSummary,
     permit: Arc<Permit>,
     deadline: Instant,
-    /// A fenced push is not retried after this time. Until then, cancelling the call drops this value.
+    /// A conditional push is not retried after this time. Until then, cancelling the call drops this value.
     resend_until: Instant,
 }
 
@@ -302,22 +302,24 @@ impl UnaryPush<'_> {
         loop {
             self.summary.check(&topic).map_err(PushError::Invalid)?;
             validate::level_of_topic(self.level, &topic).map_err(PushError::Invalid)?;
-            let fenced = topic.fences_pushes;
-            let writer = if fenced { ctx.writers.find(id, deadline).await } else { None };
+            let conditional = topic.has_conditional_pushes;
+            let writer = if conditional { ctx.writers.find(id, deadline).await } else { None };
             let is_redirected = writer.is_some();
             let coordinator = match writer.or(fallback.take()) {
                 Some(coordinator) => coordinator,
                 None => ctx.coordinators.for_bucket(id.bucket(), deadline).await?,
             };
-            if let Some(cause) = last_cause.take().filter(|_| fenced && Instant::now() >= self.resend_until) {
+            if let Some(cause) =
+                last_cause.take().filter(|_| conditional && Instant::now() >= self.resend_until)
+            {
                 return Err(cause);
             }
             let (remaining, store) = (&batches[attempts.done.len()..], coordinator.stream.node);
             if is_redirected {
                 ctx.writers.record_append(id, store);
             }
-            let results = self.attempt(&coordinator, id, remaining, fenced).await?;
-            if fenced
+            let results = self.attempt(&coordinator, id, remaining, conditional).await?;
+            if conditional
                 && let Some(error) = results.iter().flatten().find_map(|(_, result)| result.error.as_ref())
             {
                 ctx.writers.record_failure(id, store, error);
@@ -359,7 +361,7 @@ impl UnaryPush<'_> {
         coordinator: &Coordinator,
         topic: TopicId,
         batches: &[Batch],
-        fenced: bool,
+        conditional: bool,
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
         ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, batches, &self.permit, deadline).await?;
@@ -377,7 +379,7 @@ impl UnaryPush<'_> {
             stream: coordinator.stream,
             push_stream: 0,
             rejects_following: false,
-            fenced,
+            conditional,
             span: span.clone(),
         };
         coordinator.link.append(append).await;
@@ -386,7 +388,7 @@ impl UnaryPush<'_> {
             .iter()
             .map(|batch| {
                 (
-                    BatchProgress::new(cluster, batch.destination(topic), batch.count(), level, fenced),
+                    BatchProgress::new(cluster, batch.destination(topic), batch.count(), level, conditional),
                     Vec::new(),
                 )
             })

@@ -138,9 +138,9 @@ pub(crate) fn chunks_of_topic(field: &str, topic: &TopicInfo, inline_max: u64) -
     Ok(())
 }
 
-/// Checks an effective ack level. The fence can discard a message until it has an ID, so it must not be acknowledged earlier.
+/// Checks an effective ack level. A write conflict can discard a message until it has an ID, so it must not be acknowledged earlier.
 pub(crate) fn level_of_topic(level: AckLevel, topic: &TopicInfo) -> Result<(), Status> {
-    if topic.fences_pushes && level < AckLevel::Ordered {
+    if topic.has_conditional_pushes && level < AckLevel::Ordered {
         let message = format!(
             "ack_level is {}, but this compacted topic needs ORDERED or EVERYWHERE; omit it, or lower the topic's \
              default_ack_level",

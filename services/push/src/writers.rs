@@ -1,4 +1,4 @@
-//! Remembers which store has won the last write conflict in each fenced partition, so that concurrent producers in all
+//! Remembers which store has won the last write conflict in each partition with conditional pushes, so that concurrent producers in all
 //! datacenters converge on one coordinator (ADR 41). Safety does not depend on this choice.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::error::{PushError, Rejection};
 use crate::link::{Link, LinkState};
 use crate::metrics::Metrics;
 
-/// Maximum age of a fenced push that is sent again. A lost connection can look open, and its client may have written a
+/// Maximum age of a conditional push that is sent again. A lost connection can look open, and its client may have written a
 /// newer value elsewhere.
 const RESEND_AGE_MAX: Duration = Duration::from_secs(3);
 /// A partition returns to its local coordinator after this time without a push.
@@ -27,7 +27,7 @@ const STAY_MAX: Duration = Duration::from_secs(60);
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 const PARTITIONS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
-/// Returns the time from which a fenced push that `arrived` then is not sent again.
+/// Returns the time from which a conditional push that `arrived` then is not sent again.
 pub(crate) fn resend_deadline(arrived: Instant, deadline: Instant) -> Instant {
     deadline.min(arrived + RESEND_AGE_MAX)
 }
@@ -77,7 +77,7 @@ impl Writers {
         }
     }
 
-    /// Records that a fenced batch has failed at `store`.
+    /// Records that a conditional batch has failed at `store`.
     pub(crate) fn record_failure(&self, partition: TopicId, store: NodeId, error: &PushError) {
         if let PushError::Rejected(Rejection::Conflict(writer), _) = error {
             self.metrics.record_write_conflict();

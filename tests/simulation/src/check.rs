@@ -13,7 +13,7 @@ mod g7_incremental_catch_up;
 mod i10_explicit_deletion;
 mod i11_consecutive_ids;
 mod i12_committed_offsets;
-mod i13_fenced_writes;
+mod i13_conditional_writes;
 mod i1_durability;
 mod i2_datacenter_redundancy;
 mod i3_total_order;
@@ -188,7 +188,7 @@ const CHECKS: [(Invariant, Check); 20] = [
     (invariants::EXPLICIT_DELETION, i10_explicit_deletion::check),
     (invariants::CONSECUTIVE_IDS, i11_consecutive_ids::check),
     (invariants::COMMITTED_OFFSETS, i12_committed_offsets::check),
-    (invariants::FENCED_WRITES, i13_fenced_writes::check),
+    (invariants::CONDITIONAL_WRITES, i13_conditional_writes::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),

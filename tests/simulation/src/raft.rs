@@ -144,7 +144,7 @@ impl RaftCluster {
         let is_new = |node: &&Node| self.map.member(node.id).is_none();
         let new: Vec<Node> = map.nodes_of(Role::MessageId).filter(is_new).cloned().collect();
         let (version, added) = (self.map.version + 1, new.iter().map(|node| node.id).collect());
-        self.map = ClusterMap { version, fence: version, added, ..map };
+        self.map = ClusterMap { version, cutover: version, added, ..map };
         self.world.network.apply_map(&self.map);
         self.running.values().for_each(|running| running.node.set_map(&self.map));
         new

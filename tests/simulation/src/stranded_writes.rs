@@ -9,7 +9,7 @@ use trunkline_api::v1::{Message, PushRequest, push_service, topic_service};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
 use trunkline_types::Role;
-use trunkline_types::invariants::FENCED_WRITES;
+use trunkline_types::invariants::CONDITIONAL_WRITES;
 
 use crate::check::KEYS_ARE_CURRENT;
 use crate::cluster::Cluster;
@@ -54,7 +54,7 @@ pub async fn explore_with(world: World, place: Stranded, hooks: Arc<dyn PortHook
             cluster.cut_off(isolated.name());
         }
         Stranded::InTransit => {
-            // Otherwise a conflict could send the later writes through the same store, where no fence applies.
+            // Otherwise a conflict could send the later writes through the same store, where they cannot conflict.
             push(other, &first).await.expect("there are no faults");
             // Meanwhile, all push servers learn of that write.
             sleep(CALL_TIMEOUT).await;
@@ -81,7 +81,7 @@ pub async fn explore_with(world: World, place: Stranded, hooks: Arc<dyn PortHook
         }
         if found != ["later"] {
             let is_overwritten = found.iter().any(|payload| payload == "stranded");
-            let invariant = if is_overwritten { FENCED_WRITES } else { KEYS_ARE_CURRENT };
+            let invariant = if is_overwritten { CONDITIONAL_WRITES } else { KEYS_ARE_CURRENT };
             let description = format!("{} ends with the payloads {found:?}", client.name());
             violations.push(Violation { invariant, description }.to_string());
         }

@@ -81,13 +81,14 @@ pub struct TopicInfo {
     pub partitions: PartitionCount,
     /// Whether the cleanup policy includes compaction.
     pub is_compacted: bool,
-    /// Whether pushes are fenced (I13).
-    pub fences_pushes: bool,
+    /// Whether pushes are conditional (I13).
+    pub has_conditional_pushes: bool,
 }
 
 impl TopicInfo {
     fn new(id: TopicId, options: &TopicOptions) -> Self {
-        let (is_compacted, fences_pushes) = (options.is_compacted(), options.fences_pushes());
+        let (is_compacted, has_conditional_pushes) =
+            (options.is_compacted(), options.has_conditional_pushes());
         let retention_age = options.expiry_age().unwrap_or(RETENTION_AGE_MAX);
         let default_ttl = options.default_ttl.and_then(to_std);
         let (compression, partitions) = (options.compression(), options.partition_count());
@@ -100,7 +101,7 @@ impl TopicInfo {
             compression,
             partitions,
             is_compacted,
-            fences_pushes,
+            has_conditional_pushes,
         }
     }
 

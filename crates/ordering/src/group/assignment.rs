@@ -30,7 +30,7 @@ use super::predecessor::Predecessor;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assignment {
     /// The version of the cluster map that the leader used to decide which stores' copies count. The whole assignment
-    /// is rejected if the group has applied a [`Fence`](super::Fence) for a newer version.
+    /// is rejected if the group has applied a [`Cutover`](super::Cutover) for a newer version.
     pub map_version: u64,
     /// The timestamps of the new messages, or `None` to keep those of the previous entry.
     pub time: Option<EntryTime>,

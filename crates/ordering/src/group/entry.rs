@@ -52,14 +52,14 @@ pub enum Entry {
     /// Makes the length of [origin logs](crate#logs) final. Their writer has stopped appending, and all their records
     /// are ordered and on every replica's disk.
     CloseLogs {
-        /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
+        /// The version of the proposer's cluster map. The entry has no effect after a [`Cutover`] for a newer version.
         map_version: u64,
         /// The group's number for each log, and the position after the log's last record.
         logs: Vec<(u32, Sequence)>,
     },
     /// Drops the deduplication state of expired producers.
     ForgetProducers {
-        /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
+        /// The version of the proposer's cluster map. The entry has no effect after a [`Cutover`] for a newer version.
         map_version: u64,
         /// The topic of the producers.
         topic: TopicId,
@@ -82,7 +82,7 @@ pub enum Entry {
     /// Removes expired messages and advances the group's time.
     Trim(Trim),
     /// Rejects the entries of leaders that have an older cluster map from now on.
-    Fence(Fence),
+    Cutover(Cutover),
     /// Creates a topic into which a backup is restored, unless one with that name exists. The topic keeps its messages
     /// forever until [`Entry::ConfigureTopic`] sets its retention.
     RestoreTopic {
@@ -141,7 +141,7 @@ pub enum Entry {
 /// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactEntry {
-    /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
+    /// The version of the proposer's cluster map. The entry has no effect after a [`Cutover`] for a newer version.
     pub map_version: u64,
     /// The time at which the leader evaluated the step.
     pub time: EntryTime,
@@ -157,11 +157,11 @@ pub struct CompactEntry {
 /// cluster is resized.
 ///
 /// A leader decides from its cluster map which stores must have a message before it gets an ID or is deleted. After a
-/// fence, such decisions have no effect if they were proposed under an older map, because they may count stores that
+/// cutover, such decisions have no effect if they were proposed under an older map, because they may count stores that
 /// are no longer replicas. This applies to assignments, trims, compactions, and the entries that close logs or forget producers. A
-/// fence that is not newer than the group's latest one has no effect either.
+/// cutover that is not newer than the group's latest one has no effect either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
+pub struct Cutover {
     /// The lowest map version under which entries are still accepted.
     pub map_version: u64,
     /// The stores that were removed from the cluster. Their [origin logs](crate#logs) get no new records.
@@ -190,7 +190,7 @@ pub struct DrainedStore {
 /// message ID, such as duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
+    /// The version of the proposer's cluster map. The entry has no effect after a [`Cutover`] for a newer version.
     pub map_version: u64,
     /// The time at which the leader evaluated the ages of the messages.
     pub time: EntryTime,
@@ -268,7 +268,7 @@ pub enum ApplyResult {
         /// The number of records that got a message ID or were discarded, for example as duplicates.
         records: u64,
     },
-    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers`,
+    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Cutover`, `RestoreProducers`,
     /// `Release`, `RequestTrim` and `PreferLeader`: the number of changes that took effect.
     Changed(u64),
     /// The result of `ConfigureTopic`.

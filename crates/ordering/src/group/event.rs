@@ -105,9 +105,9 @@ pub enum OrderEvent {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
-    /// The group has applied a [`Fence`](super::Fence), so no later event was decided under an older cluster map.
-    Fenced {
-        /// The fence's map version.
+    /// The group has applied a [`Cutover`](super::Cutover), so no later event was decided under an older cluster map.
+    Cutover {
+        /// The cutover's map version.
         map_version: u64,
     },
     /// A partition's compaction was replaced. This precedes the entry's `Trimmed` events for it and for its compacted log.
@@ -122,7 +122,7 @@ pub enum OrderEvent {
 /// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
 ///
 /// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
-/// duplicate, if its topic is deleted, if it is fenced (I13), or if it is a restored, delayed or compacted message that
+/// duplicate, if its topic is deleted, if it has lost a write conflict (I13), or if it is a restored, delayed or compacted message that
 /// arrived out of turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
@@ -166,7 +166,7 @@ impl OrderEvent {
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
             Self::LogOpened { log, .. } | Self::LogClosed { log, .. } => Some(log.bucket),
             Self::Ordered { bucket, .. } => Some(*bucket),
-            Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } | Self::Fenced { .. } => None,
+            Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } | Self::Cutover { .. } => None,
         }
     }
 
@@ -191,7 +191,7 @@ impl OrderEvent {
                 | Self::Trimmed { .. }
                 | Self::Compacted { .. }
                 | Self::DurableEverywhere { .. }
-                | Self::Fenced { .. }
+                | Self::Cutover { .. }
                 | Self::LogOpened { .. }
                 | Self::IncarnationsEnded { .. }
                 | Self::LogClosed { .. } => 0,

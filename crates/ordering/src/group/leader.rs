@@ -289,21 +289,21 @@ impl Leader {
         proposals
     }
 
-    /// Returns a [`Fence`](super::Fence) to propose after a resize has changed the cluster map. That entry makes the
+    /// Returns a [`Cutover`](super::Cutover) to propose after a resize has changed the cluster map. That entry makes the
     /// group reject what leaders have proposed under older maps. Returns `None` if the group has applied it or it is in
     /// flight.
     ///
     /// Call it after [`Leader::set_replicas`], and once per second.
-    pub fn propose_fence(&mut self, state: &GroupState) -> Option<Proposal> {
-        let kind = ProposalKind::Fence(self.replicas.fence().map_version);
-        if self.replicas.fence().map_version <= state.fence_version() || self.in_flight.contains(&kind) {
+    pub fn propose_cutover(&mut self, state: &GroupState) -> Option<Proposal> {
+        let kind = ProposalKind::Cutover(self.replicas.cutover().map_version);
+        if self.replicas.cutover().map_version <= state.cutover_version() || self.in_flight.contains(&kind) {
             return None;
         }
-        let mut fence = self.replicas.fence().clone();
-        fence
+        let mut cutover = self.replicas.cutover().clone();
+        cutover
             .retired
             .retain(|store| state.logs().ended(*store).is_none_or(|(counter, _)| counter < u32::MAX));
-        Some(self.in_flight.start(Entry::Fence(fence), kind))
+        Some(self.in_flight.start(Entry::Cutover(cutover), kind))
     }
 
     /// Returns how often [`Leader::assign`] has proposed records from each store's own logs since the last call. It counts

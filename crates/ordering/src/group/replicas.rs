@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::{Bucket, NodeId};
 
-use super::entry::Fence;
+use super::entry::Cutover;
 
 /// A store that keeps a copy of a [bucket](crate#logs) (a shard of the topics), and the store's datacenter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub struct Replicas {
     holders: BTreeSet<NodeId>,
     /// The buckets in which a store that is not a replica may have unordered records.
     switching: BTreeSet<Bucket>,
-    /// The fence that the map requires.
-    fence: Fence,
+    /// The cutover that the map requires.
+    cutover: Cutover,
 }
 
 /// A value that grows as a store makes progress: a sequence, a message ID or a Raft index. Its default is 0.
@@ -76,16 +76,16 @@ impl Replicas {
         Self { switching, ..self }
     }
 
-    /// Sets the [`Fence`] that the cluster map requires: the Raft entry after which the group rejects proposals that
+    /// Sets the [`Cutover`] that the cluster map requires: the Raft entry after which the group rejects proposals that
     /// were made under older maps. The leader proposes it unless the group has applied it.
     #[must_use]
-    pub fn with_fence(self, fence: Fence) -> Self {
-        Self { fence, ..self }
+    pub fn with_cutover(self, cutover: Cutover) -> Self {
+        Self { cutover, ..self }
     }
 
-    /// Returns the fence that the map requires. Its version is 0 if there is none.
-    pub(super) fn fence(&self) -> &Fence {
-        &self.fence
+    /// Returns the cutover that the map requires. Its version is 0 if there is none.
+    pub(super) fn cutover(&self) -> &Cutover {
+        &self.cutover
     }
 
     /// Returns the replicas of `bucket`, or an empty slice if it belongs to another group.

@@ -22,7 +22,7 @@ use super::producers::{LastPush, Producer, ProducerTable};
 use super::retention::{AgeIndex, Retention};
 use super::run::Run;
 use super::topics::{Topic, TopicTable};
-use super::write_fence::LastWriter;
+use super::write_conflicts::LastWriter;
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
@@ -55,7 +55,7 @@ pub(super) struct Snapshot {
     pub(super) producers: StoredProducers,
     pub(super) discards: DiscardTracker,
     /// (map version, Raft index)
-    pub(super) fence: (u64, u64),
+    pub(super) cutover: (u64, u64),
     pub(super) preferred: Option<DatacenterName>,
 }
 

@@ -14,7 +14,7 @@ use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
 use super::compaction::{self, CompactionOutcome};
 use super::discards::DiscardTracker;
-use super::entry::{ApplyResult, CompactEntry, Entry, Fence, Trim};
+use super::entry::{ApplyResult, CompactEntry, Cutover, Entry, Trim};
 use super::event::{OrderEvent, OrderedRun};
 use super::history::{EventHistory, HistoryRead};
 use super::layout::GroupLayout;
@@ -47,13 +47,13 @@ pub struct GroupState {
     producers: ProducerTable,
     history: EventHistory,
     discards: DiscardTracker,
-    fence: AppliedFence,
+    cutover: AppliedCutover,
     preferred: Option<DatacenterName>,
 }
 
-/// The latest [`Fence`] that a group has applied. Both fields are 0 if there is none.
+/// The latest [`Cutover`] that a group has applied. Both fields are 0 if there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct AppliedFence {
+struct AppliedCutover {
     map_version: u64,
     /// The Raft index of the entry.
     index: u64,
@@ -71,7 +71,7 @@ impl GroupState {
             producers: ProducerTable::default(),
             history: EventHistory::default(),
             discards: DiscardTracker::default(),
-            fence: AppliedFence::default(),
+            cutover: AppliedCutover::default(),
             preferred: None,
         }
     }
@@ -83,8 +83,18 @@ impl GroupState {
     /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
     /// another group.
     pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fence, preferred } =
-            Snapshot::decode(layout, snapshot)?;
+        let Snapshot {
+            layout,
+            applied,
+            time,
+            topics,
+            logs,
+            history,
+            producers,
+            discards,
+            cutover,
+            preferred,
+        } = Snapshot::decode(layout, snapshot)?;
         Ok(Self {
             layout,
             applied,
@@ -94,14 +104,14 @@ impl GroupState {
             producers: producers.into(),
             history: history.into(),
             discards,
-            fence: AppliedFence { map_version: fence.0, index: fence.1 },
+            cutover: AppliedCutover { map_version: cutover.0, index: cutover.1 },
             preferred,
         })
     }
 
     /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let Self { layout, applied, time, topics, logs, producers, history, discards, fence, preferred } =
+        let Self { layout, applied, time, topics, logs, producers, history, discards, cutover, preferred } =
             self;
         let snapshot = Snapshot {
             layout: *layout,
@@ -112,7 +122,7 @@ impl GroupState {
             history: history.into(),
             producers: producers.into(),
             discards: *discards,
-            fence: (fence.map_version, fence.index),
+            cutover: (cutover.map_version, cutover.index),
             preferred: preferred.clone(),
         };
         snapshot.encode()
@@ -161,17 +171,17 @@ impl GroupState {
     }
 
     /// Returns the lowest version of the cluster map under which this group still accepts a leader's proposals. A
-    /// [`Fence`] raises it during a resize. It is 0 until the first one.
-    pub fn fence_version(&self) -> u64 {
-        self.fence.map_version
+    /// [`Cutover`] raises it during a resize. It is 0 until the first one.
+    pub fn cutover_version(&self) -> u64 {
+        self.cutover.map_version
     }
 
-    /// Returns the event that announces the latest [`Fence`] (the lowest cluster map version that the group accepts),
+    /// Returns the event that announces the latest [`Cutover`] (the lowest cluster map version that the group accepts),
     /// if its Raft index is below `from`. A store that reads the [order events](crate#events) from that index on would
     /// otherwise not receive it.
-    pub fn fence_event_before(&self, from: u64) -> Option<OrderEvent> {
-        let AppliedFence { map_version, index } = self.fence;
-        (map_version > 0 && index < from).then_some(OrderEvent::Fenced { map_version })
+    pub fn cutover_event_before(&self, from: u64) -> Option<OrderEvent> {
+        let AppliedCutover { map_version, index } = self.cutover;
+        (map_version > 0 && index < from).then_some(OrderEvent::Cutover { map_version })
     }
 
     /// Returns the datacenter of the latest [`Entry::PreferLeader`], in which the group's leader should be.
@@ -221,14 +231,14 @@ impl GroupState {
         let mut events = Vec::new();
         let result = match entry {
             // **Invariant** (I2, I4, I10): these decisions count the replicas of the proposer's map. The proposer may
-            // have had an old map, or the proposal may have been in flight when the fence was committed.
-            Entry::Assign(Assignment { map_version, .. }) if *map_version < self.fence_version() => {
+            // have had an old map, or the proposal may have been in flight when the cutover was committed.
+            Entry::Assign(Assignment { map_version, .. }) if *map_version < self.cutover_version() => {
                 ApplyResult::Assigned { records: 0 }
             }
             Entry::CloseLogs { map_version, .. }
             | Entry::ForgetProducers { map_version, .. }
             | Entry::Trim(Trim { map_version, .. })
-                if *map_version < self.fence_version() =>
+                if *map_version < self.cutover_version() =>
             {
                 ApplyResult::Changed(0)
             }
@@ -272,7 +282,7 @@ impl GroupState {
                 self.configure_topic(index, *topic, *config_index, options, *retention, &mut events)
             }
             Entry::Trim(trim) => self.trim(trim, &mut events),
-            Entry::Fence(fence) => self.apply_fence(index, fence, &mut events),
+            Entry::Cutover(cutover) => self.apply_cutover(index, cutover, &mut events),
             Entry::RestoreTopic { name, partitions, counter_min, compactions } => {
                 let partitions =
                     partitions.iter().map(|(options, first_id)| (&options[..], *first_id)).collect();
@@ -341,23 +351,23 @@ impl GroupState {
         entry: &CompactEntry,
         events: &mut Vec<OrderEvent>,
     ) -> CompactionOutcome {
-        if entry.map_version < self.fence_version() {
+        if entry.map_version < self.cutover_version() {
             return CompactionOutcome::Waiting;
         }
         self.time = self.time.advanced_to(entry.time);
         compaction::apply(&mut self.topics, index, entry, self.time.retention_ms, events)
     }
 
-    /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the fence.
+    /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the cutover.
     ///
-    /// The events of one entry must fit into a message. If more logs remain to be closed, the fence is not recorded
+    /// The events of one entry must fit into a message. If more logs remain to be closed, the cutover is not recorded
     /// yet, so the leader proposes it again.
-    fn apply_fence(&mut self, index: u64, fence: &Fence, events: &mut Vec<OrderEvent>) -> ApplyResult {
-        // A late fence must not close the logs of a store that has regained the bucket since.
-        if fence.map_version <= self.fence_version() {
+    fn apply_cutover(&mut self, index: u64, cutover: &Cutover, events: &mut Vec<OrderEvent>) -> ApplyResult {
+        // A late cutover must not close the logs of a store that has regained the bucket since.
+        if cutover.map_version <= self.cutover_version() {
             return ApplyResult::Changed(0);
         }
-        let drained: BTreeSet<(NodeId, Bucket)> = fence
+        let drained: BTreeSet<(NodeId, Bucket)> = cutover
             .drained
             .iter()
             .flat_map(|drained| drained.buckets.iter().map(|bucket| (drained.store, *bucket)))
@@ -370,12 +380,12 @@ impl GroupState {
             events.push(OrderEvent::LogClosed { number, log: closed.log_id, end: closed.first_unordered });
         }
         if to_close.len() <= ENTRY_EVENT_RUNS_MAX {
-            for &node in &fence.retired {
+            for &node in &cutover.retired {
                 let ended = self.logs.end_incarnations(index, node, u32::MAX);
                 events.extend(ended.then_some(OrderEvent::IncarnationsEnded { node, counter: u32::MAX }));
             }
-            self.fence = AppliedFence { map_version: fence.map_version, index };
-            events.push(OrderEvent::Fenced { map_version: fence.map_version });
+            self.cutover = AppliedCutover { map_version: cutover.map_version, index };
+            events.push(OrderEvent::Cutover { map_version: cutover.map_version });
         }
         ApplyResult::Changed(events.len() as u64)
     }
@@ -469,7 +479,7 @@ impl GroupState {
         sequenced: &mut SequencedRuns,
     ) -> u64 {
         let topic = self.topics.get(run.topic);
-        let is_fenced =
+        let is_conflict =
             topic.is_some_and(|topic| !topic.last_writer.admits(log, run.seen_below, topic.next_id));
         let next_id = topic.map_or(0, |topic| topic.next_id.0);
         // Stores reject larger sequences and IDs, and sums of them could overflow.
@@ -480,8 +490,8 @@ impl GroupState {
             (TopicStatus::Unknown, _) => 0,
             (TopicStatus::Deleted, _) => sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None),
             (TopicStatus::Live, _) if run.topic.is_compacted_log() => self.sequence_kept_run(run, sequenced),
-            // The sequence numbers of fenced records stay unused, so that a retry is no duplicate.
-            (TopicStatus::Live, _) if is_fenced => {
+            // The sequence numbers of conflicting records stay unused, so that a retry is no duplicate.
+            (TopicStatus::Live, _) if is_conflict => {
                 sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None)
             }
             (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::COMPACTION, .. })) => {

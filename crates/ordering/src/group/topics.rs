@@ -13,7 +13,7 @@ use super::compaction::{self, CompactionState};
 use super::entry::TrimPart;
 use super::event::OrderEvent;
 use super::retention::{AgeIndex, Retention};
-use super::write_fence::LastWriter;
+use super::write_conflicts::LastWriter;
 
 /// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]

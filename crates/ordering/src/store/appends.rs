@@ -52,7 +52,7 @@ pub enum AppendProgress {
     /// The records were discarded as duplicates. This is the final response. The status of the original messages must be
     /// looked up separately.
     Duplicate,
-    /// The records were fenced, and are discarded (I13). This is the final response.
+    /// The records have lost a write conflict, and are discarded (I13). This is the final response.
     Conflict {
         /// The store whose origin log has the topic's latest message, if that is known.
         writer: Option<NodeId>,
@@ -162,7 +162,7 @@ impl<T: Copy + Ord> PendingAppends<T> {
     }
 
     /// Notes that some messages have got their IDs, or were discarded. `runs` holds the results for the messages from
-    /// position `from` of the log on. `conflicts` is as in [`FenceResults`](super::FenceResults). Appends the push
+    /// position `from` of the log on. `conflicts` is as in [`ConflictResults`](super::ConflictResults). Appends the push
     /// responses that are now due to `responses`.
     pub fn ordered(
         &mut self,

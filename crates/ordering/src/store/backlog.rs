@@ -1,4 +1,4 @@
-//! Decides whether a store has every record that was ordered before a fence.
+//! Decides whether a store has every record that was ordered before a cutover.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ impl Backlog {
     /// Lists the messages that have IDs now and are not on this store's disk, in the [buckets](crate#logs) (shards of
     /// topics) for which `is_needed` returns `true`.
     ///
-    /// `fence` is a version of the cluster map. The result is `None` until the store has received the
-    /// [fence](crate#resizing) for that version in each of those buckets. That event shows that the store knows all IDs
-    /// that were assigned under older maps. With `fence` 0, the store needs only an index of each bucket.
-    pub fn at_fence(catalog: &Catalog, fence: u64, is_needed: impl Fn(Bucket) -> bool) -> Option<Self> {
+    /// `cutover` is a version of the cluster map. The result is `None` until the store has received the
+    /// [cutover](crate#resizing) for that version in each of those buckets. That event shows that the store knows all IDs
+    /// that were assigned under older maps. With `cutover` 0, the store needs only an index of each bucket.
+    pub fn at_cutover(catalog: &Catalog, cutover: u64, is_needed: impl Fn(Bucket) -> bool) -> Option<Self> {
         let groups = catalog.groups();
-        let has_fence =
-            |bucket| catalog.is_indexed(bucket) && groups.fence_version(groups.group_of(bucket)) >= fence;
-        if !catalog.buckets().iter().all(|(bucket, _)| !is_needed(bucket) || has_fence(bucket)) {
+        let has_cutover =
+            |bucket| catalog.is_indexed(bucket) && groups.cutover_version(groups.group_of(bucket)) >= cutover;
+        if !catalog.buckets().iter().all(|(bucket, _)| !is_needed(bucket) || has_cutover(bucket)) {
             return None;
         }
         let logs = catalog.logs().all_unfinished().map(|no| (no, catalog.log(no)));

@@ -255,7 +255,7 @@ impl Catalog {
             event,
             OrderEvent::IncarnationsEnded { .. }
                 | OrderEvent::DurableEverywhere { .. }
-                | OrderEvent::Fenced { .. }
+                | OrderEvent::Cutover { .. }
         );
         if !is_indexed && !is_for_group {
             self.groups.skip(group, at.index);
@@ -311,7 +311,7 @@ impl Catalog {
             OrderEvent::DurableEverywhere { index } => {
                 self.stage_durable_everywhere(group, at.index, index, rows)
             }
-            OrderEvent::Fenced { map_version } => self.groups.stage_fence(group, map_version),
+            OrderEvent::Cutover { map_version } => self.groups.stage_cutover(group, map_version),
         }
         Ok(())
     }
@@ -332,7 +332,7 @@ impl Catalog {
             }
             OrderEvent::IncarnationsEnded { .. }
             | OrderEvent::DurableEverywhere { .. }
-            | OrderEvent::Fenced { .. } => None,
+            | OrderEvent::Cutover { .. } => None,
         })
     }
 

@@ -84,9 +84,9 @@ pub enum OrderEvent {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
-    /// The group has committed a [fence](crate#resizing) during a resize, so no later event was decided under an older
+    /// The group has committed a [cutover](crate#resizing) during a resize, so no later event was decided under an older
     /// cluster map.
-    Fenced {
+    Cutover {
         /// The version of the cluster map.
         map_version: u64,
     },
@@ -102,7 +102,7 @@ pub enum OrderEvent {
 /// The results of one applied Raft entry, such as new message IDs, as a store receives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
-    /// The entry's Raft index, or 0 for the `LogOpened` and `Fenced` events with which a new stream starts.
+    /// The entry's Raft index, or 0 for the `LogOpened` and `Cutover` events with which a new stream starts.
     pub index: u64,
     /// The timestamp of the messages that got their IDs from the entry, in milliseconds since the Unix epoch. 0 if
     /// unknown.

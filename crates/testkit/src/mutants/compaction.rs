@@ -1,4 +1,4 @@
-//! Bugs in compacting a topic, in fencing its writes and in finding its keys.
+//! Bugs in compacting a topic, in detecting write conflicts and in finding its keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
 /// Returns the interceptor of a mutant of this module, or `None` for any other.
 pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
-        Mutant::StrandedWriteOrdered => Arc::new(SessionBug::ReportsNoFence),
+        Mutant::StrandedWriteOrdered => Arc::new(SessionBug::ReportsNoCondition),
         Mutant::WriteInTransitAccepted => Arc::new(IgnoresForeignWrites),
         Mutant::CompactionOnlyTrims => Arc::new(SessionBug::DropsCompactions),
         Mutant::KeptMessageOmitted => Arc::new(OmitsFirstMessage),
@@ -34,7 +34,7 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     Some(tamper)
 }
 
-/// Makes each fenced batch claim that its push server knew of all writes of other stores.
+/// Makes each conditional batch claim that its push server knew of all writes of other stores.
 #[derive(Debug)]
 struct IgnoresForeignWrites;
 
@@ -47,7 +47,7 @@ impl Tamper for IgnoresForeignWrites {
 impl TamperStream for IgnoresForeignWrites {
     fn request(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |request: &mut AppendRequest| {
-            for batch in request.batches.iter_mut().filter(|batch| batch.fenced) {
+            for batch in request.batches.iter_mut().filter(|batch| batch.conditional) {
                 batch.foreign_writes = u64::MAX;
             }
         })
@@ -91,7 +91,7 @@ fn without_first_message(selected: &SelectedBatch) -> Option<StoredBatch> {
 /// A change to the sessions between stores and voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SessionBug {
-    ReportsNoFence,
+    ReportsNoCondition,
     DropsCompactions,
 }
 
@@ -103,7 +103,7 @@ impl Tamper for SessionBug {
 
 impl TamperStream for SessionBug {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        if *self != Self::ReportsNoFence {
+        if *self != Self::ReportsNoCondition {
             return frame;
         }
         edit(frame, |message: &mut SessionRequests| {

@@ -42,10 +42,10 @@ pub(super) enum OrderingBug {
     MonotonicCommitTime,
     /// Time stops when the cluster has fewer than three datacenters.
     NeedsThreeClocks,
-    /// The last fence of a change leaves the leavers' logs open.
-    FenceClosesNoLogs,
-    /// The last fence of a change ends all incarnations of the leavers.
-    FenceRetiresLeavers,
+    /// The last cutover of a change leaves the leavers' logs open.
+    CutoverClosesNoLogs,
+    /// The last cutover of a change ends all incarnations of the leavers.
+    CutoverRetiresLeavers,
     /// A round takes effect even if its messages are not due by the leader's time.
     TrustsDueTimes,
     /// A round takes effect even if it does not have the next number.
@@ -277,13 +277,13 @@ impl Group for BrokenGroup {
             (OrderingBug::TrustsDueTimes, Ok(Entry::Release { log, round, .. })) => {
                 Entry::Release { log, now_ms: u64::MAX, round }.encode().into()
             }
-            (OrderingBug::FenceClosesNoLogs, Ok(Entry::Fence(mut fence))) => {
-                fence.drained.clear();
-                Entry::Fence(fence).encode().into()
+            (OrderingBug::CutoverClosesNoLogs, Ok(Entry::Cutover(mut cutover))) => {
+                cutover.drained.clear();
+                Entry::Cutover(cutover).encode().into()
             }
-            (OrderingBug::FenceRetiresLeavers, Ok(Entry::Fence(mut fence))) => {
-                fence.retired.extend(fence.drained.iter().map(|leaver| leaver.store));
-                Entry::Fence(fence).encode().into()
+            (OrderingBug::CutoverRetiresLeavers, Ok(Entry::Cutover(mut cutover))) => {
+                cutover.retired.extend(cutover.drained.iter().map(|leaver| leaver.store));
+                Entry::Cutover(cutover).encode().into()
             }
             _ => entry,
         };

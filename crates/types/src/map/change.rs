@@ -347,7 +347,7 @@ impl ClusterMap {
         if target.datacenters.iter().all(|datacenter| self.datacenter(&datacenter.name).is_none()) {
             return Err(ChangeError::NoDatacenterKept);
         }
-        let mut next = self.next_fenced();
+        let mut next = self.next_with_cutover();
         for node in &target.nodes {
             match (self.node_status(node.id), self.node(node.id)) {
                 (NodeStatus::Replaced(_), _) => return Err(ChangeError::NewIsReplaced(node.id)),
@@ -370,7 +370,7 @@ impl ClusterMap {
     /// Returns the next version of the change in progress, or `None` if the cluster is stable. The caller has checked
     /// that the current phase is complete.
     pub fn advance(&self) -> Option<Self> {
-        let mut next = self.next_fenced();
+        let mut next = self.next_with_cutover();
         let mut change = next.change.take()?;
         change.phase = match change.phase {
             Phase::Copy => Phase::Vote,
@@ -405,7 +405,7 @@ impl ClusterMap {
     /// # Errors
     /// Returns [`ChangeError::NoChange`] or [`ChangeError::AlreadySwitched`].
     pub fn cancel(&self) -> Result<Option<Self>, ChangeError> {
-        let mut next = self.next_fenced();
+        let mut next = self.next_with_cutover();
         let change = next.change.as_mut().ok_or(ChangeError::NoChange)?;
         match change.phase {
             Phase::Copy | Phase::Vote => change.phase = Phase::Cancel,
@@ -485,7 +485,7 @@ impl ClusterMap {
             substitute(&mut target);
             return self.start(target, 0, CHANGE_RATE_LIMIT_DEFAULT).map(Some);
         }
-        let mut next = self.next_fenced();
+        let mut next = self.next_with_cutover();
         next.edit_placements(substitute);
         next.retire(old, Some(new.id));
         next.added.push(new.id);
@@ -502,7 +502,7 @@ impl ClusterMap {
         if !datacenter.lost {
             return Err(ChangeError::DatacenterNotLost(name.clone()));
         }
-        let mut next = self.next_fenced();
+        let mut next = self.next_with_cutover();
         next.edit_placements(|placement| placement.remove_datacenter(name));
         if next.datacenters.is_empty() || next.other().is_some_and(|other| other.datacenters.is_empty()) {
             return Err(ChangeError::NoDatacenterKept);
@@ -534,9 +534,9 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Returns a copy with the next version, and with a fence for that version.
-    fn next_fenced(&self) -> Self {
-        Self { version: self.version + 1, fence: self.version + 1, ..self.clone() }
+    /// Returns a copy with the next version, and with a cutover for that version.
+    fn next_with_cutover(&self) -> Self {
+        Self { version: self.version + 1, cutover: self.version + 1, ..self.clone() }
     }
 
     fn swap_placement(&mut self, placement: &mut Placement) {
@@ -579,12 +579,12 @@ impl ClusterMap {
         let Some(change) = &self.change else { return Ok(()) };
         change.other.view().validate(self.buckets)?;
         let is_switch_valid = match change.switched_in {
-            Some(version) => change.phase.is_switched() && change.id < version && version <= self.fence,
+            Some(version) => change.phase.is_switched() && change.id < version && version <= self.cutover,
             None => !change.phase.is_switched(),
         };
         let is_same = |node: &Node| self.node(node.id).is_none_or(|own| own == node);
         let rules = [
-            ((1..=self.fence).contains(&change.id), "id must be between 1 and the fence"),
+            ((1..=self.cutover).contains(&change.id), "id must be between 1 and the cutover"),
             (is_switch_valid, "switched-in does not match the phase"),
             (change.rate_limit > 0, "rate-limit must be at least 1"),
             (change.other.nodes.iter().all(is_same), "a node differs between the two placements"),

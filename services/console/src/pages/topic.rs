@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
-use trunkline_health::unfenced_warning;
+use trunkline_health::unconditional_warning;
 use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
@@ -141,7 +141,7 @@ pub(super) async fn show(
         }
         @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
         (restore(&options, &described))
-        @if let Some(text) = unfenced_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not fenced", text, None)) }
+        @if let Some(text) = unconditional_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not conditional", text, None)) }
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
             (figures(topic, &described))

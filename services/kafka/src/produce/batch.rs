@@ -18,7 +18,7 @@ pub(super) struct Destination {
     pub(super) partitions: u32,
     pub(super) local_acks: bool,
     pub(super) everywhere: bool,
-    pub(super) fenced: bool,
+    pub(super) conditional: bool,
     /// `max.message.bytes`, which limits the compressed batch.
     pub(super) bytes_max: usize,
     pub(super) rules: BatchRules,
@@ -78,7 +78,7 @@ impl Destination {
             batch.producer_sequence = first.sequence;
             batch.sequence_wraps = true;
         }
-        let level = if (acks == 0 && !self.fenced) || self.local_acks {
+        let level = if (acks == 0 && !self.conditional) || self.local_acks {
             AckLevel::Local
         } else if acks == -1 && self.everywhere {
             AckLevel::Everywhere
@@ -89,7 +89,7 @@ impl Destination {
             let message = "this broker is not the leader, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
-        if self.fenced && may_be_outdated(call, acks) {
+        if self.conditional && may_be_outdated(call, acks) {
             let message =
                 "the request may be older than a write through another broker; retry on a new connection";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
@@ -106,7 +106,7 @@ impl Destination {
 }
 
 /// Returns whether the client may have given up on a request while it waited in the socket, and written a newer value
-/// elsewhere. The fence cannot detect that.
+/// elsewhere. That causes no write conflict.
 fn may_be_outdated(call: &Call, acks: i16) -> bool {
     let connection = call.context.caller.connection.as_ref();
     let is_closed = connection.is_some_and(|state| state.borrow().is_final());

@@ -78,7 +78,7 @@ impl Fixture {
                 partitions: 1,
                 local_acks: name == "local",
                 everywhere: name == "everywhere",
-                fenced: name == "compacted",
+                conditional: name == "compacted",
                 bytes_max: 500,
                 rules: BatchRules::default(),
             };
@@ -230,14 +230,14 @@ async fn only_acks_all_waits_for_every_datacenter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fenced_topic_takes_acks_0_at_ordered() {
+async fn compacted_topic_takes_acks_0_at_ordered() {
     let fixture = Fixture::new();
     fixture.produce(ProduceRequest { acks: 0, ..request("compacted") }).await;
     assert_eq!(fixture.received()[0].ack_level(), AckLevel::Ordered);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fenced_topic_drops_a_write_whose_client_has_given_up() {
+async fn compacted_topic_drops_a_write_whose_client_has_given_up() {
     for (topic, acks, is_sent) in [("compacted", -1, false), ("compacted", 0, true), ("t", -1, true)] {
         let fixture = Fixture::new();
         let mut call = fixture.call(8);
@@ -248,7 +248,7 @@ async fn fenced_topic_drops_a_write_whose_client_has_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fenced_topic_drops_a_write_that_has_waited_through_a_pause() {
+async fn compacted_topic_drops_a_write_that_has_waited_through_a_pause() {
     for (topic, code) in [("compacted", ErrorCode::NOT_LEADER_OR_FOLLOWER), ("t", ErrorCode::NONE)] {
         let fixture = Fixture::new();
         // The fixture does not run its detector, as if the process were paused.

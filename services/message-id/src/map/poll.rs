@@ -35,8 +35,8 @@ pub(super) struct Responses {
     pub(super) stores: BTreeMap<NodeId, PollStoreResponse>,
     /// The responses of each group's voters, from both placements.
     pub(super) groups: BTreeMap<GroupId, Vec<RaftGetMembershipResponse>>,
-    /// The latest fence that any voter of each ordering group has applied.
-    pub(super) fences: BTreeMap<GroupId, u64>,
+    /// The latest cutover that any voter of each ordering group has applied.
+    pub(super) cutovers: BTreeMap<GroupId, u64>,
     /// The responses from the addresses of a request's new nodes, by the ID that the request gives them.
     pub(super) new_nodes: BTreeMap<NodeId, IdentifyResponse>,
 }
@@ -74,8 +74,8 @@ impl Poller {
                 Some(Phase::Copy | Phase::Drain | Phase::Verify) => BTreeMap::new(),
             }
         };
-        let (stores, groups, fences) = futures::join!(self.stores(map, false), groups, self.fences(map));
-        Responses { stores, groups, fences, ..Responses::default() }
+        let (stores, groups, cutovers) = futures::join!(self.stores(map, false), groups, self.cutovers(map));
+        Responses { stores, groups, cutovers, ..Responses::default() }
     }
 
     /// Returns the responses that validating and planning a request depend on. `named` are the nodes that it describes.
@@ -134,22 +134,22 @@ impl Poller {
             .collect()
     }
 
-    async fn fences(&self, map: &ClusterMap) -> BTreeMap<GroupId, u64> {
+    async fn cutovers(&self, map: &ClusterMap) -> BTreeMap<GroupId, u64> {
         let groups: Vec<GroupId> = (0..map.ordering_groups).map(GroupId::ordering).collect();
-        let fences = join_all(groups.iter().map(|group| self.fence(map, *group))).await;
-        groups.into_iter().zip(fences).collect()
+        let cutovers = join_all(groups.iter().map(|group| self.cutover(map, *group))).await;
+        groups.into_iter().zip(cutovers).collect()
     }
 
-    /// Queries the other voters only if this node has not applied the fence of `map` itself.
-    async fn fence(&self, map: &ClusterMap, group: GroupId) -> u64 {
-        let own = self.members.healthy(group).map_or(0, |member| member.read(GroupState::fence_version));
-        if own >= map.fence {
+    /// Queries the other voters only if this node has not applied the cutover of `map` itself.
+    async fn cutover(&self, map: &ClusterMap, group: GroupId) -> u64 {
+        let own = self.members.healthy(group).map_or(0, |member| member.read(GroupState::cutover_version));
+        if own >= map.cutover {
             return own;
         }
         let request = GetFenceRequest { cluster: map.cluster.0, group: group.to_u32() };
         let voters = voters_by_distance(map, group, &self.ctx.identity.datacenter);
         let responses = join_all(voters.iter().map(|voter| self.call(voter, GET_FENCE, &request))).await;
-        responses.into_iter().flatten().map(|response| response.fence).fold(own, u64::max)
+        responses.into_iter().flatten().map(|response| response.cutover).fold(own, u64::max)
     }
 
     async fn call<Q: Message, A: Message + Default>(

@@ -180,8 +180,8 @@ fn check_timing(map: &ClusterMap, node: &Node, responses: &Responses) -> Option<
 /// Returns the reason why `group` delays the phase.
 fn check_group(map: &ClusterMap, group: GroupId, responses: &Responses) -> Option<String> {
     let is_ordering = group == GroupId::ordering(group.number);
-    if is_ordering && responses.fences.get(&group).copied().unwrap_or(0) < map.fence {
-        return Some(format!("has not committed the fence of map version {}", map.fence));
+    if is_ordering && responses.cutovers.get(&group).copied().unwrap_or(0) < map.cutover {
+        return Some(format!("has not committed the cutover of map version {}", map.cutover));
     }
     let voters = responses.voters(group);
     let must_settle = matches!(map.phase(), None | Some(Phase::Vote | Phase::Cancel));
@@ -233,7 +233,9 @@ pub(super) mod tests {
         Responses {
             stores: map.members_of(Role::MessageStore).map(|node| (node.id, store(node))).collect(),
             groups: map.groups().map(group).collect(),
-            fences: (0..map.ordering_groups).map(|number| (GroupId::ordering(number), map.fence)).collect(),
+            cutovers: (0..map.ordering_groups)
+                .map(|number| (GroupId::ordering(number), map.cutover))
+                .collect(),
             new_nodes: BTreeMap::new(),
         }
     }
@@ -339,9 +341,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_phase_waits_for_the_fence() {
+    fn every_phase_waits_for_the_cutover() {
         let delayed =
-            delayed_phases(|responses| *responses.fences.get_mut(&GroupId::ordering(1)).unwrap() -= 1);
+            delayed_phases(|responses| *responses.cutovers.get_mut(&GroupId::ordering(1)).unwrap() -= 1);
         assert_eq!(delayed.len(), 5);
     }
 

@@ -139,14 +139,14 @@ impl EventStream<'_> {
     }
 
     /// Sends the mapping from log numbers to log IDs, which must precede the events that use those numbers.
-    /// Then repeats the latest fence if the store has passed it, so that stores need not save it.
+    /// Then repeats the latest cutover if the store has passed it, so that stores need not save it.
     async fn send_preamble(&mut self) -> Result<(), StreamError> {
         let from = self.next_index;
-        let (numbers, fence) =
-            self.member.read(|state| (state.log_opened_events(from), state.fence_event_before(from)));
+        let (numbers, cutover) =
+            self.member.read(|state| (state.log_opened_events(from), state.cutover_event_before(from)));
         let relevant: Vec<OrderEvent> = numbers
             .into_iter()
-            .chain(fence)
+            .chain(cutover)
             .filter(|event| event.bucket().is_none_or(|bucket| self.is_requested(bucket)))
             .collect();
         for part in relevant.chunks(EVENTS_MESSAGE_RUNS_MAX) {

@@ -199,7 +199,7 @@ async fn cancellation_retires_the_new_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replaced_store_is_fenced() {
+async fn replacing_a_store_commits_a_cutover() {
     let fixture = Fixture::new().await;
     fixture.is_complete.send_replace(true);
     let replace = ReplaceNode { old: "nyc-message-store-1".to_owned(), new: Some(reference(&new_store())) };
@@ -213,7 +213,7 @@ async fn replaced_store_is_fenced() {
     eventually(Duration::from_secs(30), "the edit to finish", has_finished).await;
     let request =
         GetFenceRequest { cluster: fixture.cluster.map.cluster.0, group: GroupId::ordering(1).to_u32() };
-    assert_eq!(fixture.cluster.call("sea", GET_FENCE, request).await.unwrap().fence, 2);
+    assert_eq!(fixture.cluster.call("sea", GET_FENCE, request).await.unwrap().cutover, 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -287,7 +287,7 @@ async fn session_sends_only_requested_buckets() {
 
 /// Drains the first store of nyc. The stores keep their first map and their sessions throughout.
 #[tokio::test(start_paused = true)]
-async fn verify_fence_closes_logs_of_leaver() {
+async fn verify_cutover_closes_logs_of_leaver() {
     let (cluster, topic, mut stores) = with_stores().await;
     let origin = log(&cluster, &stores[0].node);
     for store in &mut stores {
@@ -298,17 +298,17 @@ async fn verify_fence_closes_logs_of_leaver() {
     target.nodes.retain(|node| node.id != origin.node);
     target.nodes.push(node(Role::MessageStore, &"nyc".into(), 3));
     let mut map = cluster.map.start(target, 0, 1).unwrap();
-    let mut fenced = 0;
+    let mut cutover = 0;
     while let Some(phase) = map.phase() {
         cluster.voters.iter().for_each(|voter| voter.node.set_map(&map));
-        fenced = stores[0].fenced(map.fence).await;
+        cutover = stores[0].cutover(map.cutover).await;
         let closed = Some(order_event::Kind::LogClosed(internal::LogClosed { number: 1, end: 3 }));
         let is_closed = stores[0].events.iter().any(|(_, event)| event.kind == closed);
         assert_eq!(is_closed, phase == Phase::Verify, "{phase}");
         map = map.advance().unwrap();
     }
-    let mut late = FakeStore::open(&cluster, "mci", "mci", fenced + 1).await;
-    assert_eq!(late.fenced(map.fence - 1).await, 0, "a new session repeats the latest fence");
+    let mut late = FakeStore::open(&cluster, "mci", "mci", cutover + 1).await;
+    assert_eq!(late.cutover(map.cutover - 1).await, 0, "a new session repeats the latest cutover");
 }
 
 #[tokio::test(start_paused = true)]

@@ -203,18 +203,18 @@ impl FakeStore {
         result.unwrap_or_else(|_| panic!("{} of {index}", self.applied));
     }
 
-    /// Waits for the fence of `map_version`, and returns the index with which it has arrived.
-    pub async fn fenced(&mut self, map_version: u64) -> u64 {
-        let fence = Some(order_event::Kind::Fenced(Fenced { map_version }));
+    /// Waits for the cutover of `map_version`, and returns the index with which it has arrived.
+    pub async fn cutover(&mut self, map_version: u64) -> u64 {
+        let cutover = Some(order_event::Kind::Cutover(Fenced { map_version }));
         let receiving = async {
             loop {
-                if let Some((index, _)) = self.events.iter().find(|(_, event)| event.kind == fence) {
+                if let Some((index, _)) = self.events.iter().find(|(_, event)| event.kind == cutover) {
                     return *index;
                 }
                 self.receive().await.unwrap().unwrap();
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), receiving).await.expect("the fence is committed")
+        tokio::time::timeout(Duration::from_secs(30), receiving).await.expect("the cutover is committed")
     }
 
     /// Returns the ID of this store's first log in the bucket of "orders".

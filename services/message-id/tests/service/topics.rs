@@ -290,7 +290,7 @@ async fn compacted_topic_grows_only_with_confirmation() {
     let options =
         v1::TopicOptions { cleanup_policy: v1::CleanupPolicy::Compact.into(), ..Default::default() };
     let (_, _, created) = create(&cluster, Some(options), false).await.unwrap();
-    assert!(created.retain_forever && created.fences_pushes());
+    assert!(created.retain_forever && created.has_conditional_pushes());
     let options = v1::TopicOptions { partitions: 2, ..created };
     assert_eq!(update(&cluster, options.clone(), "partitions").await, Err(Code::FailedPrecondition));
     let request = OrderUpdateTopicRequest {

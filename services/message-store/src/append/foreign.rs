@@ -1,4 +1,4 @@
-//! Fences the writes that were in transit to this store (I13), for example in its socket while it was paused.
+//! Detects conflicts of the writes that were in transit to this store (I13), for example in its socket while it was paused.
 //!
 //! `seen_below` would cover a later write that the store learns of before it reads such a batch. The store therefore
 //! numbers the writes of other stores, and each batch names the last number that its push server had received.
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use trunkline_types::TopicId;
 
-/// Counts the times at which records of other stores got IDs in fenced partitions.
+/// Counts the times at which records of other stores got IDs in partitions with conditional pushes.
 #[derive(Debug, Default)]
 pub(super) struct ForeignWrites {
     count: u64,

@@ -1,5 +1,5 @@
 //! Keeps a batch from overtaking a rejected one, or one in the backlog of an outage. See
-//! `TaggedBatch.rejects_following` and `TaggedBatch.fenced`.
+//! `TaggedBatch.rejects_following` and `TaggedBatch.conditional`.
 //!
 //! The network side and the worker of an Append stream each remember their own rejections, because each sees the batches
 //! in order, but at another time.
@@ -13,8 +13,8 @@ use trunkline_wire::internal::TaggedBatch;
 use crate::error::StoreError;
 
 const FLOWS_MAX: usize = 1 << 16;
-/// Maximum number of stopped fenced flows that are remembered one by one.
-const FENCED_FLOWS_MAX: usize = 1 << 14;
+/// Maximum number of stopped conditional flows that are remembered one by one.
+const CONDITIONAL_FLOWS_MAX: usize = 1 << 14;
 /// Maximum number of producers that are stopped at a limit. The oldest is forgotten, because its push server stops it as soon
 /// as it has the rejection.
 const LIMITED_MAX: usize = 1 << 14;
@@ -24,27 +24,31 @@ const LIMITED_MAX: usize = 1 << 14;
 pub(super) struct Flow {
     push_stream: u64,
     topic: u64,
-    is_fenced: bool,
+    is_conditional: bool,
 }
 
 impl Flow {
     /// Returns `None` unless `append` has `rejects_following`.
     pub(super) fn of(append: &TaggedBatch) -> Option<Self> {
         let batch = append.batch.as_ref().filter(|_| append.rejects_following)?;
-        Some(Self { push_stream: append.push_stream, topic: batch.topic_id, is_fenced: append.fenced })
+        Some(Self {
+            push_stream: append.push_stream,
+            topic: batch.topic_id,
+            is_conditional: append.conditional,
+        })
     }
 
-    /// Returns the flow that a conflict stops. Returns `None` unless `append` is fenced and belongs to a client stream.
-    pub(super) fn of_fenced(append: &TaggedBatch) -> Option<Self> {
+    /// Returns the flow that a conflict stops. Returns `None` unless `append` is conditional and belongs to a client stream.
+    pub(super) fn of_conditional(append: &TaggedBatch) -> Option<Self> {
         let is_streamed = append.rejects_following || append.push_stream != 0;
-        let batch = append.batch.as_ref().filter(|_| append.fenced && is_streamed)?;
-        Some(Self { push_stream: append.push_stream, topic: batch.topic_id, is_fenced: true })
+        let batch = append.batch.as_ref().filter(|_| append.conditional && is_streamed)?;
+        Some(Self { push_stream: append.push_stream, topic: batch.topic_id, is_conditional: true })
     }
 }
 
-/// Returns the flow and the producer of a batch that has both. Returns `None` for a fenced batch, whose whole flow stops.
+/// Returns the flow and the producer of a batch that has both. Returns `None` for a conditional batch, whose whole flow stops.
 pub(super) fn producer_flow(append: &TaggedBatch) -> Option<(Flow, ProducerId)> {
-    let flow = Flow::of(append).filter(|flow| !flow.is_fenced)?;
+    let flow = Flow::of(append).filter(|flow| !flow.is_conditional)?;
     Some((flow, producer(&append.batch.as_ref()?.producers.first()?.producer_id).ok()?))
 }
 
@@ -52,10 +56,10 @@ pub(super) fn producer_flow(append: &TaggedBatch) -> Option<(Flow, ProducerId)> 
 #[derive(Debug, Default)]
 pub(super) struct StoppedFlows {
     rejected: BTreeSet<Flow>,
-    /// The newest fenced flows. They stop at every conflict, so they must not count towards [`FLOWS_MAX`].
-    fenced: BTreeSet<Flow>,
-    /// All fenced flows up to this `push_stream` count as stopped. The push server continues those with a new number.
-    fenced_up_to: Option<u64>,
+    /// The newest conditional flows. They stop at every conflict, so they must not count towards [`FLOWS_MAX`].
+    conditional: BTreeSet<Flow>,
+    /// All conditional flows up to this `push_stream` count as stopped. The push server continues those with a new number.
+    conditional_up_to: Option<u64>,
     /// The producers that have reached a limit. Any client can cause that, so they must not count towards [`FLOWS_MAX`].
     limited: BTreeSet<(Flow, ProducerId)>,
     /// The same, oldest first.
@@ -69,8 +73,8 @@ pub(super) struct StoppedFlows {
 impl StoppedFlows {
     pub(super) fn check(&self, flow: Option<Flow>) -> Result<(), StoreError> {
         let is_stopped = |flow: Flow| {
-            if flow.is_fenced {
-                Some(flow.push_stream) <= self.fenced_up_to || self.fenced.contains(&flow)
+            if flow.is_conditional {
+                Some(flow.push_stream) <= self.conditional_up_to || self.conditional.contains(&flow)
             } else {
                 self.rejected.contains(&flow)
             }
@@ -128,11 +132,11 @@ impl StoppedFlows {
 
     /// Rejects the further batches of `flow`.
     pub(super) fn stop(&mut self, flow: Flow) {
-        let flows = if flow.is_fenced { &mut self.fenced } else { &mut self.rejected };
+        let flows = if flow.is_conditional { &mut self.conditional } else { &mut self.rejected };
         flows.insert(flow);
-        if self.fenced.len() > FENCED_FLOWS_MAX {
-            let oldest = self.fenced.pop_first().map(|flow| flow.push_stream);
-            self.fenced_up_to = self.fenced_up_to.max(oldest);
+        if self.conditional.len() > CONDITIONAL_FLOWS_MAX {
+            let oldest = self.conditional.pop_first().map(|flow| flow.push_stream);
+            self.conditional_up_to = self.conditional_up_to.max(oldest);
         }
     }
 
@@ -180,10 +184,11 @@ mod tests {
     #[test]
     fn conflicts_never_end_the_append_stream() {
         let (mut stopped, last) = (StoppedFlows::default(), FLOWS_MAX as u64);
-        let fenced = |push_stream| Flow { push_stream, topic: 1, is_fenced: true };
-        (1..=last).for_each(|number| stopped.stop(fenced(number)));
-        assert!(!stopped.is_full() && stopped.fenced.len() == FENCED_FLOWS_MAX);
-        let flows = [Some(fenced(1)), Some(fenced(last)), Some(fenced(last + 1)), flow(1, 1, true)];
+        let conditional = |push_stream| Flow { push_stream, topic: 1, is_conditional: true };
+        (1..=last).for_each(|number| stopped.stop(conditional(number)));
+        assert!(!stopped.is_full() && stopped.conditional.len() == CONDITIONAL_FLOWS_MAX);
+        let flows =
+            [Some(conditional(1)), Some(conditional(last)), Some(conditional(last + 1)), flow(1, 1, true)];
         assert_eq!(flows.map(|flow| stopped.check(flow).is_ok()), [false, false, true, true]);
     }
 

@@ -544,9 +544,12 @@ mod tests {
             (Some(duplicates), Some(MessageId(6)))
         );
         assert_eq!(decode_kept_until(&order_value(&duplicates)), None);
-        let fenced = OrderedRun { producer_seq: None, ..duplicates };
-        let kept = kept_discarded_value(&fenced, MessageId(6));
-        assert_eq!((decode_ordered_run(&kept), decode_kept_until(&kept)), (Some(fenced), Some(MessageId(6))));
+        let conditional = OrderedRun { producer_seq: None, ..duplicates };
+        let kept = kept_discarded_value(&conditional, MessageId(6));
+        assert_eq!(
+            (decode_ordered_run(&kept), decode_kept_until(&kept)),
+            (Some(conditional), Some(MessageId(6)))
+        );
         let marker = MergeMarker::due(LogNo(1), Sequence(300));
         assert_eq!(marker.key()[..], [&[0; 16][..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0]].concat());
         assert_eq!(MergeMarker::decode(&marker.key()), Some(marker));

@@ -167,7 +167,7 @@ pub(crate) async fn resolve(
         && (run.topic.0 == request.topic_id || run.topic == TRIMMED_TOPIC)
     {
         if run.is_discarded() && !run.is_duplicate() && run.topic != TRIMMED_TOPIC && earliest.is_some() {
-            // The topic exists, so the records were fenced.
+            // The topic exists, so the records have lost a write conflict.
             response.beyond_end = true;
             limit_count(&mut response, run.count);
             return Ok(response);

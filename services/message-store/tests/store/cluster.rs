@@ -580,11 +580,11 @@ impl Pusher {
         self.append(vec![tagged]).await;
     }
 
-    /// Sends a fenced record at ORDERED.
-    pub(crate) async fn send_fenced(&mut self, topic: TopicId, body: &str, push_stream: u64) {
+    /// Sends a conditional record at ORDERED.
+    pub(crate) async fn send_conditional(&mut self, topic: TopicId, body: &str, push_stream: u64) {
         let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Ordered);
         self.append(vec![TaggedBatch {
-            fenced: true,
+            conditional: true,
             push_stream,
             foreign_writes: self.foreign_writes,
             ..tagged

@@ -43,8 +43,8 @@ struct Group {
     numbers: u32,
     /// The bucket of each log number.
     buckets: BTreeMap<u32, Bucket>,
-    /// The map version of the latest fence.
-    fence: u64,
+    /// The map version of the latest cutover.
+    cutover: u64,
     closed: BTreeSet<LogId>,
     progress: BTreeMap<NodeId, StoreProgress>,
     /// For each node, the counter below which its incarnations have ended, and the index of that event.
@@ -279,12 +279,12 @@ impl Orderer {
         });
     }
 
-    /// Adopts a new map, and commits its fence in every group.
+    /// Adopts a new map, and commits its cutover in every group.
     pub(crate) fn set_map(&self, map: &ClusterMap) {
         self.with(|state| {
             state.map = map.clone();
             for group in 0..map.ordering_groups {
-                state.groups.entry(group).or_default().fence(map);
+                state.groups.entry(group).or_default().cutover(map);
             }
             state.order_all();
         });

@@ -170,7 +170,7 @@ async fn gain_resumes_after_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn learner_is_incomplete_without_the_fence_or_the_records() {
+async fn learner_is_incomplete_without_the_cutover_or_the_records() {
     let mut cluster = two_buckets(1).await;
     history(&mut cluster).await;
     move_to(&mut cluster, [3, 2]).await;
@@ -178,7 +178,7 @@ async fn learner_is_incomplete_without_the_fence_or_the_records() {
     others.iter().for_each(|store| cluster.network.cut(&Side::node(store), &Side::node(TWO)));
     cluster.start_change(beside_one(&cluster, [2, 2])).await;
     sleep(Duration::from_secs(5)).await;
-    assert!(!cluster.poll(TWO).await.complete, "it has the fence, but no index");
+    assert!(!cluster.poll(TWO).await.complete, "it has the cutover, but no index");
     cluster.network.heal_all();
     cluster.wait_for_phase().await;
     assert_eq!((rows(&cluster, TWO, "records"), rows(&cluster, TWO, "chunks")), (22, 10));
@@ -189,7 +189,7 @@ async fn learner_is_incomplete_without_the_fence_or_the_records() {
     cluster.advance_to(Some(Phase::Vote)).await;
     sleep(Duration::from_secs(5)).await;
     let poll = cluster.poll(TWO).await;
-    assert_eq!((poll.map_version, poll.complete), (cluster.map.version, false), "it lacks the new fence");
+    assert_eq!((poll.map_version, poll.complete), (cluster.map.version, false), "it lacks the new cutover");
     cluster.network.heal_all();
     cluster.wait_for_phase().await;
 }

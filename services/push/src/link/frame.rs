@@ -54,7 +54,7 @@ impl Entry {
         // Kafka's clients show the push time only for a batch without timestamps.
         self.pushes.first().is_some_and(|first| first.has_timestamps == push.has_timestamps)
             && self.tagged.level == tagged.level
-            && self.tagged.fenced == tagged.fenced
+            && self.tagged.conditional == tagged.conditional
             && (self.tagged.traceparent.is_empty() || tagged.traceparent.is_empty())
             && self.count + push.messages.len() <= BATCH_MESSAGES_MAX
             && self.bytes + push.bytes <= SHARED_BATCH_BYTES_MAX
@@ -96,7 +96,7 @@ impl Frame {
             permit,
             push_stream,
             rejects_following,
-            fenced,
+            conditional,
             span,
             ..
         } = append;
@@ -113,7 +113,7 @@ impl Frame {
             timeout_ms: timeout_ms(deadline),
             push_stream,
             rejects_following,
-            fenced,
+            conditional,
             ..TaggedBatch::default()
         };
         match content {
@@ -218,7 +218,7 @@ pub(super) mod tests {
             stream: AppendStreamId { node: NodeId(1), incarnation: Incarnation::default(), number: 1 },
             push_stream: 0,
             rejects_following: false,
-            fenced: false,
+            conditional: false,
             span: None,
         }
     }
@@ -247,7 +247,7 @@ pub(super) mod tests {
             ("another principal", append_to(TOPIC, 7, two()), unrelated),
             ("a stream", Append { push_stream: 1, ..append(two()) }, unrelated),
             ("another level", Append { level: AckLevel::Ordered, ..append(two()) }, kept_in_order),
-            ("a fence", Append { fenced: true, ..append(two()) }, kept_in_order),
+            ("a condition", Append { conditional: true, ..append(two()) }, kept_in_order),
             ("timestamps", append(small(2, 0, true)), kept_in_order),
             ("an encoded batch", append(encoded), kept_in_order),
         ] {

@@ -14,7 +14,7 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::{Bucket, Lane, TopicId, TopicName};
 
 use super::access::StreamAccess;
-use super::fenced::FencedBatch;
+use super::conditional::ConditionalBatch;
 use super::whole::WholeBatch;
 use super::window::{RECORDS_PER_MESSAGE, StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
@@ -34,7 +34,7 @@ use crate::validate;
 
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
-/// Maximum number of topics for which a stream remembers whether they are fenced.
+/// Maximum number of topics for which a stream remembers whether their pushes are conditional.
 const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero");
 
 /// The small messages of one request, or one large message. Either all of them are sent, or none.
@@ -97,7 +97,7 @@ struct LastSent {
 pub(super) struct Outputs<'a> {
     pub(super) events: mpsc::Sender<StreamEvent<'a>>,
     pub(super) updates: mpsc::Sender<AppendUpdate>,
-    pub(super) fenced: mpsc::Sender<Box<FencedBatch>>,
+    pub(super) conditional: mpsc::Sender<Box<ConditionalBatch>>,
 }
 
 /// Passes every message of a stream to the writer exactly once, either as sent or as rejected.
@@ -108,11 +108,11 @@ pub(super) struct Submitter<'a> {
     spans: &'a SendSpans<'a>,
     events: mpsc::Sender<StreamEvent<'a>>,
     updates: mpsc::Sender<AppendUpdate>,
-    fenced: mpsc::Sender<Box<FencedBatch>>,
+    conditional: mpsc::Sender<Box<ConditionalBatch>>,
     broken: &'a CancellationToken,
-    /// Whether the last messages to each topic were fenced. It includes the topics that are not compacted, because their
+    /// Whether the last messages to each topic were conditional. It includes the topics that are not compacted, because their
     /// policy can change while messages are in flight.
-    was_fenced: LruCache<TopicId, bool>,
+    was_conditional: LruCache<TopicId, bool>,
     /// Has an entry for each bucket used so far.
     last_sent: BTreeMap<Bucket, LastSent>,
     /// The number of messages passed to the writer. They are always a prefix of the stream.
@@ -127,10 +127,10 @@ impl<'a> Submitter<'a> {
         access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
         spans: &'a SendSpans<'a>,
-        Outputs { events, updates, fenced }: Outputs<'a>,
+        Outputs { events, updates, conditional }: Outputs<'a>,
         broken: &'a CancellationToken,
     ) -> Self {
-        let (was_fenced, last_sent) = (LruCache::sparse(TOPICS_MAX), BTreeMap::new());
+        let (was_conditional, last_sent) = (LruCache::sparse(TOPICS_MAX), BTreeMap::new());
         Self {
             ctx,
             access,
@@ -138,9 +138,9 @@ impl<'a> Submitter<'a> {
             spans,
             events,
             updates,
-            fenced,
+            conditional,
             broken,
-            was_fenced,
+            was_conditional,
             last_sent,
             submitted: 0,
             next_batch: 0,
@@ -270,9 +270,9 @@ impl<'a> Submitter<'a> {
                 return Ok(());
             }
         };
-        // Fenced batches take another path, so those on one path could overtake those on the other.
-        let fenced = submission.topic.fences_pushes;
-        let changes_path = self.was_fenced.put(submission.topic.id, fenced) == Some(!fenced);
+        // Conditional batches take another path, so those on one path could overtake those on the other.
+        let conditional = submission.topic.has_conditional_pushes;
+        let changes_path = self.was_conditional.put(submission.topic.id, conditional) == Some(!conditional);
         if (changes_path && !self.window.is_idle(unsent))
             || route
                 .iter()
@@ -349,7 +349,7 @@ impl<'a> Submitter<'a> {
     }
 
     /// Registers each part with the writer, and then queues it on its coordinator's link, or for the sender of
-    /// fenced batches.
+    /// conditional batches.
     async fn append(
         &mut self,
         submission: Submission<'a>,
@@ -394,7 +394,13 @@ impl<'a> Submitter<'a> {
             let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
             self.next_batch += batches.len() as u64;
             let start = |batch: &Batch| {
-                BatchProgress::new(cluster, batch.destination(id), batch.count(), level, topic.fences_pushes)
+                BatchProgress::new(
+                    cluster,
+                    batch.destination(id),
+                    batch.count(),
+                    level,
+                    topic.has_conditional_pushes,
+                )
             };
             let in_flight = InFlightAppend {
                 topic: (name.clone(), id),
@@ -421,12 +427,13 @@ impl<'a> Submitter<'a> {
                 stream: coordinator.stream,
                 push_stream: self.last_sent[&id.bucket()].push_stream,
                 rejects_following: whole.is_some(),
-                fenced: topic.fences_pushes,
+                conditional: topic.has_conditional_pushes,
                 span,
             };
-            if append.fenced {
+            if append.conditional {
                 // This cannot fail, because the receiver lives as long as the stream.
-                let _ = self.fenced.send(Box::new(FencedBatch::new(append, id, count, since))).await;
+                let _ =
+                    self.conditional.send(Box::new(ConditionalBatch::new(append, id, count, since))).await;
             } else {
                 coordinator.link.append(append).await;
             }

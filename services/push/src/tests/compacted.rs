@@ -79,14 +79,14 @@ async fn rejections_name_the_field() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_are_fenced_unless_the_topic_chooses_local() {
+async fn pushes_are_conditional_unless_the_topic_chooses_local() {
     for (default_level, expected) in
         [(AckLevel::Unspecified, (true, AckLevel::Ordered)), (AckLevel::Local, (false, AckLevel::Local))]
     {
         let cluster = compacted(default_level).await;
         push(&cluster, "a").await.unwrap();
         let append = cluster.ranked(TOPIC)[0].appends().remove(0);
-        assert_eq!((append.fenced, append.level()), expected);
+        assert_eq!((append.conditional, append.level()), expected);
     }
 }
 

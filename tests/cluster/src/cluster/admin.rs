@@ -87,9 +87,9 @@ impl Admin {
 
     /// Returns whether a voter confirms that no change is running, all stores are complete and all groups have settled.
     pub async fn is_settled(&self) -> bool {
-        let fence = self.map().fence;
+        let cutover = self.map().cutover;
         self.progress().await.is_ok_and(|progress| {
-            progress.map_version >= fence && progress.change_id == 0 && progress.waiting_for.is_empty()
+            progress.map_version >= cutover && progress.change_id == 0 && progress.waiting_for.is_empty()
         })
     }
 
@@ -135,15 +135,15 @@ impl Admin {
         self.call_voter(order_service::DECLARE_DATACENTER, &request).await.map(drop)
     }
 
-    /// Waits until every ordering group has committed a fence for the map `version` or a later one.
-    pub async fn wait_for_fence(&self, version: u64) {
+    /// Waits until every ordering group has committed a cutover for the map `version` or a later one.
+    pub async fn wait_for_cutover(&self, version: u64) {
         let map = self.map();
         for group in (0..map.ordering_groups).map(GroupId::ordering) {
             let request = GetFenceRequest { cluster: map.cluster.0, group: group.to_u32() };
             while !self
                 .call_voter(map_service::GET_FENCE, &request)
                 .await
-                .is_ok_and(|found| found.fence >= version)
+                .is_ok_and(|found| found.cutover >= version)
             {
                 // This voter may be cut off from its group.
                 self.failures.fetch_add(1, Ordering::Relaxed);

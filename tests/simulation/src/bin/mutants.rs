@@ -136,7 +136,7 @@ impl Scenario {
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
-            | Mutant::LeaverFencedAsReplaced
+            | Mutant::LeaverRetiredAsReplaced
             | Mutant::DroppedIndexKept
             | Mutant::SpaceNotReclaimed
             | Mutant::BucketTableIgnored => case(Case::RegainBuckets),

@@ -118,7 +118,7 @@ impl Injector {
             self.rare.replaced(new.role);
         }
         if let Some(store) = self.store_index(&new) {
-            self.admin.wait_for_fence(retired_in).await;
+            self.admin.wait_for_cutover(retired_in).await;
             self.oracle.disks().mark_replaced(store, self.oracle.now());
         }
         new

@@ -89,9 +89,10 @@ impl Injector {
     pub async fn run_at_transitions(&self, until: Instant) {
         let mut maps = self.cluster().maps();
         loop {
-            let fence = maps.borrow_and_update().fence;
-            let has_moved =
-                timeout_at(until, maps.wait_for(|map| map.fence > fence)).await.is_ok_and(|map| map.is_ok());
+            let cutover = maps.borrow_and_update().cutover;
+            let has_moved = timeout_at(until, maps.wait_for(|map| map.cutover > cutover))
+                .await
+                .is_ok_and(|map| map.is_ok());
             if !has_moved {
                 return;
             }

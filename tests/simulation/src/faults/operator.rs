@@ -232,7 +232,7 @@ impl Operator {
         };
         self.request(&format!("remove the lost datacenter {name}"), removal, 0).await;
         self.wait_until(|map| map.any_datacenter(&datacenter).is_none()).await;
-        injector.admin.wait_for_fence(self.map().fence).await;
+        injector.admin.wait_for_cutover(self.map().cutover).await;
         stores
             .into_iter()
             .for_each(|store| injector.oracle.disks().mark_replaced(store, injector.oracle.now()));

@@ -1,4 +1,4 @@
-//! Runs the scenarios for I13, the fencing of stranded writes.
+//! Runs the scenarios for I13, which discards stranded writes.
 
 use std::sync::Arc;
 

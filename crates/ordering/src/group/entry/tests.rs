@@ -64,7 +64,7 @@ fn golden_bytes() {
     let forget =
         Entry::ForgetProducers { map_version: 1, topic: TopicId(7 << 16 | 1), producers: vec![(9, 300)] };
     let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
-    let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
+    let cutover = Cutover { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 12] = [
         (create, &[8, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 1, 9, 0xac, 2, 5, 0, 1, 0]),
         (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[8, 1, 0x81, 0x80, 28]),
@@ -98,7 +98,7 @@ fn golden_bytes() {
             }),
             &[8, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
-        (Entry::Fence(fence), &[8, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
+        (Entry::Cutover(cutover), &[8, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
         (Entry::PreferLeader { datacenter: Some("a".into()) }, &[8, 15, 1, 1, b'a']),
     ];
     for (entry, bytes) in cases {

@@ -30,8 +30,8 @@ pub(super) enum ProposalKind {
     CloseLogs,
     Trim,
     ForgetProducers,
-    /// The fence for this map version.
-    Fence(u64),
+    /// The cutover for this map version.
+    Cutover(u64),
     PreferLeader,
 }
 

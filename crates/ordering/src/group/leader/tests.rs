@@ -2,8 +2,8 @@
 
 mod closing;
 mod compaction;
+mod cutover;
 mod events;
-mod fence;
 mod histories;
 mod producers;
 mod proposals;
@@ -16,7 +16,7 @@ use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
 use super::sessions::IDLE_TICKS_MAX;
 use super::*;
 use crate::group::{
-    ApplyResult, Fence, GroupLayout, LogPart, LogReference, LogReport, PartRun, Predecessor, Replica,
+    ApplyResult, Cutover, GroupLayout, LogPart, LogReference, LogReport, PartRun, Predecessor, Replica,
     Retention, Run, digest,
 };
 

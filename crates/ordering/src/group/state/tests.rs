@@ -8,12 +8,12 @@ mod partitions;
 mod producers;
 mod restore;
 mod snapshots;
-mod write_fence;
+mod write_conflicts;
 
 use super::*;
 use crate::group::{InvalidApplyResult, Predecessor};
 
-mod fence;
+mod cutover;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 1 };
 

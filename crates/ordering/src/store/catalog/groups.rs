@@ -17,7 +17,7 @@ impl GroupCount {
     }
 }
 
-/// A store's progress in the events of one ordering group. All numbers but `fence` are Raft indexes.
+/// A store's progress in the events of one ordering group. All numbers but `cutover` are Raft indexes.
 #[derive(Clone, Debug, Default)]
 struct GroupProgress {
     /// The events up to this index have been staged.
@@ -28,8 +28,8 @@ struct GroupProgress {
     durable_everywhere: u64,
     /// No later event concerns a bucket that the store is gaining, as far as the events have been staged.
     skipped_index: u64,
-    /// The map version of the latest staged fence. It is not saved, because every session repeats it.
-    fence: u64,
+    /// The map version of the latest staged cutover. It is not saved, because every session repeats it.
+    cutover: u64,
     /// Topics to purge, each once the events up to the given index are durable.
     pending_purges: BTreeMap<TopicId, u64>,
     /// The index whose events must be durable before discarded records are purged.
@@ -80,11 +80,11 @@ impl GroupCatalog {
         self.groups.get(&group).map_or(0, |group| group.skipped_index)
     }
 
-    /// Returns the version of the cluster map in the latest [fence](crate#resizing) that this store has received from
+    /// Returns the version of the cluster map in the latest [cutover](crate#resizing) that this store has received from
     /// the Raft group since it started, or 0. The store then knows all message IDs that the group assigned under older
     /// maps.
-    pub fn fence_version(&self, group: u16) -> u64 {
-        self.groups.get(&group).map_or(0, |group| group.fence)
+    pub fn cutover_version(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.cutover)
     }
 
     /// Notes that this store has received the results of all of the group's entries ([order events](crate#events)) up
@@ -143,9 +143,9 @@ impl GroupCatalog {
         state.skipped_index = state.skipped_index.max(index);
     }
 
-    pub(super) fn stage_fence(&mut self, group: u16, map_version: u64) {
+    pub(super) fn stage_cutover(&mut self, group: u16, map_version: u64) {
         let state = self.group_mut(group);
-        state.fence = state.fence.max(map_version);
+        state.cutover = state.cutover.max(map_version);
     }
 
     /// Returns the numbers of the known groups.

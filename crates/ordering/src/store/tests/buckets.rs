@@ -98,10 +98,10 @@ fn events_that_the_copy_includes_do_not_forget_its_producers() {
 }
 
 #[test]
-fn backlog_needs_the_index_the_fence_and_the_earlier_records() {
+fn backlog_needs_the_index_the_cutover_and_the_earlier_records() {
     let mut store = gaining();
-    let backlog = |store: &Store, fence| Backlog::at_fence(&store.catalog, fence, |_| true);
-    store.stage_events(vec![OrderEvent::Fenced { map_version: 8 }]).unwrap();
+    let backlog = |store: &Store, cutover| Backlog::at_cutover(&store.catalog, cutover, |_| true);
+    store.stage_events(vec![OrderEvent::Cutover { map_version: 8 }]).unwrap();
     assert_eq!(backlog(&store, 8), None);
     let log = finish_gain(&mut store, 2);
     assert_eq!(backlog(&store, 9), None);

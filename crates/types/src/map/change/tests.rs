@@ -46,7 +46,7 @@ fn change_passes_through_four_phases() {
     let (old, new, mut map) = (NodeId(21), NodeId(121), moving());
     for (version, (phase, old_status, new_status, new_votes)) in (2..).zip(expected) {
         assert_eq!(
-            (map.phase(), map.version, map.fence, map.validate()),
+            (map.phase(), map.version, map.cutover, map.validate()),
             (Some(phase), version, version, Ok(()))
         );
         assert_eq!((map.node_status(old), map.node_status(new)), (old_status, new_status), "{phase}");
@@ -58,7 +58,7 @@ fn change_passes_through_four_phases() {
         assert_eq!(serde_json::from_slice::<ClusterMap>(&serde_json::to_vec(&map).unwrap()).unwrap(), map);
         map = map.advance().unwrap();
     }
-    assert_eq!((map.phase(), map.fence, map.last_cancelled, map.validate()), (None, 6, 0, Ok(())));
+    assert_eq!((map.phase(), map.cutover, map.last_cancelled, map.validate()), (None, 6, 0, Ok(())));
     assert_eq!(retired(&map), [(21, None), (22, None), (23, None)]);
     assert!(!map.should_run(old, Role::MessageId));
     assert_eq!([VOTER, old, new].map(|id| map.is_founder(id)), [true, false, false]);
@@ -88,7 +88,7 @@ fn switch_follows_only_from_the_preceding_map() {
 fn cancellation_retires_the_added_nodes() {
     for steps in [0, 1] {
         let cancelled = advanced(&moving(), steps).cancel().unwrap().unwrap();
-        assert_eq!((cancelled.phase(), cancelled.fence), (Some(Phase::Cancel), cancelled.version));
+        assert_eq!((cancelled.phase(), cancelled.cutover), (Some(Phase::Cancel), cancelled.version));
         assert_eq!(
             (cancelled.target(), cancelled.voter_placement()),
             (cancelled.placement(), cancelled.placement())
@@ -106,9 +106,9 @@ fn cancellation_retires_the_added_nodes() {
 }
 
 #[test]
-fn rate_changes_without_a_fence() {
+fn rate_changes_without_a_cutover() {
     let slower = moving().set_rate(10).unwrap().unwrap();
-    assert_eq!((slower.version, slower.fence, slower.change.as_ref().unwrap().rate_limit), (3, 2, 10));
+    assert_eq!((slower.version, slower.cutover, slower.change.as_ref().unwrap().rate_limit), (3, 2, 10));
     assert_eq!((slower.set_rate(10), slower.set_rate(0)), (Ok(None), Err(ChangeError::ZeroRate)));
     assert_eq!(three_datacenters().set_rate(10), Err(ChangeError::NoChange));
 }
@@ -117,7 +117,7 @@ fn rate_changes_without_a_fence() {
 fn store_is_replaced_at_once_in_both_placements() {
     for map in (0..=4).map(|steps| advanced(&moving(), steps)) {
         let next = map.replace(STORE, like(STORE, 77)).unwrap().unwrap();
-        assert_eq!((next.phase(), next.fence), (map.phase(), map.version + 1));
+        assert_eq!((next.phase(), next.cutover), (map.phase(), map.version + 1));
         for placement in [next.placement(), next.other().unwrap_or(next.placement())] {
             assert_eq!(placement.node_in_slot(STORE).map(|node| node.id), Some(NodeId(77)));
         }
@@ -154,7 +154,7 @@ fn lost_datacenter_is_removed_from_both_placements() {
     assert_eq!(lost.set_lost(&mci, true), Ok(None));
     assert!(advanced(&lost, 2).datacenter(&mci).unwrap().lost, "the switch keeps the flag");
     let removed = lost.remove_lost(&mci).unwrap().unwrap();
-    assert_eq!((removed.any_datacenter(&mci), removed.fence), (None, removed.version));
+    assert_eq!((removed.any_datacenter(&mci), removed.cutover), (None, removed.version));
     assert_eq!(retired(&removed), [(11, None), (12, None), (13, None)]);
     assert_eq!(removed.remove_lost(&mci), Ok(None));
     let remove =

@@ -29,13 +29,13 @@ impl Group {
         }
     }
 
-    /// Commits the fence of `map`, if it is new: ends the incarnations of retired stores, and in `Verify` closes the logs
+    /// Commits the cutover of `map`, if it is new: ends the incarnations of retired stores, and in `Verify` closes the logs
     /// of leavers.
-    pub(super) fn fence(&mut self, map: &ClusterMap) {
-        if map.fence <= self.fence {
+    pub(super) fn cutover(&mut self, map: &ClusterMap) {
+        if map.cutover <= self.cutover {
             return;
         }
-        self.fence = map.fence;
+        self.cutover = map.cutover;
         for (store, _) in map.retired_nodes(Role::MessageStore) {
             self.progress.remove(&store);
             self.end_incarnations(store, u32::MAX);
@@ -49,7 +49,7 @@ impl Group {
             self.closed.insert(name);
             events.push(order_event::Kind::LogClosed(LogClosed { number: log.number, end: log.ordered }));
         }
-        events.push(order_event::Kind::Fenced(Fenced { map_version: map.fence }));
+        events.push(order_event::Kind::Cutover(Fenced { map_version: map.cutover }));
         self.emit(events);
     }
 
@@ -67,7 +67,7 @@ impl Group {
             Kind::LogOpened(LogOpened { number, .. })
             | Kind::Ordered(RecordsOrdered { number, .. })
             | Kind::LogClosed(LogClosed { number, .. }) => self.buckets[number],
-            Kind::IncarnationsEnded(_) | Kind::DurableEverywhere(_) | Kind::Fenced(_) => return true,
+            Kind::IncarnationsEnded(_) | Kind::DurableEverywhere(_) | Kind::Cutover(_) => return true,
         };
         buckets.contains(&bucket.0.into())
     }
@@ -143,11 +143,11 @@ impl Group {
             let is_unseen = |(&(topic, log), &id): (&(u64, u32), &u64)| {
                 topic == topic_id && log != number && id >= seen_below
             };
-            let is_fenced = seen_below > 0 && self.last_ids.iter().any(is_unseen);
-            let key = key.filter(|_| !is_fenced);
+            let is_conflict = seen_below > 0 && self.last_ids.iter().any(is_unseen);
+            let key = key.filter(|_| !is_conflict);
             let next = self.next_id.entry(topic_id).or_insert(1);
             let is_new = !self.deleted.contains(&topic_id)
-                && !is_fenced
+                && !is_conflict
                 && key.is_none_or(|key| self.producer_seq.insert((topic_id, key)));
             let (producer_id, producer_sequence) = from_producer_seq(key);
             let continues = |run: &&mut OrderedRun| {

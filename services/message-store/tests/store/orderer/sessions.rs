@@ -92,7 +92,7 @@ impl Orderer {
         Ok(())
     }
 
-    /// Sends the log numbers and the fences of the events before the store's first requested one.
+    /// Sends the log numbers and the cutovers of the events before the store's first requested one.
     async fn send_preamble(
         &self,
         group: u16,
@@ -102,8 +102,8 @@ impl Orderer {
     ) -> Result<(), Status> {
         let events = self.state.lock().unwrap().groups.get(&group).map_or(Vec::new(), |state| {
             let before = state.events.iter().filter(|at| at.index < from).flat_map(|at| &at.events);
-            let is_fence = |fact: &&OrderEvent| matches!(fact.kind, Some(order_event::Kind::Fenced(_)));
-            let fence = before.clone().rfind(is_fence);
+            let is_cutover = |fact: &&OrderEvent| matches!(fact.kind, Some(order_event::Kind::Cutover(_)));
+            let cutover = before.clone().rfind(is_cutover);
             let closed: BTreeSet<u32> = before
                 .filter_map(|fact| match &fact.kind {
                     Some(order_event::Kind::LogClosed(closed)) => Some(closed.number),
@@ -116,7 +116,7 @@ impl Orderer {
             };
             // Like a voter, this includes the logs that are opened after `from`.
             let all = state.events.iter().flat_map(|at| &at.events);
-            all.filter(opened).filter(|fact| state.is_for(fact, buckets)).chain(fence).cloned().collect()
+            all.filter(opened).filter(|fact| state.is_for(fact, buckets)).chain(cutover).cloned().collect()
         });
         let events = OrderEvents {
             group: packed(group),

@@ -12,7 +12,8 @@ fn golden_bytes() {
         Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0, is_size_strict: true, compaction: None };
     state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![vec![8]], retention });
     state.apply(4, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
-    state.apply(5, &Entry::Fence(Fence { map_version: 6, retired: vec![NodeId(7)], drained: Vec::new() }));
+    state
+        .apply(5, &Entry::Cutover(Cutover { map_version: 6, retired: vec![NodeId(7)], drained: Vec::new() }));
     let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
     let expected: Vec<u8> = [
         vec![FORMAT, 0, 1, 4, 5, 0, 0, 0, 1, 1],

@@ -1,8 +1,15 @@
-//! The coordinator's part of fenced writes (I13).
+//! Tracks the conditional pushes that this store has appended, until they get IDs or are discarded (I13).
 //!
-//! A partition's fenced batches share one value of `seen_below` for as long as possible. If the ordering group discards one
-//! of them, it therefore discards all later ones too. When the value changes, later batches can pass where earlier ones
-//! fail, so the client streams with unsequenced batches must stop.
+//! In a compacted topic, a key's message with the highest ID wins. A push that was stranded in a failed datacenter must
+//! therefore not get its ID after a newer push through another store. To prevent that, the store writes `seen_below` into
+//! each batch: the partition's next ID, as far as the store knows. The ordering group discards the batch if another origin
+//! log has got that ID or a higher one. That is a *write conflict*, after which the push server may send the batch again.
+//!
+//! A client stream's batches must keep their order, so none may get IDs after an earlier one was discarded. Two rules
+//! ensure that:
+//! - A partition's batches in flight share one `seen_below`. A conflict that discards one also discards all later ones.
+//! - When the value must change, for example because another log has got an ID, the store *stops* each stream that has a
+//!   batch in flight with the old value: it rejects the stream's further batches.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +20,9 @@ use super::log::LogNo;
 use super::topic::TopicIndex;
 use crate::group::{OrderedRun, Run};
 
-/// The consequences of a step of [`FencedAppends`]. `P` identifies a push, and `S` a client stream.
+/// The consequences of a step of [`ConditionalAppends`]. `P` identifies a push, and `S` a client stream.
 #[derive(Debug, PartialEq, Eq)]
-pub struct FenceResults<P, S> {
+pub struct ConflictResults<P, S> {
     /// The streams whose further batches must be rejected, before any conflict is sent. One can occur several times.
     pub stopped: Vec<S>,
     /// The discarded pushes, each with the store whose origin log has the partition's latest message, if that is known.
@@ -23,7 +30,7 @@ pub struct FenceResults<P, S> {
 }
 
 #[derive(Debug)]
-struct FencedBatch<P, S> {
+struct ConditionalBatch<P, S> {
     push: P,
     /// `None` if the batch has no stream, or if that has been stopped.
     stream: Option<S>,
@@ -31,14 +38,14 @@ struct FencedBatch<P, S> {
 }
 
 #[derive(Debug)]
-struct FencedPartition<P, S> {
+struct ConditionalPartition<P, S> {
     /// The log and the `seen_below` of the next batch, unless the value must change.
     current: Option<(LogNo, MessageId)>,
     /// The unsequenced batches, by their log and last sequence. It is never empty between two calls.
-    batches: BTreeMap<(LogNo, Sequence), FencedBatch<P, S>>,
+    batches: BTreeMap<(LogNo, Sequence), ConditionalBatch<P, S>>,
 }
 
-impl<P, S> FencedPartition<P, S> {
+impl<P, S> ConditionalPartition<P, S> {
     fn end_value(&mut self, stopped: &mut Vec<S>) {
         if self.current.take().is_some() {
             stopped.extend(self.batches.values_mut().filter_map(|batch| batch.stream.take()));
@@ -46,21 +53,21 @@ impl<P, S> FencedPartition<P, S> {
     }
 }
 
-/// The fenced batches that a store has appended, and that the ordering group has not sequenced yet. `P` identifies a push,
+/// The conditional batches that a store has appended, and that the ordering group has not sequenced yet. `P` identifies a push,
 /// and `S` a client stream.
 #[derive(Debug)]
-pub struct FencedAppends<P, S> {
-    partitions: BTreeMap<TopicId, FencedPartition<P, S>>,
+pub struct ConditionalAppends<P, S> {
+    partitions: BTreeMap<TopicId, ConditionalPartition<P, S>>,
     runs: usize,
 }
 
-impl<P, S> Default for FencedAppends<P, S> {
+impl<P, S> Default for ConditionalAppends<P, S> {
     fn default() -> Self {
         Self { partitions: BTreeMap::new(), runs: 0 }
     }
 }
 
-impl<P: Ord, S> FencedAppends<P, S> {
+impl<P: Ord, S> ConditionalAppends<P, S> {
     /// Returns the number of runs in the tracked batches, to which the memory is proportional.
     pub fn run_count(&self) -> usize {
         self.runs
@@ -83,11 +90,11 @@ impl<P: Ord, S> FencedAppends<P, S> {
     /// # Panics
     /// If `runs` is empty.
     pub fn add(&mut self, log: LogNo, last: Sequence, runs: Vec<Run>, push: P, stream: Option<S>) {
-        let empty = || FencedPartition { current: None, batches: BTreeMap::new() };
+        let empty = || ConditionalPartition { current: None, batches: BTreeMap::new() };
         let partition = self.partitions.entry(runs[0].topic).or_insert_with(empty);
         partition.current = Some((log, runs[0].seen_below));
         self.runs += runs.len();
-        partition.batches.insert((log, last), FencedBatch { push, stream, runs });
+        partition.batches.insert((log, last), ConditionalBatch { push, stream, runs });
     }
 
     /// Applies the results for the records of any `log` from the sequence `from` on, which `catalog` already has. Releases
@@ -98,8 +105,9 @@ impl<P: Ord, S> FencedAppends<P, S> {
         log: LogNo,
         from: Sequence,
         runs: &[OrderedRun],
-    ) -> FenceResults<P, S> {
-        let (mut results, mut end) = (FenceResults { stopped: Vec::new(), conflicts: BTreeMap::new() }, from);
+    ) -> ConflictResults<P, S> {
+        let (mut results, mut end) =
+            (ConflictResults { stopped: Vec::new(), conflicts: BTreeMap::new() }, from);
         for run in runs {
             let ends = (log, end)..(log, end + run.count);
             end += run.count;
@@ -171,16 +179,16 @@ mod tests {
     const PRODUCER: ProducerId = ProducerId([7; 16]);
 
     /// Returns batches of one record, whose push is their sequence, from the streams `a`, `b` and `a`.
-    fn three_batches() -> (FencedAppends<u64, char>, Catalog) {
-        let (mut fenced, mut catalog) = (FencedAppends::default(), Catalog::new(vec![true], 1));
+    fn three_batches() -> (ConditionalAppends<u64, char>, Catalog) {
+        let (mut conditional, mut catalog) = (ConditionalAppends::default(), Catalog::new(vec![true], 1));
         for (sequence, stream) in [(1, 'a'), (2, 'b'), (3, 'a')] {
-            let (seen_below, _) = fenced.prepare(&catalog, TOPIC, OWN);
+            let (seen_below, _) = conditional.prepare(&catalog, TOPIC, OWN);
             let key = ProducerSeq { producer: PRODUCER, sequence };
             let runs = vec![Run { seen_below, ..Run::single(TOPIC, Some(key)) }];
             catalog.producers_mut().try_append(&runs).unwrap();
-            fenced.add(OWN, Sequence(sequence), runs, sequence, Some(stream));
+            conditional.add(OWN, Sequence(sequence), runs, sequence, Some(stream));
         }
-        (fenced, catalog)
+        (conditional, catalog)
     }
 
     fn runs(first_id: u64, count: u64) -> [OrderedRun; 1] {
@@ -189,30 +197,30 @@ mod tests {
 
     #[test]
     fn id_of_another_log_stops_the_streams_with_unsequenced_batches() {
-        let (mut fenced, mut catalog) = three_batches();
-        assert!(fenced.ordered(&mut catalog, OWN, Sequence(1), &runs(1, 2)).stopped.is_empty());
-        assert_eq!(fenced.ordered(&mut catalog, OTHER, Sequence(1), &runs(3, 1)).stopped, ['a']);
-        let results = fenced.ordered(&mut catalog, OWN, Sequence(3), &runs(0, 1));
-        assert_eq!(results, FenceResults { stopped: Vec::new(), conflicts: [(3, None)].into() });
-        assert_eq!((fenced.run_count(), fenced.partitions.len()), (0, 0));
+        let (mut conditional, mut catalog) = three_batches();
+        assert!(conditional.ordered(&mut catalog, OWN, Sequence(1), &runs(1, 2)).stopped.is_empty());
+        assert_eq!(conditional.ordered(&mut catalog, OTHER, Sequence(1), &runs(3, 1)).stopped, ['a']);
+        let results = conditional.ordered(&mut catalog, OWN, Sequence(3), &runs(0, 1));
+        assert_eq!(results, ConflictResults { stopped: Vec::new(), conflicts: [(3, None)].into() });
+        assert_eq!((conditional.run_count(), conditional.partitions.len()), (0, 0));
     }
 
     #[test]
     fn discard_stops_all_streams_and_releases_the_producer() {
-        let (mut fenced, mut catalog) = three_batches();
-        assert_eq!(fenced.ordered(&mut catalog, OWN, Sequence(1), &runs(0, 1)).stopped, ['b', 'a', 'a']);
+        let (mut conditional, mut catalog) = three_batches();
+        assert_eq!(conditional.ordered(&mut catalog, OWN, Sequence(1), &runs(0, 1)).stopped, ['b', 'a', 'a']);
         assert!(catalog.producers().has_unsequenced(TOPIC, &PRODUCER));
-        assert_eq!(fenced.ordered(&mut catalog, OWN, Sequence(2), &runs(0, 2)).conflicts.len(), 2);
+        assert_eq!(conditional.ordered(&mut catalog, OWN, Sequence(2), &runs(0, 2)).conflicts.len(), 2);
         assert_eq!(catalog.producers().count(), 0);
     }
 
     #[test]
     fn new_log_and_missed_results_stop_the_streams() {
-        let (mut fenced, catalog) = three_batches();
-        assert_eq!(fenced.prepare(&catalog, TOPIC, OTHER).1, ['a', 'b', 'a']);
+        let (mut conditional, catalog) = three_batches();
+        assert_eq!(conditional.prepare(&catalog, TOPIC, OTHER).1, ['a', 'b', 'a']);
         // The catalog does not have the log.
-        let (mut fenced, mut catalog) = three_batches();
-        assert_eq!(fenced.drop_missed(&mut catalog), ['a', 'b', 'a']);
-        assert_eq!((fenced.run_count(), catalog.producers().count()), (0, 0));
+        let (mut conditional, mut catalog) = three_batches();
+        assert_eq!(conditional.drop_missed(&mut catalog), ['a', 'b', 'a']);
+        assert_eq!((conditional.run_count(), catalog.producers().count()), (0, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of fences in the group's state.
+//! Tests of cutovers in the group's state.
 
 use trunkline_types::limits::PRODUCER_KEPT_MIN;
 
@@ -9,27 +9,27 @@ fn assign_under_map(map_version: u64, logs: Vec<LogPart>) -> Entry {
     Entry::Assign(Assignment { map_version, time: Some(EntryTime::at(70)), drop_events_through: 0, logs })
 }
 
-fn fence(map_version: u64) -> Entry {
-    Entry::Fence(Fence { map_version, ..Fence::default() })
+fn cutover(map_version: u64) -> Entry {
+    Entry::Cutover(Cutover { map_version, ..Cutover::default() })
 }
 
 fn retiring(store: u64, map_version: u64) -> Entry {
-    Entry::Fence(Fence { map_version, retired: vec![NodeId(store)], drained: Vec::new() })
+    Entry::Cutover(Cutover { map_version, retired: vec![NodeId(store)], drained: Vec::new() })
 }
 
 fn draining(store: u64, bucket: u16, map_version: u64) -> Entry {
     let drained = vec![DrainedStore { store: NodeId(store), buckets: vec![Bucket(bucket)] }];
-    Entry::Fence(Fence { map_version, retired: Vec::new(), drained })
+    Entry::Cutover(Cutover { map_version, retired: Vec::new(), drained })
 }
 
 #[test]
-fn fence_rejects_older_assignments() {
+fn cutover_rejects_older_assignments() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 2)]));
-    group.apply(&fence(5));
+    group.apply(&cutover(5));
     assert_eq!(
-        (group.state.fence_version(), group.last_events()),
-        (5, vec![OrderEvent::Fenced { map_version: 5 }])
+        (group.state.cutover_version(), group.last_events()),
+        (5, vec![OrderEvent::Cutover { map_version: 5 }])
     );
     let before = group.state.clone();
     for (name, part) in [
@@ -54,7 +54,7 @@ fn fence_rejects_older_assignments() {
 }
 
 #[test]
-fn fence_rejects_older_deletions() {
+fn cutover_rejects_older_deletions() {
     let mut group = Group::new();
     let (topic, retention) = (TopicId::new(1, Bucket(0)), Retention { age_ms: 1, ..Retention::default() });
     group.apply(&Entry::ConfigureTopic { topic, config_index: 1, options: vec![Vec::new()], retention });
@@ -71,7 +71,7 @@ fn fence_rejects_older_deletions() {
     let time = EntryTime::at(2 * u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap());
     group.apply(&Entry::Trim(Trim { time, ..Trim::default() }));
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    group.apply(&fence(5));
+    group.apply(&cutover(5));
     let topics = vec![TrimPart { topic, config_index, below: MessageId(3) }];
     for (map_version, changed) in [(4, 0), (5, 1)] {
         for entry in [
@@ -85,24 +85,24 @@ fn fence_rejects_older_deletions() {
 }
 
 #[test]
-fn fence_ends_all_incarnations_once() {
+fn cutover_ends_all_incarnations_once() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 3, 1), 1, &[(1, 2)]));
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 3 });
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), None, "this incarnation is the newest");
     group.apply(&retiring(1, 5));
     let ended = OrderEvent::IncarnationsEnded { node: NodeId(1), counter: u32::MAX };
-    assert_eq!(group.last_events(), [ended, OrderEvent::Fenced { map_version: 5 }]);
+    assert_eq!(group.last_events(), [ended, OrderEvent::Cutover { map_version: 5 }]);
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), Some(group.index));
     for map_version in [5, 4] {
         assert_eq!(group.apply(&retiring(1, map_version)), ApplyResult::Changed(0));
     }
-    assert_eq!(group.state.fence_version(), 5, "it never goes back");
+    assert_eq!(group.state.cutover_version(), 5, "it never goes back");
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()), Ok(group.state));
 }
 
 #[test]
-fn fence_closes_only_drained_logs() {
+fn cutover_closes_only_drained_logs() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 2)]));
     group.assign(part_by_id(log(2, 1, 1), 1, &[(1, 1)]));
@@ -110,9 +110,9 @@ fn fence_closes_only_drained_logs() {
     assert_eq!(group.state.logs().open_count(), 2, "the store has left another bucket");
     group.apply(&draining(1, 0, 5));
     let closed = OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(3) };
-    assert_eq!(group.last_events(), [closed, OrderEvent::Fenced { map_version: 5 }]);
+    assert_eq!(group.last_events(), [closed, OrderEvent::Cutover { map_version: 5 }]);
 
-    // The store regains the bucket, and a former leader repeats the fence.
+    // The store regains the bucket, and a former leader repeats the cutover.
     let next = part_after(log(1, 1, 2), (1, 3, false), 1, &[(1, 1)]);
     assert_eq!(group.apply(&assign_under_map(9, vec![next])), ApplyResult::Assigned { records: 1 });
     assert_eq!(group.apply(&draining(1, 0, 5)), ApplyResult::Changed(0));
@@ -120,21 +120,24 @@ fn fence_closes_only_drained_logs() {
 }
 
 #[test]
-fn fence_takes_effect_after_closing_all_logs() {
+fn cutover_takes_effect_after_closing_all_logs() {
     let mut group = Group::new();
     let counters = 1..=u32::try_from(ENTRY_EVENT_RUNS_MAX).unwrap() + 1;
     group.apply(&assign(counters.map(|counter| part_by_id(log(1, counter, 1), 1, &[])).collect()));
-    for (open, fence) in [(1, 0), (0, 5)] {
+    for (open, cutover) in [(1, 0), (0, 5)] {
         group.apply(&draining(1, 0, 5));
-        assert_eq!((group.state.logs().open_count(), group.state.fence_version()), (open, fence));
+        assert_eq!((group.state.logs().open_count(), group.state.cutover_version()), (open, cutover));
     }
 }
 
 #[test]
-fn passed_fence_is_repeated() {
+fn passed_cutover_is_repeated() {
     let mut group = Group::new();
-    assert_eq!(group.state.fence_event_before(9), None);
-    group.apply(&fence(5));
-    assert_eq!(group.state.fence_event_before(group.index), None, "it is among the requested events");
-    assert_eq!(group.state.fence_event_before(group.index + 1), Some(OrderEvent::Fenced { map_version: 5 }));
+    assert_eq!(group.state.cutover_event_before(9), None);
+    group.apply(&cutover(5));
+    assert_eq!(group.state.cutover_event_before(group.index), None, "it is among the requested events");
+    assert_eq!(
+        group.state.cutover_event_before(group.index + 1),
+        Some(OrderEvent::Cutover { map_version: 5 })
+    );
 }

@@ -1,6 +1,6 @@
-//! Sends a stream's fenced batches, and sends them again after a write conflict, in their order (I8).
+//! Sends a stream's conditional batches, and sends them again after a write conflict, in their order (I8).
 //!
-//! A partition's batches in flight all go to one store, under one stream number. Once the fence has discarded one of them,
+//! A partition's batches in flight all go to one store, under one stream number. Once a write conflict has discarded one of them,
 //! that store lets no later one pass. The partition then pauses until each has its result, and continues at the store that
 //! has won, with a new number.
 //!
@@ -32,7 +32,7 @@ use crate::writers::resend_deadline;
 const STOPPED_MAX: usize = 1_024;
 
 /// A batch that has no final result yet.
-pub(super) struct FencedBatch {
+pub(super) struct ConditionalBatch {
     /// Has exactly one batch, because a compacted topic accepts no delayed messages.
     append: Append,
     partition: TopicId,
@@ -40,7 +40,7 @@ pub(super) struct FencedBatch {
     resend_until: Instant,
     /// Set while the batch is in flight.
     attempt: Option<Attempt>,
-    /// The reason why the last attempt must be repeated. It concerns all records, because they share their fence.
+    /// The reason why the last attempt must be repeated. It concerns all records, because they share their condition.
     failure: Option<PushError>,
 }
 
@@ -52,7 +52,7 @@ struct Attempt {
     is_ordered: bool,
 }
 
-impl FencedBatch {
+impl ConditionalBatch {
     /// Wraps an append of `count` messages that `arrived` at that time.
     pub(super) fn new(append: Append, partition: TopicId, count: usize, arrived: Instant) -> Self {
         let count = u32::try_from(count).expect("a request has few messages");
@@ -90,12 +90,12 @@ pub(super) async fn run(
     caller: &Caller,
     responses: Responder<PushStreamResponse>,
     broken: &CancellationToken,
-    mut queued: mpsc::Receiver<Box<FencedBatch>>,
+    mut queued: mpsc::Receiver<Box<ConditionalBatch>>,
 ) -> Infallible {
-    // Most streams have no fenced batch, and need no further memory.
+    // Most streams have no conditional batch, and need no further memory.
     let Some(first) = queued.recv().await else { return pending().await };
     let (reply, updates) = mpsc::channel(first.append.reply.max_capacity());
-    let sender = FencedSender {
+    let sender = ConditionalSender {
         ctx,
         caller,
         responses,
@@ -109,24 +109,24 @@ pub(super) async fn run(
     Box::pin(sender.run(first, queued, updates)).await
 }
 
-struct FencedSender<'a> {
+struct ConditionalSender<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
     responses: Responder<PushStreamResponse>,
     broken: Option<&'a CancellationToken>,
     reply: mpsc::Sender<AppendUpdate>,
     /// By their numbers in the stream, which is also the order of their deadlines.
-    batches: BTreeMap<u64, Box<FencedBatch>>,
+    batches: BTreeMap<u64, Box<ConditionalBatch>>,
     /// Has an entry for the partition of each of `batches`.
     flows: BTreeMap<TopicId, Flow>,
     stopped: BTreeSet<TopicId>,
 }
 
-impl FencedSender<'_> {
+impl ConditionalSender<'_> {
     async fn run(
         mut self,
-        first: Box<FencedBatch>,
-        mut queued: mpsc::Receiver<Box<FencedBatch>>,
+        first: Box<ConditionalBatch>,
+        mut queued: mpsc::Receiver<Box<ConditionalBatch>>,
         mut updates: mpsc::Receiver<AppendUpdate>,
     ) -> Infallible {
         let mut changed = Some(self.add(first).await);
@@ -145,7 +145,7 @@ impl FencedSender<'_> {
     }
 
     /// Sends a new batch if its flow is running. Returns its partition.
-    async fn add(&mut self, batch: Box<FencedBatch>) -> TopicId {
+    async fn add(&mut self, batch: Box<ConditionalBatch>) -> TopicId {
         let (number, partition) = (batch.append.first_batch, batch.partition);
         self.flows.entry(partition).or_default().numbers.insert(number);
         self.batches.insert(number, batch);

@@ -1,4 +1,4 @@
-//! Tests of fenced pushes (I13).
+//! Tests of conditional pushes (I13).
 
 use super::*;
 use crate::group::ProducerReference;
@@ -17,17 +17,21 @@ fn push(group: &mut Group, node: u64, seen_below: u64, sequence: u64) -> u64 {
 #[test]
 fn stranded_write_is_discarded_and_can_be_retried() {
     let mut group = Group::new();
-    assert_eq!([1, 2].map(|sequence| push(&mut group, 1, 1, sequence)), [1, 2], "a log never fences itself");
+    assert_eq!(
+        [1, 2].map(|sequence| push(&mut group, 1, 1, sequence)),
+        [1, 2],
+        "a log never conflicts with itself"
+    );
     assert_eq!(push(&mut group, 2, 3, 3), 3, "the second log has seen both");
     assert_eq!(push(&mut group, 1, 1, 4), 0);
     assert_eq!(push(&mut group, 1, 3, 4), 0, "it has not seen ID 3");
     assert_eq!(push(&mut group, 2, 3, 4), 4, "the retry is no duplicate");
     assert_eq!(push(&mut group, 1, 5, 5), 5);
-    assert_eq!(push(&mut group, 1, 1, 6), 0, "an earlier value of the same log stays fenced");
+    assert_eq!(push(&mut group, 1, 1, 6), 0, "an earlier value of the same log still conflicts");
 }
 
 #[test]
-fn unfenced_write_fences_others_but_a_duplicate_does_not() {
+fn unconditional_write_causes_conflicts_but_a_duplicate_does_not() {
     let mut group = Group::new();
     assert_eq!(push(&mut group, 1, 1, 1), 1);
     assert_eq!(push(&mut group, 2, 2, 1), 0);

@@ -7,19 +7,19 @@ fn replicas(stores: [u64; 4]) -> Replicas {
     Replicas::new(2, BTreeMap::from([(BUCKET, stores.map(replica).to_vec())]))
 }
 
-fn fence() -> Fence {
-    Fence { map_version: 2, retired: vec![NodeId(3)], drained: Vec::new() }
+fn cutover() -> Cutover {
+    Cutover { map_version: 2, retired: vec![NodeId(3)], drained: Vec::new() }
 }
 
 /// Returns the replicas of map version 2, in which store 5 has replaced store 3.
 fn without_three() -> Replicas {
-    replicas([1, 2, 5, 4]).with_fence(fence())
+    replicas([1, 2, 5, 4]).with_cutover(cutover())
 }
 
 impl Group {
-    /// Commits the fence that is due, if any, and returns it.
-    fn fence(&mut self) -> Option<Entry> {
-        let proposal = self.leader.propose_fence(&self.state)?;
+    /// Commits the cutover that is due, if any, and returns it.
+    fn cutover(&mut self) -> Option<Entry> {
+        let proposal = self.leader.propose_cutover(&self.state)?;
         self.commit(&proposal);
         Some(proposal.entry)
     }
@@ -48,13 +48,13 @@ fn replaced_store_reports_are_ignored() {
 }
 
 #[test]
-fn fence_rejects_in_flight_proposal() {
+fn cutover_rejects_in_flight_proposal() {
     let mut group = reported();
     let in_flight = group.assign().expect("two datacenters have reported");
     group.leader.set_replicas(without_three());
-    assert_eq!(group.fence(), Some(Entry::Fence(fence())));
+    assert_eq!(group.cutover(), Some(Entry::Cutover(cutover())));
     group.commit(&in_flight);
-    assert_eq!(group.ordered(log(1, 1, 1)), 1, "it was applied after the fence");
+    assert_eq!(group.ordered(log(1, 1, 1)), 1, "it was applied after the cutover");
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 3, &[(1, 2)])]);
     let again = group.leader.assign(&group.state, 2, None);
     assert_eq!(parts(&again), [(1, 2)]);
@@ -66,7 +66,7 @@ fn fence_rejects_in_flight_proposal() {
 fn new_map_retries_rejected_assignment() {
     let mut group = reported();
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
-    group.apply(&Entry::Fence(fence()));
+    group.apply(&Entry::Cutover(cutover()));
     // This leader does not know that map yet.
     group.assign_all();
     assert_eq!((group.ordered(log(1, 1, 1)), group.assign()), (1, None), "it waits");
@@ -77,18 +77,18 @@ fn new_map_retries_rejected_assignment() {
 }
 
 #[test]
-fn fence_is_retried_until_committed() {
+fn cutover_is_retried_until_committed() {
     let mut group = reported();
     group.leader.set_replicas(without_three());
-    let lost = group.leader.propose_fence(&group.state).expect("the map requires a fence");
-    assert_eq!(group.fence(), None, "the fence is in flight");
+    let lost = group.leader.propose_cutover(&group.state).expect("the map requires a cutover");
+    assert_eq!(group.cutover(), None, "the cutover is in flight");
     group.leader.completed(&group.state, lost.id, false);
-    assert_eq!(group.fence(), Some(Entry::Fence(fence())));
-    assert_eq!(group.fence(), None);
-    assert_eq!(Leader::new(without_three()).propose_fence(&group.state), None);
-    group.leader.set_replicas(without_three().with_fence(Fence { map_version: 3, ..fence() }));
-    let next = Fence { map_version: 3, ..Fence::default() };
-    assert_eq!(group.fence(), Some(Entry::Fence(next)), "a store is retired only once");
+    assert_eq!(group.cutover(), Some(Entry::Cutover(cutover())));
+    assert_eq!(group.cutover(), None);
+    assert_eq!(Leader::new(without_three()).propose_cutover(&group.state), None);
+    group.leader.set_replicas(without_three().with_cutover(Cutover { map_version: 3, ..cutover() }));
+    let next = Cutover { map_version: 3, ..Cutover::default() };
+    assert_eq!(group.cutover(), Some(Entry::Cutover(next)), "a store is retired only once");
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn closing_waits_for_replacement_store() {
     }
     group.assign_all();
     group.leader.set_replicas(without_three());
-    group.fence();
-    let fenced = group.index;
+    group.cutover();
+    let cutover = group.index;
     let report_end =
-        |group: &mut Group, store, durable_end| group.progress(store, fenced, &[(own, durable_end)]);
+        |group: &mut Group, store, durable_end| group.progress(store, cutover, &[(own, durable_end)]);
     let closes = |group: &mut Group| {
         let proposals = group.leader.periodic_tasks(&group.state, 2, None);
         proposals.iter().for_each(|proposal| group.commit(proposal));

@@ -1,4 +1,4 @@
-//! Fenced pushes (I13).
+//! Conditional pushes (I13).
 
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 use trunkline_testkit::MapBuilder;
@@ -28,8 +28,8 @@ async fn conflict_lets_no_later_batch_of_its_stream_pass() {
     let topic = cluster.orderer.create_topic("t");
     let (mut sea, mut nyc) = (cluster.pusher(SEA).await, cluster.pusher(NYC).await);
     cluster.orderer.set_paused(true);
-    sea.send_fenced(topic, "sea-1", 1).await;
-    nyc.send_fenced(topic, "nyc-1", 1).await;
+    sea.send_conditional(topic, "sea-1", 1).await;
+    nyc.send_conditional(topic, "nyc-1", 1).await;
     let mut receipts = Vec::new();
     for pusher in [&mut sea, &mut nyc] {
         let Kind::Stored(stored) = pusher.results(1).await.remove(0).1 else { panic!("not stored") };
@@ -45,9 +45,9 @@ async fn conflict_lets_no_later_batch_of_its_stream_pass() {
     let resolved = cluster.resolve(loser, topic, &receipts[lost], &format!("{}-1", &loser[..3])).await;
     assert!(resolved.beyond_end && !resolved.sequenced && !resolved.on_disk, "{resolved:?}");
 
-    pusher.send_fenced(topic, "overtaking", 1).await;
+    pusher.send_conditional(topic, "overtaking", 1).await;
     assert!(matches!(outcomes(&mut pusher, 1).await[..], [Kind::Rejected(_)]));
-    pusher.send_fenced(topic, "retry", 2).await;
+    pusher.send_conditional(topic, "retry", 2).await;
     assert_eq!(outcomes(&mut pusher, 1).await, [Kind::Ordered(Ordered { message_id: 2 })]);
 }
 
@@ -58,15 +58,15 @@ async fn batch_in_transit_does_not_follow_a_write_of_another_store() {
     let options = TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..TopicOptions::default() };
     let topic = cluster.orderer.create_with("t", Some(options));
     let (mut sea, mut nyc) = (cluster.pusher(SEA).await, cluster.pusher(NYC).await);
-    nyc.send_fenced(topic, "later", 1).await;
+    nyc.send_conditional(topic, "later", 1).await;
     assert_eq!(outcomes(&mut nyc, 1).await, [Kind::Ordered(Ordered { message_id: 1 })]);
     cluster.read_all(SEA, topic, 1).await;
 
     // This push server has read nothing from its store since that write, as if it had sent the batch before it.
-    sea.send_fenced(topic, "stale", 1).await;
+    sea.send_conditional(topic, "stale", 1).await;
     assert_eq!(outcomes(&mut sea, 1).await, [Kind::Conflict(Conflict { writer: cluster.id(NYC).0 })]);
-    sea.send_fenced(topic, "overtaking", 1).await;
+    sea.send_conditional(topic, "overtaking", 1).await;
     assert!(matches!(outcomes(&mut sea, 1).await[..], [Kind::Rejected(_)]));
-    sea.send_fenced(topic, "retry", 2).await;
+    sea.send_conditional(topic, "retry", 2).await;
     assert_eq!(outcomes(&mut sea, 1).await, [Kind::Ordered(Ordered { message_id: 2 })]);
 }
