@@ -38,10 +38,10 @@ use self::input::AppendInput;
 use self::spans::PushSpans;
 use self::stopped::{Flow, StoppedFlows, producer_flow};
 use self::wan_linger::WanLinger;
-use crate::blobs::Blobs;
 use crate::convert;
 use crate::diverged::DivergedGroups;
 use crate::error::StoreError;
+use crate::large::LargePayloads;
 use crate::layout::Layout;
 use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
@@ -128,7 +128,12 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: AppendInput) {
+    pub(crate) fn on_input(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        input: AppendInput,
+    ) {
         match input {
             AppendInput::Opened { stream, tx } => {
                 let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
@@ -138,11 +143,11 @@ impl Coordinator {
                 }
             }
             AppendInput::Append { stream, batches, permit } => {
-                self.append(store, blobs, stream, batches, permit)
+                self.append(store, payloads, stream, batches, permit)
             }
             AppendInput::BeginUpload { header, reply } => {
                 let admitted = self.admit(store, header.topic);
-                let _ = reply.send(admitted.and_then(|()| blobs.begin_upload(header)));
+                let _ = reply.send(admitted.and_then(|()| payloads.begin_upload(header)));
             }
         }
     }
@@ -190,7 +195,7 @@ impl Coordinator {
     fn append(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         stream: u64,
         batches: Vec<TaggedBatch>,
         permit: OwnedSemaphorePermit,
@@ -203,7 +208,7 @@ impl Coordinator {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
             let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
             let (flow, of_producer) = (Flow::of(&append), producer_flow(&append));
-            if let Err(rejection) = self.append_one(store, blobs, push, append, span.as_ref(), now) {
+            if let Err(rejection) = self.append_one(store, payloads, push, append, span.as_ref(), now) {
                 if let Some(open) = self.streams.get_mut(&stream) {
                     if !open.stopped.record_producer(of_producer, &rejection) {
                         open.stopped.record(flow);
@@ -227,7 +232,7 @@ impl Coordinator {
     fn append_one(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         push: PushId,
         append: TaggedBatch,
         span: Option<&Span>,
@@ -275,7 +280,8 @@ impl Coordinator {
             stored.seen_below = self.prepare_conditional(store, push.stream, topic, flow, now)?.0;
         }
         let runs = convert::batch_runs(&stored)?;
-        let (log, first, duplicates) = self.append_batch(store, blobs, stored, &runs, append.upload, now)?;
+        let (log, first, duplicates) =
+            self.append_batch(store, payloads, stored, &runs, append.upload, now)?;
         if append.conditional {
             self.conditional.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
         }
@@ -330,14 +336,14 @@ impl Coordinator {
     fn append_batch(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         stored: StoredBatch,
         runs: &[Run],
         upload: u64,
         now: Duration,
     ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
         let bucket = TopicId(stored.topic_id).bucket();
-        let payload = (upload > 0).then(|| blobs.find_upload(upload, &stored)).transpose()?;
+        let payload = (upload > 0).then(|| payloads.find_upload(upload, &stored)).transpose()?;
         // This records the batch's keys, so no check may follow it.
         let duplicates = store.catalog.producers_mut().try_append(runs)?;
         let log = match payload {
@@ -347,7 +353,7 @@ impl Coordinator {
         let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
         store.catalog.logs_mut().accept(log, batch.first, runs);
         if let Some(payload_ref) = payload {
-            blobs.add_record(store, log, &batch, runs[0], payload_ref);
+            payloads.add_record(store, log, &batch, runs[0], payload_ref);
             self.metrics.payloads_uploaded.inc();
         } else {
             store.add_batch(log, &batch, runs, now);

@@ -37,12 +37,12 @@ use self::cursors::LocalIndex;
 use self::index_fetch::{CopyPlan, CopySource};
 use self::input::{CatchUpInput, CopiedRecords, IndexPart, IndexSnapshot, SourceRuns, SourceSequences};
 use self::logs::IncompleteLog;
-use crate::blobs::Blobs;
 use crate::convert;
 use crate::disk::keys;
 use crate::diverged::DivergedGroups;
 use crate::error::StoreError;
 use crate::handle::WorkerHandle;
+use crate::large::LargePayloads;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 
@@ -114,7 +114,7 @@ impl CatchUp {
     pub(crate) fn on_input(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         is_awaited: impl Fn(LogNo, Sequence) -> bool,
         input: CatchUpInput,
     ) {
@@ -138,7 +138,7 @@ impl CatchUp {
                 }
             }
             CatchUpInput::CopiedRecords { copied, permit } => {
-                self.on_copied_records(store, blobs, copied, permit)
+                self.on_copied_records(store, payloads, copied, permit)
             }
             CatchUpInput::TrimmedUntil { from, orders, reply } => {
                 let _ = reply.send(store.catalog.first_to_keep(from, &orders.runs, &orders.discarded_runs));
@@ -424,7 +424,7 @@ impl CatchUp {
     fn on_copied_records(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         copied: CopiedRecords,
         permit: OwnedSemaphorePermit,
     ) {
@@ -438,13 +438,15 @@ impl CatchUp {
         let Ok(runs) = runs else { return };
         // These records have no replication source, so their payloads are requested from all replicas.
         let me = store.me();
-        let Ok(admitted) = blobs.admissible_batches(store, me, log_no, &batches) else { return };
+        let Ok(admitted) = payloads.admissible_batches(store, me, log_no, &batches) else { return };
         for (batch, runs) in batches.into_iter().zip(runs).take(admitted) {
             let Some(new) = store.accept(log_no, &batch, runs) else { break };
             self.metrics.replicated_in.inc_by(new.iter().map(|run| run.count).sum());
             match new.first() {
                 None => {}
-                Some(&run) if log.lane == Lane::LARGE => blobs.await_payload(store, me, log_no, batch, run),
+                Some(&run) if log.lane == Lane::LARGE => {
+                    payloads.await_payload(store, me, log_no, batch, run)
+                }
                 Some(_) => {
                     store.received.add(log.bucket, batch.stored.stored_bytes());
                     store.batcher.add_records(log_no, &batch, keys::batch_value(&batch.stored), &new);

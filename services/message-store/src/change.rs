@@ -15,7 +15,7 @@ use trunkline_types::Bucket;
 use trunkline_types::limits::DISK_FILL_PERCENT_MAX;
 use trunkline_wire::internal::{BucketSize, PollStoreResponse};
 
-use crate::blobs::Blobs;
+use crate::large::LargePayloads;
 use crate::state::StoreState;
 
 /// The map version, `complete` and `drained` of a response.
@@ -96,7 +96,7 @@ impl ChangeProgress {
     pub(crate) fn progress(
         &mut self,
         store: &StoreState,
-        blobs: &Blobs,
+        payloads: &LargePayloads,
         index_rows: u64,
         response: &PollStoreResponse,
     ) -> u64 {
@@ -104,7 +104,7 @@ impl ChangeProgress {
         if response.complete {
             self.records_missing_min = self.records_missing_min.min(response.records_missing);
         }
-        let chunks = blobs.durable_chunks(|log, seq| backlog.covers(log, seq));
+        let chunks = payloads.durable_chunks(|log, seq| backlog.covers(log, seq));
         (index_rows + chunks)
             .wrapping_sub(backlog.remaining(&store.catalog))
             .wrapping_sub(self.records_missing_min)

@@ -7,8 +7,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
 
 use crate::append::input::AppendInput;
-use crate::blobs::input::BlobInput;
 use crate::contacts::Contacts;
+use crate::large::input::PayloadInput;
 
 use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
@@ -34,7 +34,7 @@ const STREAM_QUEUE_MAX: usize = 4;
 #[derive(Debug)]
 pub(crate) enum Input {
     Append(AppendInput),
-    Blob(BlobInput),
+    Payload(PayloadInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
     Delay(IndexWrite),
@@ -60,7 +60,7 @@ macro_rules! impl_from {
 
 impl_from!(
     Append(AppendInput),
-    Blob(BlobInput),
+    Payload(PayloadInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
     Delay(IndexWrite),

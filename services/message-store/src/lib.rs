@@ -21,7 +21,7 @@
 //!
 //! | component | responsibility |
 //! |---|---|
-//! | `blobs` | Transfers large payloads in chunks, before their records are written. |
+//! | `large` | Transfers large payloads in chunks, before their records are written. |
 //! | `catchup` | Copies the index and closed logs from other stores, for a new bucket or after a long absence. |
 //! | `change` | Reports to the reconciler whether the store is complete, and how much it has copied. |
 //! | `compaction` | Indexes the keys of compacted partitions, and copies their newest messages to the compacted log. |
@@ -43,7 +43,6 @@
 //! deleted only if a committed map no longer assigns it to the store, and the store was a learner or a drained leaver.
 
 mod append;
-mod blobs;
 mod catchup;
 mod change;
 mod compaction;
@@ -57,6 +56,7 @@ mod error;
 mod flush_timer;
 mod handle;
 mod identity;
+mod large;
 mod layout;
 mod local_append;
 mod log_batch;
@@ -93,13 +93,13 @@ pub use disk::keys::COLUMN_FAMILIES;
 pub use error::StartError;
 pub use options::Options;
 
-use blobs::chunks::ChunkDisk;
 use copy_limit::CopyLimit;
 use delay::Schedulers;
 use disk::saved_roles::SavedRoles;
 use disk::space::MessageSpace;
 use diverged::DivergedGroups;
 use handle::WorkerHandle;
+use large::chunks::ChunkDisk;
 use layout::Layout;
 use metrics::Metrics;
 use read::compacted::BatchSpans;

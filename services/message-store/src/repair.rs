@@ -23,13 +23,13 @@ use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, FetchRecordResponse, RecordAddress};
 
 use self::input::{RepairInput, RunOnDisk};
-use crate::blobs::fetch;
 use crate::disk::keys::{self, LogRow, PayloadNo};
 use crate::disk::payloads::{self, PayloadOwners, PayloadRef};
 use crate::disk::rows;
 use crate::disk::tails::{self, Tail};
 use crate::error::RepairError;
 use crate::handle::WorkerHandle;
+use crate::large::fetch;
 use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::read::input::ReadInput;

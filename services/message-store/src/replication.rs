@@ -36,13 +36,13 @@ use trunkline_wire::internal::{
 use self::backlogs::Backlogs;
 use self::input::{ReplicationInput, SkipResult};
 use self::round_trip::RoundTripTimer;
-use crate::blobs::Blobs;
 use crate::copy_limit::CopyLimit;
 use crate::disk::keys::PeerProgress;
 use crate::disk::loader::{FollowerRead, LoadPurpose};
 use crate::disk::recent::RecentBatches;
 use crate::disk::rows::OrderedRuns;
 use crate::handle::WorkerHandle;
+use crate::large::LargePayloads;
 use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::repair::Repairer;
@@ -102,14 +102,14 @@ enum FollowerError {
 /// The batches that can be sent from memory: the cached ones, and those that wait for their payloads.
 struct MemoryBatches<'a> {
     recent: &'a RecentBatches,
-    blobs: &'a Blobs,
+    payloads: &'a LargePayloads,
 }
 
 impl BatchCache<LogNo> for MemoryBatches<'_> {
     type Batch = LogBatch;
 
     fn get(&self, log: LogNo, seq: Sequence) -> Option<LogBatch> {
-        self.recent.get(log, seq).or_else(|| self.blobs.pending_record(log, seq).cloned())
+        self.recent.get(log, seq).or_else(|| self.payloads.pending_record(log, seq).cloned())
     }
 
     fn sequences(batch: &LogBatch) -> Range<Sequence> {
@@ -175,7 +175,12 @@ impl Replication {
         }
     }
 
-    pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: ReplicationInput) {
+    pub(crate) fn on_input(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        input: ReplicationInput,
+    ) {
         match input {
             ReplicationInput::FollowerConnected { node, incarnation, stream, tx } => {
                 self.on_follower_connected(store, node, Connection { incarnation, stream, tx });
@@ -187,13 +192,13 @@ impl Replication {
                 self.on_source_connected(store, node, Connection { incarnation, stream, tx });
             }
             ReplicationInput::SourceFrame { node, stream, frame, permit } => {
-                self.on_source_frame(store, blobs, node, stream, frame, permit);
+                self.on_source_frame(store, payloads, node, stream, frame, permit);
             }
             ReplicationInput::SourceDisconnected { node } => self.on_source_disconnected(store, node),
             ReplicationInput::SkipTrimmed { log, until, orders, reply } => {
-                self.skip(store, blobs, log, until, &orders);
+                self.skip(store, payloads, log, until, &orders);
                 let accepted = store.catalog.logs().get(log).map_or(until, LogState::accepted_end);
-                let _ = reply.send(SkipResult { accepted, awaits_payloads: blobs.awaits_payloads(log) });
+                let _ = reply.send(SkipResult { accepted, awaits_payloads: payloads.awaits_payloads(log) });
             }
             ReplicationInput::IsOld { node, log, seq, reply } => {
                 let log = store.catalog.logs().find(&log);
@@ -283,7 +288,7 @@ impl Replication {
     pub(crate) fn flush(
         &mut self,
         store: &mut StoreState,
-        blobs: &Blobs,
+        payloads: &LargePayloads,
         is_tick: bool,
         is_wan_lingering: bool,
     ) {
@@ -291,7 +296,7 @@ impl Replication {
         for log in store.take_grown() {
             self.source.on_grown(store, log);
         }
-        self.flush_followers(store, blobs, is_tick);
+        self.flush_followers(store, payloads, is_tick);
         let now = store.now();
         for (&node, source) in &self.sources {
             while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
@@ -653,7 +658,7 @@ impl Replication {
         Ok(())
     }
 
-    fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
+    fn flush_followers(&mut self, store: &mut StoreState, payloads: &LargePayloads, is_tick: bool) {
         let now = store.now();
         self.source.set_old_bytes_budget(self.copy_limit.budget());
         for (&node, FollowerConnection { connection, skips, backlogs, bulk, sent, round_trip }) in
@@ -667,7 +672,7 @@ impl Replication {
             while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
                 && connection.tx.has_capacity()
             {
-                let cache = MemoryBatches { recent: &store.recent, blobs };
+                let cache = MemoryBatches { recent: &store.recent, payloads };
                 self.source.poll(store, &cache, node, now, &mut self.source_output);
                 let mut frame =
                     ReplicateResponse { skips: std::mem::take(skips), ..ReplicateResponse::default() };
@@ -735,7 +740,7 @@ impl Replication {
     pub(crate) fn skip(
         &mut self,
         store: &mut StoreState,
-        blobs: &Blobs,
+        payloads: &LargePayloads,
         log: LogNo,
         until: Sequence,
         orders: &OrderedRuns,
@@ -743,7 +748,7 @@ impl Replication {
         let Some(state) = store.catalog.logs().get(log) else { return };
         // Records that wait for payloads must be written first, because the durable part of a log has no
         // gaps. The skip is retried later.
-        if blobs.awaits_payloads(log) {
+        if payloads.awaits_payloads(log) {
             return;
         }
         let trimmed_end =
@@ -789,14 +794,15 @@ impl Replication {
     fn on_source_frame(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         node: NodeId,
         stream: u64,
         frame: ReplicateResponse,
         permit: OwnedSemaphorePermit,
     ) {
         let Some(source) = self.sources.get(&node).filter(|source| source.stream == stream) else { return };
-        if let Err(malformed) = self.apply_source_frame(store, blobs, node, source.incarnation.counter, frame)
+        if let Err(malformed) =
+            self.apply_source_frame(store, payloads, node, source.incarnation.counter, frame)
         {
             tracing::warn!(peer = %node, %malformed, "closing the stream from a source after a malformed message");
             self.sources.remove(&node); // The stream closes and its task reconnects.
@@ -808,7 +814,7 @@ impl Replication {
     fn apply_source_frame(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         node: NodeId,
         counter: u32,
         frame: ReplicateResponse,
@@ -834,7 +840,7 @@ impl Replication {
             self.missing_on_connect = self.missing_on_connect.max(missing);
         }
         for records in frame.records {
-            self.accept_records(store, blobs, node, counter, records)?;
+            self.accept_records(store, payloads, node, counter, records)?;
         }
         for skip in frame.skips {
             self.on_skip(store, node, skip)?;
@@ -870,7 +876,7 @@ impl Replication {
     fn accept_records(
         &mut self,
         store: &mut StoreState,
-        blobs: &mut Blobs,
+        payloads: &mut LargePayloads,
         node: NodeId,
         counter: u32,
         sent: LogRecords,
@@ -888,7 +894,7 @@ impl Replication {
             return Err(Malformed("batch.topic_id"));
         }
         self.source.advance_cursor(node, counter, log, end);
-        let admitted = blobs.admissible_batches(store, node, log, &batches)?;
+        let admitted = payloads.admissible_batches(store, node, log, &batches)?;
         if admitted == 0 && !batches.is_empty() {
             return Ok(()); // Too many records are waiting for payloads.
         }
@@ -900,7 +906,9 @@ impl Replication {
             };
             match new.first() {
                 None => {}
-                Some(&run) if name.lane == Lane::LARGE => blobs.await_payload(store, node, log, batch, run),
+                Some(&run) if name.lane == Lane::LARGE => {
+                    payloads.await_payload(store, node, log, batch, run)
+                }
                 Some(_) => store.add_batch(log, &batch, &new, now),
             }
         }

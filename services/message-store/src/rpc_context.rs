@@ -13,12 +13,12 @@ use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_types::{LogId, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
-use crate::blobs::chunks::ChunkDisk;
 use crate::copy_limit::CopyLimit;
 use crate::disk::space::MessageSpace;
 use crate::diverged::DivergedGroups;
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
+use crate::large::chunks::ChunkDisk;
 use crate::metrics::Metrics;
 use crate::read::cold;
 use crate::read::compacted::{BatchSpans, CompactedLog};

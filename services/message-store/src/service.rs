@@ -24,7 +24,7 @@ use crate::error::StoreError;
 use crate::read::input::{MeasureInput, ReadInput, ReadLookup};
 use crate::read::{self, cold, describe, times, timestamps};
 use crate::rpc_context::RpcContext;
-use crate::{append, blobs, catchup, convert, replication};
+use crate::{append, catchup, convert, large, replication};
 
 /// Returns a router for all services of the store.
 pub(crate) fn router(rpc: RpcContext, compaction: Arc<Supervisor>) -> Router {
@@ -67,7 +67,7 @@ impl StoreService for Server {
         requests: Receiver<UploadRequest>,
         responses: Responder<UploadResponse>,
     ) -> Result<(), StoreError> {
-        blobs::upload::serve(&self.rpc, requests, responses).await
+        large::upload::serve(&self.rpc, requests, responses).await
     }
 
     async fn read_payload(
@@ -76,7 +76,7 @@ impl StoreService for Server {
         requests: Receiver<ReadPayloadRequest>,
         responses: Responder<ReadPayloadResponse>,
     ) -> Result<(), StoreError> {
-        blobs::serve::serve(&self.rpc, requests, responses).await
+        large::serve::serve(&self.rpc, requests, responses).await
     }
 
     async fn read(&self, context: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {

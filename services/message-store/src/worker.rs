@@ -23,9 +23,6 @@ use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
 use crate::append::Coordinator;
-use crate::blobs::Blobs;
-use crate::blobs::chunks::ChunkDisk;
-use crate::blobs::fetch::PayloadFetcher;
 use crate::catchup::CatchUp;
 use crate::catchup::input::CatchUpInput;
 use crate::catchup::progress::CatchUpLog;
@@ -39,6 +36,9 @@ use crate::disk::write_batcher::BatchCompletion;
 use crate::diverged::DivergedGroups;
 use crate::flush_timer::FlushTimer;
 use crate::handle::{Input, WorkerHandle};
+use crate::large::LargePayloads;
+use crate::large::chunks::ChunkDisk;
+use crate::large::fetch::PayloadFetcher;
 use crate::layout::Layout;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -91,7 +91,7 @@ pub(crate) struct Worker {
     replication: Replication,
     sequencer: Sequencer,
     readers: Readers,
-    blobs: Blobs,
+    payloads: LargePayloads,
     catch_up: CatchUp,
     catch_up_log: CatchUpLog,
     change: ChangeProgress,
@@ -152,7 +152,7 @@ impl Worker {
                 checkpoints,
             ),
             readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
-            blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
+            payloads: LargePayloads::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
             catch_up: CatchUp::new(
                 ctx.clone(),
                 handle.clone(),
@@ -250,14 +250,14 @@ impl Worker {
         if has_copies && !self.store.is_full {
             self.check_space();
         }
-        let (store, blobs) = (&mut self.store, &mut self.blobs);
+        let (store, payloads) = (&mut self.store, &mut self.payloads);
         match input {
-            Input::Append(input) => self.coordinator.on_input(store, blobs, input),
-            Input::Blob(input) => blobs.on_input(store, input),
+            Input::Append(input) => self.coordinator.on_input(store, payloads, input),
+            Input::Payload(input) => payloads.on_input(store, input),
             Input::CatchUp(input) => {
                 self.catch_up.on_input(
                     store,
-                    blobs,
+                    payloads,
                     |log, end| self.coordinator.waits_below(log, end),
                     input,
                 );
@@ -276,7 +276,7 @@ impl Worker {
             Input::Measure(input) => {
                 let (map, is_copying) = (self.ctx.map(), |group: u16| self.catch_up.is_copying(group));
                 let measured =
-                    measure(store, &mut self.sizes, blobs, is_copying, &map.policy, &input.buckets);
+                    measure(store, &mut self.sizes, payloads, is_copying, &map.policy, &input.buckets);
                 // The caller may be gone.
                 let _ = input.reply.send(measured);
             }
@@ -291,7 +291,7 @@ impl Worker {
                 let _ = input.reply.send(());
             }
             Input::Repair(input) => repair::on_input(store, input),
-            Input::Replication(input) => self.replication.on_input(store, blobs, input),
+            Input::Replication(input) => self.replication.on_input(store, payloads, input),
             Input::Sequencing(input) => {
                 self.sequencer.on_input(store, |group| self.catch_up.holds_back_events(group), input)
             }
@@ -309,7 +309,7 @@ impl Worker {
             // The log may have been closed before these records, and forgotten.
             if self.store.catalog.logs().get(log).is_some() {
                 self.store.on_durable(log, end);
-                self.blobs.on_durable(log, end);
+                self.payloads.on_durable(log, end);
                 self.replication.on_durable(&self.store, log);
             }
         }
@@ -343,8 +343,10 @@ impl Worker {
                 self.purger.merge_page(store, &page, self.catch_up.index_version())
             }
             LoadResult::OrderedRuns { log, orders, purpose } => match purpose {
-                LoadPurpose::Skip { until } => self.replication.skip(store, &self.blobs, log, until, &orders),
-                LoadPurpose::Payload { seq } => self.blobs.on_fetch_failed(store, log, seq, &orders),
+                LoadPurpose::Skip { until } => {
+                    self.replication.skip(store, &self.payloads, log, until, &orders)
+                }
+                LoadPurpose::Payload { seq } => self.payloads.on_fetch_failed(store, log, seq, &orders),
                 LoadPurpose::Serve(read) => self.replication.on_record_missing(store, read, &orders),
             },
             LoadResult::Chunks { topic, chunks } => self.sizes.on_chunks_loaded(store, topic, chunks),
@@ -377,7 +379,7 @@ impl Worker {
                 Effect::SwitchReported(version) => self.on_switch_reported(version),
                 Effect::RecordsWanted { node, log } => self.replication.request(store, node, log),
                 Effect::Published(changes) => changes.iter().for_each(|change| self.on_published(change)),
-                Effect::Truncated { log, end } => self.blobs.on_truncated(store, log, end),
+                Effect::Truncated { log, end } => self.payloads.on_truncated(store, log, end),
                 Effect::DivergenceChanged(group) => {
                     self.schedulers.update(store);
                     self.release_reads(group);
@@ -452,11 +454,11 @@ impl Worker {
         // A merge would write rows that the deletion of a bucket has already passed.
         self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
-        self.replication.flush(store, &self.blobs, is_tick, self.coordinator.poll_wan_linger(now));
+        self.replication.flush(store, &self.payloads, is_tick, self.coordinator.poll_wan_linger(now));
         for log in store.catalog.logs_mut().take_complete() {
             self.coordinator.on_log_closed(store, log);
             self.replication.forget(store, log);
-            self.blobs.forget(log);
+            self.payloads.forget(log);
             self.sequencer.on_log_closed(store, log);
             store.forget(log);
         }
@@ -497,7 +499,7 @@ impl Worker {
         self.check_disk_fill();
         self.catch_up.each_second(&self.store);
         self.sequencer.check_unknown_topics(&self.store);
-        self.blobs.each_second(&mut self.store);
+        self.payloads.each_second(&mut self.store);
         self.route_effects();
         self.readers.each_second(&self.store);
         self.replication.retry_skips(&mut self.store);

@@ -3,9 +3,9 @@
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_wire::internal::{AppendResponse, TaggedBatch};
 
-use crate::blobs::input::UploadHeader;
 use crate::disk::keys::PayloadNo;
 use crate::error::StoreError;
+use crate::large::input::UploadHeader;
 use crate::stream_queue::StreamTx;
 
 /// A message from a push server's append or upload stream.

@@ -19,12 +19,12 @@ use trunkline_wire::internal::{
     StoredBatch, append_result,
 };
 
-use crate::blobs::upload::copy_local;
 use crate::compaction::context::CompactionError;
 use crate::compaction::partition::Partition;
 use crate::compaction::selection::Selection;
 use crate::compaction::source::{self, RECORD_OVERHEAD_BYTES};
 use crate::error::{RepairError, StoreError};
+use crate::large::upload::copy_local;
 use crate::local_append;
 use crate::stream_queue::StreamRx;
 

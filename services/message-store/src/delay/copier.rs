@@ -16,10 +16,10 @@ use trunkline_wire::internal::{
     AppendResponse, MessageAddress, RecordProperties, RestoredRecord, StoredBatch, append_result,
 };
 
-use crate::blobs::upload::copy_local;
 use crate::delay::context::{DelayLog, Progress};
 use crate::delay::error::DelayError;
 use crate::error::{RepairError, StoreError};
+use crate::large::upload::copy_local;
 use crate::local_append;
 use crate::stream_queue::StreamRx;
 

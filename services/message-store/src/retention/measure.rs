@@ -6,8 +6,8 @@ use trunkline_types::access::AccessPolicy;
 use trunkline_types::{Bucket, TopicId};
 use trunkline_wire::internal::MeasureStorageResponse;
 
-use crate::blobs::Blobs;
 use crate::error::StoreError;
+use crate::large::LargePayloads;
 use crate::retention::sizes::TopicSizes;
 use crate::state::StoreState;
 
@@ -16,7 +16,7 @@ use crate::state::StoreState;
 pub(crate) fn measure(
     store: &mut StoreState,
     sizes: &mut TopicSizes,
-    blobs: &Blobs,
+    payloads: &LargePayloads,
     is_copying: impl Fn(u16) -> bool,
     policy: &AccessPolicy,
     buckets: &BTreeSet<Bucket>,
@@ -34,7 +34,7 @@ pub(crate) fn measure(
         }
     }
     let mut uploads: BTreeMap<TopicId, u64> = BTreeMap::new();
-    for (topic, bytes) in blobs.uploading() {
+    for (topic, bytes) in payloads.uploading() {
         *uploads.entry(topic).or_default() += bytes;
     }
     let mut response = MeasureStorageResponse::default();

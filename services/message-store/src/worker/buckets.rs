@@ -67,8 +67,8 @@ impl Worker {
         for log in Vec::from_iter(store.catalog.logs().in_memory().filter(is_dropped)) {
             self.coordinator.on_log_closed(store, log);
             self.replication.forget(store, log);
-            self.blobs.on_truncated(store, log, Sequence::FIRST);
-            self.blobs.forget(log);
+            self.payloads.on_truncated(store, log, Sequence::FIRST);
+            self.payloads.forget(log);
             store.forget_records(log);
         }
         let mut rows = Vec::new();
@@ -86,7 +86,7 @@ impl Worker {
                 let (drained, mut buckets) = (self.is_drained(), self.sizes.by_bucket(&self.store));
                 let response = self.change.poll(&self.store, &buckets);
                 let index_rows = self.metrics.index_rows_copied.get();
-                let progress = self.change.progress(&self.store, &self.blobs, index_rows, &response);
+                let progress = self.change.progress(&self.store, &self.payloads, index_rows, &response);
                 let records_per_second = self.catch_up_log.records_per_second();
                 let response = PollStoreResponse { drained, progress, records_per_second, ..response };
                 buckets.retain(|_, size| with_buckets && size.bytes > 0);

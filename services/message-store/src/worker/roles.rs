@@ -76,7 +76,7 @@ impl Worker {
         let before = self.store.set_layout(layout);
         self.save_roles();
         self.coordinator.on_layout_changed(&self.store, &before);
-        self.blobs.on_layout_changed(&mut self.store);
+        self.payloads.on_layout_changed(&mut self.store);
         self.readers.on_layout_changed(&self.store);
         self.apply_buckets(|bucket| match before.role(bucket) {
             Some(BucketRole::Learner) => true,

@@ -15,11 +15,11 @@ use trunkline_wire::internal::{
     MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
 };
 
-use crate::blobs::chunks::STALLED_AFTER;
-use crate::blobs::input::{BlobInput, PayloadLocation};
 use crate::convert;
 use crate::disk::payloads::{self, PayloadRef};
 use crate::error::{RepairError, StoreError};
+use crate::large::chunks::STALLED_AFTER;
+use crate::large::input::{PayloadInput, PayloadLocation};
 use crate::read::cold;
 use crate::read::compacted::CompactedLog;
 use crate::read::input::ReadInput;
@@ -88,7 +88,7 @@ async fn limited_bucket(
 }
 
 async fn open_by_record(rpc: &RpcContext, log: LogId, seq: Sequence) -> Result<PayloadReader, StoreError> {
-    let log = match rpc.handle.request(|reply| BlobInput::LocatePayload { log, seq, reply }).await? {
+    let log = match rpc.handle.request(|reply| PayloadInput::LocatePayload { log, seq, reply }).await? {
         Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
             return Ok(PayloadReader {
                 at: (log, seq),

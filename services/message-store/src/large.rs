@@ -32,7 +32,7 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 use self::fetch::{FetchPlan, PayloadFetcher};
-use self::input::{BlobInput, PayloadLocation, UploadHeader};
+use self::input::{PayloadInput, PayloadLocation, UploadHeader};
 use crate::disk::keys::PayloadNo;
 use crate::disk::loader::LoadPurpose;
 use crate::disk::payloads::{self, PayloadRef};
@@ -75,7 +75,7 @@ struct Upload {
 
 /// The large payloads whose records are not yet durable or not yet sequenced.
 #[derive(Debug)]
-pub(crate) struct Blobs {
+pub(crate) struct LargePayloads {
     ctx: NodeContext,
     metrics: Metrics,
     fetcher: PayloadFetcher,
@@ -93,7 +93,7 @@ pub(crate) struct Blobs {
     deferred: BTreeMap<LogNo, NodeId>,
 }
 
-impl Blobs {
+impl LargePayloads {
     pub(crate) fn new(
         ctx: NodeContext,
         metrics: Metrics,
@@ -114,25 +114,27 @@ impl Blobs {
         }
     }
 
-    pub(crate) fn on_input(&mut self, store: &mut StoreState, input: BlobInput) {
+    pub(crate) fn on_input(&mut self, store: &mut StoreState, input: PayloadInput) {
         match input {
-            BlobInput::UploadDone { upload, chunks } => {
+            PayloadInput::UploadDone { upload, chunks } => {
                 if let Some(upload) = self.uploads.get_mut(&upload) {
                     upload.chunks = Some(chunks);
                 }
             }
-            BlobInput::UploadClosed { upload } => {
+            PayloadInput::UploadClosed { upload } => {
                 // An upload that a record has claimed is no longer in the map.
                 if self.uploads.remove(&upload).is_some() {
                     self.drop_payload(upload, None);
                 }
             }
-            BlobInput::PayloadFetched { log, seq, complete: true } => self.payload_completed(store, log, seq),
+            PayloadInput::PayloadFetched { log, seq, complete: true } => {
+                self.payload_completed(store, log, seq)
+            }
             // The message may have been trimmed, so check the index.
-            BlobInput::PayloadFetched { log, seq, complete: false } => {
+            PayloadInput::PayloadFetched { log, seq, complete: false } => {
                 store.loader.orders(log, seq, LoadPurpose::Payload { seq })
             }
-            BlobInput::LocatePayload { log, seq, reply } => {
+            PayloadInput::LocatePayload { log, seq, reply } => {
                 drop(reply.send(self.locate_payload(store, &log, seq)))
             }
         }

@@ -18,11 +18,11 @@ use trunkline_wire::internal::{
     ReadPayloadRequest, ReadPayloadResponse, RecordAddress, read_payload_request,
 };
 
-use crate::blobs::chunks::{ChunkDisk, ChunkWriter};
-use crate::blobs::input::BlobInput;
 use crate::disk::payloads::PayloadRef;
 use crate::error::TransferError;
 use crate::handle::WorkerHandle;
+use crate::large::chunks::{ChunkDisk, ChunkWriter};
+use crate::large::input::PayloadInput;
 
 /// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
 const AHEAD_MAX: usize = PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2;
@@ -84,7 +84,7 @@ impl PayloadFetcher {
             }
         };
         // Sending fails only if the process is shutting down.
-        let _ = self.handle.send(BlobInput::PayloadFetched { log, seq, complete }).await;
+        let _ = self.handle.send(PayloadInput::PayloadFetched { log, seq, complete }).await;
     }
 
     /// Tries each source once, unless the disk is full. Returns whether the payload is complete.

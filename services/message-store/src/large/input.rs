@@ -1,4 +1,4 @@
-//! The inputs of the blobs component.
+//! The inputs of the component for large payloads.
 
 use std::num::NonZeroU64;
 
@@ -11,7 +11,7 @@ use crate::disk::payloads::PayloadRef;
 
 /// A message from a task that transfers a large payload.
 #[derive(Debug)]
-pub(crate) enum BlobInput {
+pub(crate) enum PayloadInput {
     /// All chunks of an upload are durable. `chunks` are their checksums.
     UploadDone { upload: PayloadNo, chunks: Vec<u64> },
     /// The stream of an upload has ended.

@@ -13,12 +13,12 @@ use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
 use trunkline_wire::internal::{MessageAddress, UploadRequest, UploadResponse};
 
 use crate::append::input::AppendInput;
-use crate::blobs::chunks::ChunkWriter;
-use crate::blobs::input::{BlobInput, UploadHeader};
-use crate::blobs::serve::open_by_message;
 use crate::disk::keys::PayloadNo;
 use crate::error::StoreError;
 use crate::handle::WorkerHandle;
+use crate::large::chunks::ChunkWriter;
+use crate::large::input::{PayloadInput, UploadHeader};
+use crate::large::serve::open_by_message;
 use crate::rpc_context::{RpcContext, first_request};
 
 /// How long a complete upload waits for its record.
@@ -37,7 +37,7 @@ impl Drop for UploadGuard {
         let (handle, upload) = (self.handle.clone(), self.upload);
         let notify = async move {
             // Sending fails only if the process is shutting down. The next start then deletes the payload.
-            let _ = handle.send(BlobInput::UploadClosed { upload }).await;
+            let _ = handle.send(PayloadInput::UploadClosed { upload }).await;
         };
         self.process.spawn("store-upload-gone", notify);
     }
@@ -64,7 +64,7 @@ pub(crate) async fn serve(
     send_response(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
     let chunks = receive_chunks(rpc, header, upload, &mut requests, &responses).await?;
     let written = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
-    rpc.handle.send(BlobInput::UploadDone { upload, chunks }).await?;
+    rpc.handle.send(PayloadInput::UploadDone { upload, chunks }).await?;
     send_response(&responses, UploadResponse { upload: 0, written }).await?;
     // The caller closes the stream once it has the record's result or gives up.
     let _ = timeout(RECORD_TIMEOUT, requests.next()).await;
@@ -89,7 +89,7 @@ pub(crate) async fn copy_local(
         chunks.push(reader.read(rpc, index).await?);
         chunks.next_written().await.map_err(|error| rpc.on_write_error(error))?;
     }
-    rpc.handle.send(BlobInput::UploadDone { upload, chunks: payload.chunks.clone() }).await?;
+    rpc.handle.send(PayloadInput::UploadDone { upload, chunks: payload.chunks.clone() }).await?;
     Ok(guard)
 }
 
