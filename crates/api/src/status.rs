@@ -82,7 +82,7 @@ pub mod reason {
     /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level
     /// that it reached, and a receipt if the message is stored.
     pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
-    /// `UNAVAILABLE`: A `PushStream` ended because its coordinator failed or rejects pushes, and another
+    /// `UNAVAILABLE`: A `PushStream` ended because its primary failed or rejects pushes, and another
     /// store is taking over. Message order cannot be guaranteed across that change. Open a new stream.
     pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
     /// `UNAVAILABLE`: The topic is being restored or imported. It can be used once that is complete. If the

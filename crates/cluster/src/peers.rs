@@ -98,7 +98,7 @@ impl PeerSelector {
     }
 
     /// Returns the replicas of `bucket` in the order in which to try them: the local ones, starting with the
-    /// preferred coordinator, then the others by round-trip time. Recently unreachable stores come last.
+    /// preferred primary, then the others by round-trip time. Recently unreachable stores come last.
     ///
     /// While the bucket moves, its local learners or leavers follow the local replicas as
     /// [fallbacks](Candidate::is_fallback), because stores and servers learn of the switch at different times.

@@ -273,7 +273,7 @@ pub async fn measure(
         for bucket in std::mem::take(&mut unmeasured) {
             let mut stores = replicas(map, Bucket(u16::try_from(bucket).ok()?));
             stores.retain(|store| !failed.contains(&store.id));
-            // The first local replica is the coordinator, which also has the unfinished uploads.
+            // The first local replica is the primary, which also has the unfinished uploads.
             let store = stores.into_iter().min_by_key(|store| {
                 (store.datacenter != *datacenter, map.round_trip(datacenter, &store.datacenter))
             })?;

@@ -8,7 +8,7 @@ use crate::rendezvous::Subject;
 
 /// Returns the stores in `datacenter` that replicate `bucket`, in order of preference.
 ///
-/// The first reachable store is the coordinator. The first store of the list is also the *relay*, which fetches the
+/// The first reachable store is the primary. The first store of the list is also the *relay*, which fetches the
 /// bucket's records from other datacenters.
 pub fn replicas_in<'a>(map: &'a ClusterMap, bucket: Bucket, datacenter: &DatacenterName) -> Vec<&'a Node> {
     stores_in(map.placement(), bucket, datacenter)

@@ -473,8 +473,8 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns whether `LOCAL` pushes may be waiting for this store's copy of `log`. They wait for the coordinator's
-    /// sibling, or for another datacenter if the coordinator has no reachable sibling.
+    /// Returns whether `LOCAL` pushes may be waiting for this store's copy of `log`. They wait for the primary's
+    /// sibling, or for another datacenter if the primary has no reachable sibling.
     pub fn is_awaited(&self, topology: &Topology, log: LogId) -> bool {
         topology.is_local(log.node) || !topology.has_sibling(log.node, log.bucket, &self.down)
     }

@@ -107,15 +107,15 @@ crate::named_enum! {
         PopAcksLastResponse = "acknowledge the previous pop response without its tokens",
         /// Any sequence number up to the producer's highest counts as a duplicate.
         DedupeByHighWaterMark = "deduplicate by the highest sequence number",
-        /// Duplicates are detected only if they went through the same coordinator.
-        DedupeByCoordinator = "deduplicate only within one coordinator",
+        /// Duplicates are detected only if they went through the same primary.
+        DedupeByPrimary = "deduplicate only within one primary",
         /// Deduplication state is dropped while a retry may still be unordered.
         ProducerForgottenTooEarly = "expire a producer too early",
         /// A trim also drops the deduplication state of its topic.
         TrimForgetsProducers = "forget sequence numbers when their messages expire",
         /// A LOCAL push is acknowledged only after it has been ordered.
         LocalWaitsForOrder = "delay LOCAL acks until the message is ordered",
-        /// A coordinator appends the records of a batch in reverse order.
+        /// A primary appends the records of a batch in reverse order.
         AppendsOutOfOrder = "append a batch in reverse order",
         /// An assignment ends inside a batch, so other messages can get IDs before the batch's last record.
         SplitBatch = "end an assignment inside a batch",
@@ -227,7 +227,7 @@ crate::named_enum! {
         LeaverDrainedAtOnce = "close a leaver's logs before its records are ordered",
         /// A learner's copy counts toward a LOCAL acknowledgement.
         LearnerCountsForLocal = "count a learner's copy for LOCAL",
-        /// A push stream continues with the new coordinator after the switch.
+        /// A push stream continues with the new primary after the switch.
         StreamSurvivesSwitch = "continue a push stream across the switch",
         /// A leaver accepts the pushes of a push server that has an old map.
         LeaverAcceptsPushes = "accept pushes on a leaver",
@@ -287,7 +287,7 @@ crate::named_enum! {
         OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
         /// Every commit starts a new epoch, so one that has waited in a gateway replaces a later one.
         CommitEpochIgnored = "consumer groups: accept a commit of an earlier epoch",
-        /// Reports omit the IDs that a coordinator had seen, so a stranded write gets an ID.
+        /// Reports omit the IDs that a primary had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
         /// A store accepts a conditional batch that was sent before the last write of another store.
         WriteInTransitAccepted = "compaction: accept a write that was overtaken in transit",
@@ -493,7 +493,7 @@ impl PortHooks for MutantHooks {
             Mutant::AgeByTheAgreedClock => OrderingBug::AgreedClock,
             Mutant::CommitTimeNeverGoesBack => OrderingBug::MonotonicCommitTime,
             Mutant::DedupeByHighWaterMark => OrderingBug::Duplicates(Dedupe::HighWater),
-            Mutant::DedupeByCoordinator => OrderingBug::Duplicates(Dedupe::ByCoordinator),
+            Mutant::DedupeByPrimary => OrderingBug::Duplicates(Dedupe::ByPrimary),
             Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
             Mutant::TrimForgetsProducers => OrderingBug::Duplicates(Dedupe::ForgetsAtTrim),
             Mutant::LeaverLogsStayOpen => OrderingBug::CutoverClosesNoLogs,

@@ -294,11 +294,11 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// Selects the origin log for records that contain their payload. A coordinator writes two origin logs per
+    /// Selects the origin log for records that contain their payload. A primary writes two origin logs per
     /// bucket, called *lanes*: this one and [`Lane::LARGE`].
     pub const SMALL: Self = Self(0);
     /// Selects the origin log for records with a large payload, which is stored in chunks outside the log. A
-    /// coordinator writes two origin logs per bucket, called *lanes*: this one and [`Lane::SMALL`].
+    /// primary writes two origin logs per bucket, called *lanes*: this one and [`Lane::SMALL`].
     pub const LARGE: Self = Self(1);
 }
 

@@ -49,7 +49,7 @@ invariants! {
     LOCAL_AVAILABILITY = "I7", "local availability",
         "LOCAL pushes to an existing topic succeed while two replicas of the partition's bucket, one of them local, are connected, unless new pushes exceed what the cluster can carry.";
     PRODUCER_ORDER = "I8", "producer order",
-        "A PushStream's messages to one partition are ordered as sent, unless its coordinator fails or its datacenter is cut off.";
+        "A PushStream's messages to one partition are ordered as sent, unless its primary fails or its datacenter is cut off.";
     REAL_TIME_ORDER = "I8b", "real-time order",
         "If m1 was acknowledged at ORDERED before the push of m2 to the same partition began in any datacenter, then ID(m1) < ID(m2).";
     TRUTHFUL_ERRORS = "I9", "truthful errors",

@@ -330,13 +330,13 @@ pub const FORWARD_QUEUE_MAX: usize = 1_024;
 pub const FORWARD_HOPS_MAX: u32 = 2;
 /// The interval at which a store sends a summary of its state, the *progress report*, to each ordering group.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// If replication to other datacenters makes no progress for this long, a coordinator treats that as an outage.
+/// If replication to other datacenters makes no progress for this long, a primary treats that as an outage.
 /// When the outage ends, it lets new records get their IDs before the backlog of older records, so that new
 /// messages are not delayed.
 pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
-/// Minimum time before a coordinator starts another *overtaking log* for the same bucket.
+/// Minimum time before a primary starts another *overtaking log* for the same bucket.
 ///
-/// An overtaking log is a new origin log that the coordinator starts when a replica reconnects after an outage. New
+/// An overtaking log is a new origin log that the primary starts when a replica reconnects after an outage. New
 /// records go into it, so they can get IDs without waiting until the old log's backlog is replicated. Several
 /// replicas reconnect after one outage, and this interval keeps each of them from causing a new log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
@@ -707,7 +707,7 @@ const _: () = assert!(
 // An entry that creates, changes or deletes all partitions of a topic has fewer and smaller events than that.
 const _: () = assert!(2 * PARTITIONS_MAX as usize <= ENTRY_EVENT_RUNS_MAX);
 const _: () = assert!(PARTITIONS_MAX as usize * (NAME_BYTES_MAX + KIB) <= ASSIGNMENT_RUNS_MAX * 192);
-// I11: `ASSIGNMENT_RUNS_MAX` event runs suffice for any batch, even if six coordinators have each accepted the most
+// I11: `ASSIGNMENT_RUNS_MAX` event runs suffice for any batch, even if six primaries have each accepted the most
 // ranges of one producer. A range splits a run twice, and each earlier run of the batch can add a range.
 const _: () = assert!(2 * 6 * PRODUCER_RANGES_MAX + 3 * BATCH_MESSAGES_MAX < ASSIGNMENT_RUNS_MAX);
 const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);

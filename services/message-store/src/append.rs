@@ -1,4 +1,4 @@
-//! The coordinator role: appends batches from push servers to the current origin log of their bucket, and
+//! The primary role: appends batches from push servers to the current origin log of their bucket, and
 //! sends a result at each ack level that they reach.
 
 mod delays;
@@ -70,9 +70,9 @@ struct AppendStream {
     stopped: StoppedFlows,
 }
 
-/// The coordinator's origin logs and the pushes that are waiting for results.
+/// The primary's origin logs and the pushes that are waiting for results.
 #[derive(Debug)]
-pub(crate) struct Coordinator {
+pub(crate) struct Primary {
     ctx: NodeContext,
     shutdown: Shutdown,
     diverged: DivergedGroups,
@@ -99,7 +99,7 @@ pub(crate) struct Coordinator {
     wan_linger: WanLinger,
 }
 
-impl Coordinator {
+impl Primary {
     pub(crate) fn new(
         ctx: NodeContext,
         shutdown: Shutdown,

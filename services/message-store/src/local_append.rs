@@ -1,4 +1,4 @@
-//! Appends batches that the store itself has made, through its own coordinator.
+//! Appends batches that the store itself has made, through its own primary.
 
 use trunkline_api::v1::AckLevel;
 use trunkline_wire::internal::{AppendResponse, StoredBatch, TaggedBatch};

@@ -59,7 +59,7 @@ impl Metrics {
         registry.register("groups_diverged", help, metrics.groups_diverged.clone());
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
-            ("records_appended", "Records appended as coordinator", &metrics.appended),
+            ("records_appended", "Records appended as primary", &metrics.appended),
             ("records_rejected", "Records rejected before anything was written", &metrics.rejected),
             ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
             ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),

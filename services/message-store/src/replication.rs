@@ -395,8 +395,8 @@ impl Replication {
         store.emit_replica_progress(log);
     }
 
-    /// Handles progress of a log in a datacenter. Unless this store is the log's coordinator, it passes the
-    /// progress on to the log's source, toward the coordinator.
+    /// Handles progress of a log in a datacenter. Unless this store is the log's primary, it passes the
+    /// progress on to the log's source, toward the primary.
     fn on_datacenter_progress(&mut self, store: &mut StoreState, log: LogNo, datacenter: u16) {
         let (state, local_datacenter) = (store.catalog.log(log), store.topology().local_datacenter());
         if datacenter == local_datacenter {
@@ -424,7 +424,7 @@ impl Replication {
 
 /// The source role.
 impl Replication {
-    /// Notes that the coordinator has started to append to `log`, in place of `replaced`.
+    /// Notes that the primary has started to append to `log`, in place of `replaced`.
     pub(crate) fn on_origin_log_opened(&mut self, log: LogNo, replaced: Option<LogNo>) {
         self.source.on_origin_log_opened(log, replaced);
     }

@@ -28,7 +28,7 @@ use crate::retention::uncounted::UncountedBytes;
 /// order, before it takes the next step.
 #[derive(Debug)]
 pub(crate) enum Effect {
-    /// The coordinator has started to append to `log`, in place of `replaced`.
+    /// The primary has started to append to `log`, in place of `replaced`.
     OriginLogOpened { log: LogNo, replaced: Option<LogNo> },
     /// The records of `log` below `stored_end` are durable on two stores, and those below `everywhere_end` in
     /// every datacenter.

@@ -22,7 +22,7 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
-use crate::append::Coordinator;
+use crate::append::Primary;
 use crate::catchup::CatchUp;
 use crate::catchup::input::CatchUpInput;
 use crate::catchup::progress::CatchUpLog;
@@ -87,7 +87,7 @@ pub(crate) struct WorkerInit {
 /// The event loop of a message store, and its components.
 pub(crate) struct Worker {
     store: StoreState,
-    coordinator: Coordinator,
+    primary: Primary,
     replication: Replication,
     sequencer: Sequencer,
     readers: Readers,
@@ -128,13 +128,7 @@ impl Worker {
         let mut store =
             StoreState::new(layout, catalog, effects, &storage, space, cache_bytes, handle.contacts.clone());
         let mut worker = Self {
-            coordinator: Coordinator::new(
-                ctx.clone(),
-                shutdown.clone(),
-                diverged.clone(),
-                metrics.clone(),
-                buckets,
-            ),
+            primary: Primary::new(ctx.clone(), shutdown.clone(), diverged.clone(), metrics.clone(), buckets),
             replication: Replication::new(
                 ctx.clone(),
                 handle.clone(),
@@ -193,7 +187,7 @@ impl Worker {
             self.flush();
             let waits = [
                 self.store.batcher.due(),
-                self.coordinator.due(&self.store),
+                self.primary.due(&self.store),
                 self.readers.due(),
                 self.catch_up.due(),
                 self.flush_timer.next(),
@@ -252,15 +246,10 @@ impl Worker {
         }
         let (store, payloads) = (&mut self.store, &mut self.payloads);
         match input {
-            Input::Append(input) => self.coordinator.on_input(store, payloads, input),
+            Input::Append(input) => self.primary.on_input(store, payloads, input),
             Input::Payload(input) => payloads.on_input(store, input),
             Input::CatchUp(input) => {
-                self.catch_up.on_input(
-                    store,
-                    payloads,
-                    |log, end| self.coordinator.waits_below(log, end),
-                    input,
-                );
+                self.catch_up.on_input(store, payloads, |log, end| self.primary.waits_below(log, end), input);
             }
             Input::Change(input) => self.on_change_input(input),
             Input::Delay(write) => self.schedulers.on_write(store, write),
@@ -370,12 +359,12 @@ impl Worker {
                     self.replication.on_origin_log_opened(log, replaced)
                 }
                 Effect::ReplicaProgress { log, stored_end, everywhere_end } => {
-                    self.coordinator.on_replica_progress(store, log, stored_end, everywhere_end);
+                    self.primary.on_replica_progress(store, log, stored_end, everywhere_end);
                 }
                 Effect::RemoteProgress { log, is_caught_up } => {
-                    self.coordinator.on_remote_progress(store, log, is_caught_up)
+                    self.primary.on_remote_progress(store, log, is_caught_up)
                 }
-                Effect::RemoteFollowerConnected(node) => self.coordinator.on_remote_follower(store, node),
+                Effect::RemoteFollowerConnected(node) => self.primary.on_remote_follower(store, node),
                 Effect::SwitchReported(version) => self.on_switch_reported(version),
                 Effect::RecordsWanted { node, log } => self.replication.request(store, node, log),
                 Effect::Published(changes) => changes.iter().for_each(|change| self.on_published(change)),
@@ -389,12 +378,12 @@ impl Worker {
                     self.release_reads(group);
                 }
                 Effect::OrderCopied { log, from, runs } => {
-                    self.coordinator.on_records_ordered(store, log, from, &runs)
+                    self.primary.on_records_ordered(store, log, from, &runs)
                 }
                 Effect::EventsResumed(group) => self.sequencer.reopen(group),
                 Effect::TopicSizeChanged(topic) => self.sequencer.topic_changed(store, topic),
                 Effect::TopicPurged(topic) => {
-                    self.coordinator.forget(topic);
+                    self.primary.forget(topic);
                     self.sizes.forget(topic);
                     self.readers.forget(topic);
                 }
@@ -407,11 +396,11 @@ impl Worker {
         let store = &mut self.store;
         match change {
             StagedChange::Ordered { log, from, runs } => {
-                self.coordinator.on_records_ordered(store, *log, *from, runs);
+                self.primary.on_records_ordered(store, *log, *from, runs);
                 runs.iter().for_each(|run| self.readers.on_indexed(store, run.topic));
             }
             StagedChange::Copied { topics, .. } => {
-                self.coordinator.on_foreign_writes(store, topics.iter().map(|(topic, _)| *topic));
+                self.primary.on_foreign_writes(store, topics.iter().map(|(topic, _)| *topic));
                 topics.iter().for_each(|(topic, _)| self.readers.on_indexed(store, *topic));
             }
             StagedChange::EventIndex { .. } | StagedChange::Trimmed { .. } => {}
@@ -454,22 +443,22 @@ impl Worker {
         // A merge would write rows that the deletion of a bucket has already passed.
         self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
-        self.replication.flush(store, &self.payloads, is_tick, self.coordinator.poll_wan_linger(now));
+        self.replication.flush(store, &self.payloads, is_tick, self.primary.poll_wan_linger(now));
         for log in store.catalog.logs_mut().take_complete() {
-            self.coordinator.on_log_closed(store, log);
+            self.primary.on_log_closed(store, log);
             self.replication.forget(store, log);
             self.payloads.forget(log);
             self.sequencer.on_log_closed(store, log);
             store.forget(log);
         }
-        self.coordinator.flush(store, self.replication.wan_delay(store));
+        self.primary.flush(store, self.replication.wan_delay(store));
         self.sequencer.flush(store, &|topic| self.sizes.excess_below(topic), is_tick);
         self.readers.flush(store);
         if self.replication.needs_tick() || self.sequencer.needs_tick() {
             self.flush_timer.arm(now);
         }
         store.evict();
-        self.stats.set_waiting(self.coordinator.waiting());
+        self.stats.set_waiting(self.primary.waiting());
         if self.next_fast_tick_at.is_none() && self.replication.needs_progress_check(store) {
             self.next_fast_tick_at = Some(now + FAST_INTERVAL);
         }
@@ -490,7 +479,7 @@ impl Worker {
     }
 
     fn each_second(&mut self) {
-        self.coordinator.each_second(&mut self.store);
+        self.primary.each_second(&mut self.store);
         self.replication.remove_closed_followers(&mut self.store);
         self.sequencer.each_second(&mut self.store);
         self.route_effects();

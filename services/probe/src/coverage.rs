@@ -21,7 +21,7 @@ enum Component {
     /// The ordering group that assigns their IDs.
     Group(GroupId),
     /// The store that accepts their pushes in one datacenter.
-    Coordinator(NodeId),
+    Primary(NodeId),
 }
 
 /// How many components of one kind the probe's test messages pass through, for example 3 of the cluster's 4
@@ -47,7 +47,7 @@ fn sanitize(name: &str) -> String {
     name.chars().map(|letter| if is_allowed(letter) { letter } else { '-' }).take(NAME_BYTES_MAX).collect()
 }
 
-/// Returns topic names that cover all ordering groups and coordinators. The same map always yields the same
+/// Returns topic names that cover all ordering groups and primaries. The same map always yields the same
 /// names.
 pub(crate) fn topics(prefix: &str, map: Option<&ClusterMap>) -> Vec<String> {
     let name = |number: u32| format!("{prefix}{number}");
@@ -101,7 +101,7 @@ pub(crate) fn coverage(
 
 fn all_components(map: &ClusterMap) -> BTreeSet<Component> {
     let groups = (0..map.ordering_groups).map(|number| Component::Group(GroupId::ordering(number)));
-    let stores = map.nodes_of(Role::MessageStore).map(|node| Component::Coordinator(node.id));
+    let stores = map.nodes_of(Role::MessageStore).map(|node| Component::Primary(node.id));
     groups.chain(stores).collect()
 }
 
@@ -109,7 +109,7 @@ fn all_components(map: &ClusterMap) -> BTreeSet<Component> {
 fn components<'a>(map: &'a ClusterMap, topic: &str) -> impl Iterator<Item = Component> + use<'a> {
     let bucket = TopicName::new(topic).expect("our names have allowed letters only").bucket(map.buckets);
     let first = move |datacenter: &'a Datacenter| {
-        replicas_in(map, bucket, &datacenter.name).first().map(|node| Component::Coordinator(node.id))
+        replicas_in(map, bucket, &datacenter.name).first().map(|node| Component::Primary(node.id))
     };
     let group = Component::Group(map.ordering_group(bucket));
     map.datacenters.iter().filter_map(first).chain([group])

@@ -18,7 +18,7 @@ use crate::error::PushError;
 /// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
 pub(crate) const OUTCOMES_MAX: usize = 4;
 
-/// Identifies one Append stream to one incarnation of a coordinator.
+/// Identifies one Append stream to one incarnation of a primary.
 ///
 /// Order is guaranteed only while it stays the same: a new incarnation writes to new logs, and records on a new stream may
 /// overtake those on the old one.

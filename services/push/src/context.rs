@@ -17,11 +17,11 @@ use trunkline_types::{NodeId, Partition, TopicId, TopicName};
 
 use crate::admission::Admission;
 use crate::batch::PushTime;
-use crate::coordinator::{Coordinator, Coordinators};
 use crate::error::{PushError, Rejection};
 use crate::lanes::LaneBarriers;
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::primary::{Primaries, Primary};
 use crate::replicas::Replicas;
 use crate::stream::Gaps;
 use crate::throttle::Throttle;
@@ -44,7 +44,7 @@ pub(crate) struct PushContext {
     pub(crate) storage: StorageQuotas,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) peers: PeerSelector,
-    pub(crate) coordinators: Coordinators,
+    pub(crate) primaries: Primaries,
     pub(crate) writers: Writers,
     pub(crate) lanes: LaneBarriers,
     pub(crate) gaps: Gaps,
@@ -56,10 +56,10 @@ pub(crate) struct PushContext {
 /// The way to retry after a failed append or upload.
 #[derive(Debug)]
 pub(crate) enum Recovery {
-    /// Look up the topic and its coordinator again.
+    /// Look up the topic and its primary again.
     Retry,
-    /// Send the records to this store, which is now the bucket's coordinator.
-    FailOver(Coordinator),
+    /// Send the records to this store, which is now the bucket's primary.
+    FailOver(Primary),
     /// Search for a store that is a replica of the bucket.
     FindReplica,
     /// The failure must not be retried.
@@ -68,7 +68,7 @@ pub(crate) enum Recovery {
 
 impl Recovery {
     /// Returns whether later records go to another store, where they could overtake earlier ones.
-    pub(crate) fn changes_coordinator(&self) -> bool {
+    pub(crate) fn changes_primary(&self) -> bool {
         matches!(self, Self::FailOver(_) | Self::FindReplica)
     }
 }
@@ -92,11 +92,11 @@ impl PushContext {
         partitions: impl Iterator<Item = Partition>,
     ) -> Vec<Throttle> {
         let (layout, partitions) = (self.node.map().partition_layout(), partitions.collect::<BTreeSet<_>>());
-        self.coordinators
+        self.primaries
             .throttles(partitions.into_iter().map(|one| layout.partition_id(topic.id, one).bucket()))
     }
 
-    /// Updates the topic cache and the choice of the coordinator after an append or upload to `store` has failed with
+    /// Updates the topic cache and the choice of the primary after an append or upload to `store` has failed with
     /// `error`. Returns how to retry.
     pub(crate) fn recover(
         &self,
@@ -108,7 +108,7 @@ impl PushContext {
         match error {
             // The link's state already reflects these failures, so a retry selects another store.
             PushError::NotSent
-            | PushError::CoordinatorLost
+            | PushError::PrimaryLost
             | PushError::Rejected(Rejection::Draining | Rejection::Unreachable, _) => Recovery::Retry,
             // A retry does not share its batch.
             PushError::Rejected(Rejection::SharedBatch, _) => Recovery::Retry,
@@ -117,10 +117,10 @@ impl PushContext {
                 Recovery::Retry
             }
             PushError::Rejected(Rejection::Unwritable, _) => {
-                self.coordinators.fail_over(store, topic.bucket()).map_or(Recovery::None, Recovery::FailOver)
+                self.primaries.fail_over(store, topic.bucket()).map_or(Recovery::None, Recovery::FailOver)
             }
             PushError::Rejected(Rejection::NotReplica, _) => {
-                self.coordinators.record_not_replica(store, topic.bucket());
+                self.primaries.record_not_replica(store, topic.bucket());
                 Recovery::FindReplica
             }
             _ => Recovery::None,

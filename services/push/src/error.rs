@@ -49,8 +49,8 @@ pub(crate) enum PushError {
     #[error(transparent)]
     Topic(#[from] LookupError),
     #[error("no store of bucket {0} can be reached in this datacenter")]
-    NoCoordinator(Bucket),
-    #[error("the connection to the coordinator was lost before the message was sent to it")]
+    NoPrimary(Bucket),
+    #[error("the connection to the primary was lost before the message was sent to it")]
     NotSent,
     /// Holds the step that was running.
     #[error("{0} did not finish before the deadline")]
@@ -64,8 +64,8 @@ pub(crate) enum PushError {
     Rejected(Rejection, Status),
 
     // The message may have been stored.
-    #[error("the connection to the coordinator was lost; the message may have been stored")]
-    CoordinatorLost,
+    #[error("the connection to the primary was lost; the message may have been stored")]
+    PrimaryLost,
     #[error("{} was not reached before the deadline, {}", level_name(*.requested), describe_progress(*.reached))]
     LevelNotReached { requested: AckLevel, reached: AckLevel },
     /// The message will never be delivered.
@@ -73,7 +73,7 @@ pub(crate) enum PushError {
     TopicDeleted,
 
     // The stream ends. Its messages from index `accepted` on were certainly not stored.
-    #[error("the coordinator has changed, so later messages could overtake earlier ones; open a new stream")]
+    #[error("the primary has changed, so later messages could overtake earlier ones; open a new stream")]
     OrderNotKept { accepted: u64 },
     #[error("this push server is shutting down, or its datacenter has been removed; open a new stream")]
     StreamDrained { accepted: u64 },
@@ -136,13 +136,13 @@ impl PushError {
             | Self::Overloaded(_)
             | Self::Throttled(_)
             | Self::Topic(_)
-            | Self::NoCoordinator(_)
+            | Self::NoPrimary(_)
             | Self::NotSent
             | Self::TimedOutBeforeSend(_)
             | Self::RejectedToKeepOrder
             | Self::PayloadNotSent
             | Self::Rejected(..) => true,
-            Self::CoordinatorLost
+            Self::PrimaryLost
             | Self::LevelNotReached { .. }
             | Self::TopicDeleted
             | Self::OrderNotKept { .. }
@@ -227,10 +227,10 @@ impl From<PushError> for Status {
                 status::not_found(message)
             }
             PushError::Topic(LookupError::TimedOut(_)) => unavailable(reason::NO_QUORUM),
-            PushError::NoCoordinator(_)
+            PushError::NoPrimary(_)
             | PushError::NotSent
             | PushError::PayloadNotSent
-            | PushError::CoordinatorLost => unavailable(reason::UNREACHABLE),
+            | PushError::PrimaryLost => unavailable(reason::UNREACHABLE),
             PushError::TimedOutBeforeSend(_) | PushError::LevelNotReached { .. } => {
                 unavailable(reason::LEVEL_NOT_REACHED)
             }
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn uncertain_errors_are_not_marked() {
         let ended = PushError::OrderNotKept { accepted: 3 };
-        for error in [PushError::CoordinatorLost, PushError::TopicDeleted, ended.clone()] {
+        for error in [PushError::PrimaryLost, PushError::TopicDeleted, ended.clone()] {
             assert!(!status::is_not_stored(&error.into()));
         }
         assert_eq!(status::metadata_of(&ended.into(), "accepted").as_deref(), Some("3"));

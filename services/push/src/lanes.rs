@@ -17,8 +17,8 @@ use trunkline_wire::internal::Barrier;
 use crate::admission::Permit;
 use crate::append::{Append, AppendContent, AppendOutcome, AppendStreamId, OUTCOMES_MAX};
 use crate::batch::Batch;
-use crate::coordinator::{Coordinator, Coordinators};
 use crate::error::PushError;
+use crate::primary::{Primaries, Primary};
 
 type ProducerKey = (TopicId, ProducerId);
 
@@ -71,13 +71,13 @@ impl LargeSends {
 /// Makes producers wait when they switch lanes.
 #[derive(Debug)]
 pub(crate) struct LaneBarriers {
-    coordinators: Coordinators,
+    primaries: Primaries,
     large_sends: Mutex<LargeSends>,
 }
 
 impl LaneBarriers {
-    pub(crate) fn new(coordinators: Coordinators) -> Self {
-        Self { coordinators, large_sends: Mutex::new(LargeSends::new()) }
+    pub(crate) fn new(primaries: Primaries) -> Self {
+        Self { primaries, large_sends: Mutex::new(LargeSends::new()) }
     }
 
     /// Waits until all messages that the producers of `batches` sent outside `lane` have an ID.
@@ -87,7 +87,7 @@ impl LaneBarriers {
     pub(crate) async fn await_producers(
         &self,
         lane: Lane,
-        coordinator: &Coordinator,
+        primary: &Primary,
         topic: TopicId,
         batches: &[Batch],
         permit: &Arc<Permit>,
@@ -96,34 +96,33 @@ impl LaneBarriers {
         if lane == Lane::SMALL {
             loop {
                 let Some(sent) = self.large_sends().find(producers(topic, batches)) else { return Ok(()) };
-                self.settle(coordinator, sent, permit, deadline).await?;
+                self.settle(primary, sent, permit, deadline).await?;
             }
         }
         // A large message is alone in its batch.
         let producer = producers(topic, batches).next();
         if let Some(producer) = producer {
-            await_barrier(coordinator, producer_barrier(producer, Lane::SMALL), permit, deadline).await?;
-            let oldest = self.large_sends().insert(producer, coordinator.stream);
+            await_barrier(primary, producer_barrier(producer, Lane::SMALL), permit, deadline).await?;
+            let oldest = self.large_sends().insert(producer, primary.stream);
             if let Some(oldest) = oldest {
-                let coordinator = self.coordinators.for_bucket(oldest.producer.0.bucket(), deadline).await?;
-                self.settle(&coordinator, oldest, permit, deadline).await?;
+                let primary = self.primaries.for_bucket(oldest.producer.0.bucket(), deadline).await?;
+                self.settle(&primary, oldest, permit, deadline).await?;
             }
         }
         Ok(())
     }
 
-    /// Waits until a producer's last large message has an ID, and removes its entry. Does not wait if the coordinator has
-    /// changed, because order is not guaranteed across coordinators.
+    /// Waits until a producer's last large message has an ID, and removes its entry. Does not wait if the primary has
+    /// changed, because order is not guaranteed across primaries.
     async fn settle(
         &self,
-        coordinator: &Coordinator,
+        primary: &Primary,
         sent: LargeSend,
         permit: &Arc<Permit>,
         deadline: Instant,
     ) -> Result<(), PushError> {
-        if sent.stream.has_same_logs(coordinator.stream) {
-            await_barrier(coordinator, producer_barrier(sent.producer, Lane::LARGE), permit, deadline)
-                .await?;
+        if sent.stream.has_same_logs(primary.stream) {
+            await_barrier(primary, producer_barrier(sent.producer, Lane::LARGE), permit, deadline).await?;
         }
         self.large_sends().remove(sent);
         Ok(())
@@ -149,13 +148,13 @@ fn producer_barrier((topic, producer): ProducerKey, lane: Lane) -> Barrier {
     Barrier { topic_id, producer_id, ..lane_barrier(topic.bucket(), lane) }
 }
 
-/// Waits until the coordinator reports that all records covered by `barrier` are ordered.
+/// Waits until the primary reports that all records covered by `barrier` are ordered.
 ///
 /// # Errors
-/// Fails if the coordinator rejects the barrier, is lost, or does not respond in time. The records behind the barrier were
+/// Fails if the primary rejects the barrier, is lost, or does not respond in time. The records behind the barrier were
 /// not sent.
 pub(crate) async fn await_barrier(
-    coordinator: &Coordinator,
+    primary: &Primary,
     barrier: Barrier,
     permit: &Arc<Permit>,
     deadline: Instant,
@@ -168,14 +167,14 @@ pub(crate) async fn await_barrier(
         deadline,
         reply,
         permit: permit.clone(),
-        stream: coordinator.stream,
+        stream: primary.stream,
         push_stream: 0,
         rejects_following: false,
         conditional: false,
         span: None,
     };
     let waiting = async {
-        coordinator.link.append(append).await;
+        primary.link.append(append).await;
         while let Some(update) = updates.recv().await {
             match update.outcome {
                 AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_) => return Ok(()),

@@ -1,4 +1,4 @@
-//! The push service accepts messages and topic calls from clients, and sends them to their coordinators in batches.
+//! The push service accepts messages and topic calls from clients, and sends them to their primaries in batches.
 //!
 //! It is stateless and has no disk. It crosses the WAN to store a message only after a write conflict. It contacts voters
 //! in other datacenters only about topics, such as one that is neither cached nor known locally.
@@ -10,7 +10,7 @@
 //! - `partitions` splits a request by partition, `batch` turns each part into batches, and `members` maps their records
 //!   back to the request's messages.
 //! - `tombstones` copies a tombstone to the other partitions that have its key.
-//! - `coordinator` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
+//! - `primary` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
 //!   small pushes into shared batches.
 //! - `writers` replaces that choice for a compacted partition to which another store is writing.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
@@ -25,7 +25,6 @@ mod admission;
 mod append;
 mod batch;
 mod context;
-mod coordinator;
 mod error;
 mod lanes;
 mod link;
@@ -33,6 +32,7 @@ mod members;
 mod metrics;
 mod options;
 mod partitions;
+mod primary;
 mod producers;
 mod progress;
 mod push_service;
@@ -75,9 +75,9 @@ pub use options::Options;
 
 use admission::Admission;
 use context::PushContext;
-use coordinator::Coordinators;
 use lanes::LaneBarriers;
 use metrics::Metrics;
+use primary::Primaries;
 use push_service::PushHandlers;
 use replicas::Replicas;
 use topic_service::TopicHandlers;
@@ -106,7 +106,7 @@ pub fn start(
         let admission = Admission::new(&options, shutdown);
         // A push server calls no other datacenter, so it cannot measure this.
         ctx.batching.record_round_trip(ctx.map().round_trip_worst());
-        let coordinators = Coordinators::start(&ctx);
+        let primaries = Primaries::start(&ctx);
         let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
         let peers = PeerSelector::new(ctx.clone());
         let client = TopicClient::new(peers.clone(), changes);
@@ -115,8 +115,8 @@ pub fn start(
         let storage = StorageQuotas::start(&ctx);
         let metrics = Metrics::new(metrics, storage.clone());
         let context = Arc::new(PushContext {
-            writers: Writers::new(ctx.clone(), coordinators.clone(), metrics.clone()),
-            lanes: LaneBarriers::new(coordinators.clone()),
+            writers: Writers::new(ctx.clone(), primaries.clone(), metrics.clone()),
+            lanes: LaneBarriers::new(primaries.clone()),
             gaps: stream::Gaps::new(),
             replicas: Replicas::new(&ctx),
             metrics,
@@ -130,7 +130,7 @@ pub fn start(
             storage,
             admission,
             topics,
-            coordinators,
+            primaries,
         });
         let (ready, drained) = (context.clone(), context.admission.clone());
         let guard = ClientGuard::new(
@@ -147,7 +147,7 @@ pub fn start(
             ready: Arc::new(move || {
                 !ready.admission.is_draining()
                     && is_in_service(&ready.node)
-                    && ready.coordinators.any_reachable()
+                    && ready.primaries.any_reachable()
             }),
             drained: Box::pin(async move { drained.wait_for_calls().await }),
         })

@@ -163,7 +163,7 @@ impl Link {
         match timeout_at(append.deadline, self.appends.reserve()).await {
             Ok(Ok(slot)) => slot.send(Queued { append, foreign_writes }),
             Ok(Err(_)) => append.reject(),
-            Err(_) => append.reject_with(&PushError::TimedOutBeforeSend("sending to the coordinator")),
+            Err(_) => append.reject_with(&PushError::TimedOutBeforeSend("sending to the primary")),
         }
     }
 }
@@ -285,7 +285,7 @@ impl LinkTask {
         {
             // A stream's batch is sent even after its deadline, because the next one must not overtake it.
             if append.push_stream == 0 && append.deadline <= now {
-                append.reject_with(&PushError::TimedOutBeforeSend("sending to the coordinator"));
+                append.reject_with(&PushError::TimedOutBeforeSend("sending to the primary"));
             } else if append.stream == stream {
                 lowest = lowest.min(foreign_writes);
                 frame.add(append);

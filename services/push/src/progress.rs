@@ -222,7 +222,7 @@ impl MessageProgress {
             }
             AppendOutcome::Lost => match so_far.receipt {
                 Some(receipt) => Step::PollReplicas(receipt),
-                None => Step::Done(self.failed(PushError::CoordinatorLost)),
+                None => Step::Done(self.failed(PushError::PrimaryLost)),
             },
         }
     }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_coordinator_triggers_replica_poll() {
+    fn lost_primary_triggers_replica_poll() {
         let (_, step) =
             run(AckLevel::Ordered, &[AppendOutcome::Stored(log(), Sequence(3), false), AppendOutcome::Lost]);
         assert!(matches!(step, Step::PollReplicas(receipt) if receipt.log == log()));

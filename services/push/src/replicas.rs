@@ -150,7 +150,7 @@ impl Replicas {
         status
     }
 
-    /// Polls the replicas until stored records have reached `level`, when their coordinator cannot report that. The
+    /// Polls the replicas until stored records have reached `level`, when their primary cannot report that. The
     /// records are at `offsets` in the caller's `batch`, and `first` is the receipt of the first.
     ///
     /// One query resolves the first records that have consecutive IDs. For duplicates, those can be all or a single one, so
@@ -220,7 +220,7 @@ impl Replicas {
 struct Polled {
     /// The first records of the range, at least one.
     offsets: Range<u32>,
-    /// The final outcomes that the coordinator would have sent for them, or none at the deadline.
+    /// The final outcomes that the primary would have sent for them, or none at the deadline.
     outcomes: Vec<AppendOutcome>,
     rest: Range<u32>,
 }
@@ -234,7 +234,7 @@ fn pieces(rest: Range<u32>, resolved: u32) -> Vec<Range<u32>> {
 /// Returns the final outcomes, or `None` if the record has not reached `level` yet.
 fn outcomes(status: &RecordStatus, level: AckLevel, datacenters: usize) -> Option<Vec<AppendOutcome>> {
     if status.never_stored && status.sequenced.is_none() {
-        let message = "the connection to the coordinator was lost, and the message was discarded; retry";
+        let message = "the connection to the primary was lost, and the message was discarded; retry";
         let error = PushError::rejected(unavailable(reason::UNREACHABLE, message));
         return Some(vec![AppendOutcome::Rejected(error)]);
     }

@@ -3,7 +3,7 @@
 //! Four parts run in one task:
 //! - The [`reader`] validates requests and turns them into batches for each partition, while the stream's [`window`] has
 //!   capacity. A request is admitted as a whole, so that its messages get consecutive IDs (I11).
-//! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
+//! - The [`submitter`] sends the batches to their primaries. If the primary of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
 //! - [`conditional`] sends the batches for compacted topics in its place, and sends them again after a write conflict.
 //! - The [`writer`] waits for the outcomes and responds.

@@ -161,8 +161,8 @@ async fn complete_search<'a>(
             topic.partitions.partitions().map(|one| partition_id(ctx, topic, one).bucket()),
         );
         let barriers = Vec::from_iter(buckets.into_iter().map(|bucket| async move {
-            let coordinator = ctx.coordinators.for_bucket(bucket, deadline).await?;
-            await_barrier(&coordinator, lane_barrier(bucket, Lane::SMALL), permit, deadline).await
+            let primary = ctx.primaries.for_bucket(bucket, deadline).await?;
+            await_barrier(&primary, lane_barrier(bucket, Lane::SMALL), permit, deadline).await
         }));
         try_join_all(barriers).await?;
     }

@@ -18,10 +18,10 @@ use crate::admission::{Owner, Permit, entry_bytes};
 use crate::append::{Append, AppendContent, AppendUpdate, OUTCOMES_MAX};
 use crate::batch::{Batch, CheckedBatch, Encoder};
 use crate::context::{PushContext, Recovery};
-use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Rejection};
 use crate::members::Members;
 use crate::partitions::{self, Chooser, Part, Target, partition_id};
+use crate::primary::{Primary, ReplicaSearch};
 use crate::producers::ProducerScope;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
@@ -305,20 +305,20 @@ impl UnaryPush<'_> {
             let conditional = topic.has_conditional_pushes;
             let writer = if conditional { ctx.writers.find(id, deadline).await } else { None };
             let is_redirected = writer.is_some();
-            let coordinator = match writer.or(fallback.take()) {
-                Some(coordinator) => coordinator,
-                None => ctx.coordinators.for_bucket(id.bucket(), deadline).await?,
+            let primary = match writer.or(fallback.take()) {
+                Some(primary) => primary,
+                None => ctx.primaries.for_bucket(id.bucket(), deadline).await?,
             };
             if let Some(cause) =
                 last_cause.take().filter(|_| conditional && Instant::now() >= self.resend_until)
             {
                 return Err(cause);
             }
-            let (remaining, store) = (&batches[attempts.done.len()..], coordinator.stream.node);
+            let (remaining, store) = (&batches[attempts.done.len()..], primary.stream.node);
             if is_redirected {
                 ctx.writers.record_append(id, store);
             }
-            let results = self.attempt(&coordinator, id, remaining, conditional).await?;
+            let results = self.attempt(&primary, id, remaining, conditional).await?;
             if conditional
                 && let Some(error) = results.iter().flatten().find_map(|(_, result)| result.error.as_ref())
             {
@@ -352,22 +352,22 @@ impl UnaryPush<'_> {
         }
     }
 
-    /// Sends the batches to the coordinator and waits until each message reaches the ack level or the deadline passes.
+    /// Sends the batches to the primary and waits until each message reaches the ack level or the deadline passes.
     ///
     /// # Errors
     /// Fails without sending anything if earlier large messages of the same producers are not ordered in time.
     async fn attempt(
         &self,
-        coordinator: &Coordinator,
+        primary: &Primary,
         topic: TopicId,
         batches: &[Batch],
         conditional: bool,
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
-        ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, batches, &self.permit, deadline).await?;
+        ctx.lanes.await_producers(Lane::SMALL, primary, topic, batches, &self.permit, deadline).await?;
         let mut remaining: usize = batches.iter().map(|batch| batch.count() as usize).sum();
         let (reply, mut updates) = mpsc::channel(remaining * OUTCOMES_MAX);
-        let span = coordinator.link.append_span(&ctx.node, trace::current(), level, remaining);
+        let span = primary.link.append_span(&ctx.node, trace::current(), level, remaining);
         let principal = caller.principal_tag();
         let append = Append {
             content: AppendContent::Batches { topic, batches: batches.to_vec(), upload: None, principal },
@@ -376,13 +376,13 @@ impl UnaryPush<'_> {
             deadline,
             reply,
             permit: self.permit.clone(),
-            stream: coordinator.stream,
+            stream: primary.stream,
             push_stream: 0,
             rejects_following: false,
             conditional,
             span: span.clone(),
         };
-        coordinator.link.append(append).await;
+        primary.link.append(append).await;
         let cluster = ctx.node.map().cluster;
         let mut in_flight: Vec<(BatchProgress, BatchResults)> = batches
             .iter()
@@ -493,7 +493,7 @@ mod tests {
     }
 
     fn lost() -> BatchResults {
-        vec![(0..1, MessageResult::failed(PushError::CoordinatorLost))]
+        vec![(0..1, MessageResult::failed(PushError::PrimaryLost))]
     }
 
     /// Returns the results of a batch whose first message was stored, and which did not reach its ack level.

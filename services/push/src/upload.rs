@@ -1,4 +1,4 @@
-//! Validates the chunks of a large payload, and forwards them to its coordinator.
+//! Validates the chunks of a large payload, and forwards them to its primary.
 //!
 //! The message is not stored until its record is appended, so every error here is marked "not stored".
 

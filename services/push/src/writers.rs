@@ -1,5 +1,5 @@
 //! Remembers which store has won the last write conflict in each partition with conditional pushes, so that concurrent producers in all
-//! datacenters converge on one coordinator (ADR 41). Safety does not depend on this choice.
+//! datacenters converge on one primary (ADR 41). Safety does not depend on this choice.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -11,15 +11,15 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_ports::NodeContext;
 use trunkline_types::{NodeId, Role, TopicId};
 
-use crate::coordinator::{Coordinator, Coordinators};
 use crate::error::{PushError, Rejection};
 use crate::link::{Link, LinkState};
 use crate::metrics::Metrics;
+use crate::primary::{Primaries, Primary};
 
 /// Maximum age of a conditional push that is sent again. A lost connection can look open, and its client may have written a
 /// newer value elsewhere.
 const RESEND_AGE_MAX: Duration = Duration::from_secs(3);
-/// A partition returns to its local coordinator after this time without a push.
+/// A partition returns to its local primary after this time without a push.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// It also returns this long after its last conflict, because the other producers may have stopped.
 const STAY_MAX: Duration = Duration::from_secs(60);
@@ -44,20 +44,20 @@ struct Writer {
 #[derive(Debug)]
 pub(crate) struct Writers {
     ctx: NodeContext,
-    coordinators: Coordinators,
+    primaries: Primaries,
     metrics: Metrics,
     by_partition: Mutex<LruCache<TopicId, Writer>>,
     remote_links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
 impl Writers {
-    pub(crate) fn new(ctx: NodeContext, coordinators: Coordinators, metrics: Metrics) -> Self {
+    pub(crate) fn new(ctx: NodeContext, primaries: Primaries, metrics: Metrics) -> Self {
         let by_partition = Mutex::new(LruCache::sparse(PARTITIONS_MAX));
-        Self { ctx, coordinators, metrics, by_partition, remote_links: Mutex::default() }
+        Self { ctx, primaries, metrics, by_partition, remote_links: Mutex::default() }
     }
 
-    /// Returns the writer of `partition`, or `None` if the bucket's local coordinator should take the push.
-    pub(crate) async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Coordinator> {
+    /// Returns the writer of `partition`, or `None` if the bucket's local primary should take the push.
+    pub(crate) async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Primary> {
         let Writer { store, won_at, used_at } = *self.by_partition().get(&partition)?;
         let is_recent = used_at.elapsed() < IDLE_MAX && won_at.elapsed() < STAY_MAX;
         let found = if is_recent { self.connect(store, deadline).await } else { None };
@@ -72,7 +72,7 @@ impl Writers {
         if let Some(writer) = self.by_partition().get_mut(&partition) {
             writer.used_at = Instant::now();
         }
-        if self.coordinators.link(store).is_none() {
+        if self.primaries.link(store).is_none() {
             self.metrics.record_remote_append();
         }
     }
@@ -90,7 +90,7 @@ impl Writers {
         }
     }
 
-    /// Returns `partition` to its local coordinator, if `store` is its writer.
+    /// Returns `partition` to its local primary, if `store` is its writer.
     pub(crate) fn forget(&self, partition: TopicId, store: NodeId) {
         let mut writers = self.by_partition();
         if writers.peek(&partition).is_some_and(|writer| writer.store == store) {
@@ -98,13 +98,13 @@ impl Writers {
         }
     }
 
-    async fn connect(&self, store: NodeId, deadline: Instant) -> Option<Coordinator> {
-        let link = self.coordinators.link(store).or_else(|| self.remote_link(store))?;
+    async fn connect(&self, store: NodeId, deadline: Instant) -> Option<Primary> {
+        let link = self.primaries.link(store).or_else(|| self.remote_link(store))?;
         let (mut state, now) = (link.watch(), Instant::now());
-        // Leave time for the local coordinator.
+        // Leave time for the local primary.
         let until = now + CONNECT_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
         let _ = timeout_at(until, state.wait_for(|state| *state != LinkState::Connecting)).await;
-        Some(Coordinator { stream: link.stream()?, link })
+        Some(Primary { stream: link.stream()?, link })
     }
 
     /// Returns the link to a store of another datacenter, and closes those to stores that have left the cluster map.

@@ -79,7 +79,7 @@ def test_cli_reports_a_cut_off_datacenter(dev):
     both_print("second-message")
 
 
-def test_lost_coordinator_ends_a_push_stream(processes):
+def test_lost_primary_ends_a_push_stream(processes):
     client = processes.launch(["nyc"]).client()
     stores = ("nyc-store1", "nyc-store2")
     client.CreateTopic()

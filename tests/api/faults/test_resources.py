@@ -123,7 +123,7 @@ def test_everywhere_backlog_does_not_starve_local(dev):
 
 def test_slow_uploads_do_not_starve_other_topics(dev):
     slow, chunk = dev.client(topic="slow"), {"data": bytes(MIB // 4)}
-    # With two stores, some of these topics share their coordinator with the slow one.
+    # With two stores, some of these topics share their primary with the slow one.
     others = [slow.using(topic=f"other-{n}") for n in range(8)]
     for client in (slow, *others):
         client.CreateTopic()

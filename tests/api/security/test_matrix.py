@@ -352,7 +352,7 @@ def test_accepted_request_has_a_visible_effect(dev_matrix, name):
     request, before = target.requests(dev_matrix.address(POSITION))[name], target.state()
     listener, address = next(one for one in dev_matrix.listeners if is_served(name, one[0]))
     credential = cluster.certs.node(min(INTERNAL[name][1])) if name in INTERNAL else cluster.admin()
-    # Only one of the two stores is the topic's coordinator.
+    # Only one of the two stores is the topic's primary.
     addresses = [address, f"127.0.0.1:{cluster.base_port + 7}"] if listener == STORE else [address]
     outcomes = [outcome(lambda: call(credential, address, name, **request)) for address in addresses]
     assert "OK" in outcomes

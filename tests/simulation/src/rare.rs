@@ -18,7 +18,7 @@ trunkline_testkit::named_enum! {
         RelaySwitched = "relay changed during replication",
         /// A store that was down copied the index from another store.
         IndexCopied = "index copied after downtime",
-        /// The log of a dead coordinator was replicated from its sibling.
+        /// The log of a dead primary was replicated from its sibling.
         DeadOriginFinished = "failed origin's log copied from its sibling",
         /// A message from a failed or isolated datacenter was ordered after messages that were pushed later
         /// elsewhere.

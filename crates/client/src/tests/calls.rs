@@ -114,7 +114,7 @@ async fn failovers_are_counted() {
 #[tokio::test(start_paused = true)]
 async fn unknown_outcome_needs_producer_to_retry() {
     let fixture = Fixture::without_producers();
-    fixture.server("nyc").fail_calls([unavailable(reason::UNREACHABLE, "the coordinator was lost")]);
+    fixture.server("nyc").fail_calls([unavailable(reason::UNREACHABLE, "the primary was lost")]);
     let failure = fixture.client.push_one("t", message(), AckLevel::Local).await.expect_err("unknown");
     assert_eq!(failure.status.code(), Code::Unavailable);
     assert!(!is_not_stored(&failure.status));

@@ -13,7 +13,7 @@ fn message(text: &str) -> Message {
 }
 
 fn lost() -> Status {
-    unavailable(reason::UNREACHABLE, "the coordinator was lost")
+    unavailable(reason::UNREACHABLE, "the primary was lost")
 }
 
 async fn send(stream: &PushStream, numbers: std::ops::Range<usize>) -> Vec<PendingPush> {

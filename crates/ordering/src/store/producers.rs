@@ -1,5 +1,5 @@
 //! A store's view of producers: the producer sequence numbers that are *sequenced* (order events show that
-//! they have a message ID), and those that this coordinator has appended since.
+//! they have a message ID), and those that this primary has appended since.
 //!
 //! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
 //! limits and to flag known duplicates early.

@@ -1,7 +1,7 @@
-//! Decides when a coordinator starts an overtaking origin log for a bucket, so that new records do not queue
+//! Decides when a primary starts an overtaking origin log for a bucket, so that new records do not queue
 //! behind the backlog of an outage.
 //!
-//! An outage is a period longer than `OVERTAKE_AFTER` in which the coordinator's records make no progress
+//! An outage is a period longer than `OVERTAKE_AFTER` in which the primary's records make no progress
 //! toward any other datacenter. It ends when another datacenter reconnects. Records that are already
 //! replicated and only wait for a Raft quorum do not count, so their order is preserved.
 

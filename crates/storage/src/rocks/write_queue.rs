@@ -52,7 +52,7 @@ pub(super) enum EnqueueError {
 /// The queue between `write` and the writer thread.
 ///
 /// `write` must enqueue immediately to preserve call order, and it cannot wait because it is not async.
-/// Backpressure is therefore up to the callers, which limit their writes in flight: a coordinator counts the
+/// Backpressure is therefore up to the callers, which limit their writes in flight: a primary counts the
 /// bytes of its appends, and Raft awaits each append. The limit here is a last resort. Exceeding it fails the
 /// database, because rejecting one batch and accepting the next would break the order guarantee.
 #[derive(Debug)]

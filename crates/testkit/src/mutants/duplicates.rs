@@ -14,8 +14,8 @@ const FORGOTTEN_AFTER: u64 = 200;
 pub(super) enum Dedupe {
     /// Any sequence number up to the highest one seen is a duplicate.
     HighWater,
-    /// Only retries through the same coordinator are detected.
-    ByCoordinator,
+    /// Only retries through the same primary are detected.
+    ByPrimary,
     /// Producers are forgotten after a fixed number of entries, even if a store still has an unordered retry.
     Forgets,
     /// Each trim of a topic forgets its producers.
@@ -76,7 +76,7 @@ impl Dedupe {
     fn rewrite_run(self, index: u64, origin: NodeId, run: Run, state: &GroupState) -> Vec<Run> {
         let Some(producer_seq) = run.producer_seq else { return vec![run] };
         match self {
-            Self::ByCoordinator => vec![with_salted_producer(run, producer_seq, origin.0)],
+            Self::ByPrimary => vec![with_salted_producer(run, producer_seq, origin.0)],
             Self::Forgets => vec![with_salted_producer(run, producer_seq, index / FORGOTTEN_AFTER)],
             Self::ForgetsAtTrim => {
                 let trimmed = state.topics().get(run.topic).map_or(0, |topic| topic.earliest_id.0 - 1);

@@ -227,7 +227,7 @@ impl TamperStream for OmitsGainedIndex {
 }
 
 /// Makes a push server serve the rest of a push stream as a new stream whenever its map has changed. The new stream
-/// picks its coordinator without regard to the earlier messages.
+/// picks its primary without regard to the earlier messages.
 pub(super) fn continuing_push_streams(ctx: &NodeContext, router: Router) -> Router {
     router.map(|path, handler| match handler {
         Handler::Streaming(handler) if path == push_service::PUSH_STREAM.path() => {

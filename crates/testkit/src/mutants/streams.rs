@@ -78,7 +78,7 @@ impl TamperStream for IgnoresIndexCursors {
     }
 }
 
-/// Delays a coordinator's append responses by the given duration.
+/// Delays a primary's append responses by the given duration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RespondsLate(pub(super) Duration);
 
@@ -94,7 +94,7 @@ impl TamperStream for RespondsLate {
     }
 }
 
-/// Makes a coordinator acknowledge a LOCAL push only after the record is ordered.
+/// Makes a primary acknowledge a LOCAL push only after the record is ordered.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LocalWaitsForOrder;
 

@@ -1,4 +1,4 @@
-//! The inputs of the coordinator.
+//! The inputs of the primary.
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_wire::internal::{AppendResponse, TaggedBatch};

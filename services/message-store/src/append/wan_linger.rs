@@ -1,4 +1,4 @@
-//! Decides when a coordinator's new records leave for the other datacenters.
+//! Decides when a primary's new records leave for the other datacenters.
 //!
 //! A frame on the WAN causes an fsync, a report, a Raft entry and order events, however few records it has. A busy store
 //! therefore collects the records whose pushes wait only for this datacenter.

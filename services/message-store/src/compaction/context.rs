@@ -93,7 +93,7 @@ pub(super) enum CompactionError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A call to a voter has failed, or the coordinator has rejected a batch.
+    /// A call to a voter has failed, or the primary has rejected a batch.
     #[error(transparent)]
     Rejected(#[from] Status),
     #[error("the leader of the ordering group is not known")]

@@ -1,4 +1,4 @@
-//! Appends the messages that a compaction keeps to the compacted log, through this store's own coordinator.
+//! Appends the messages that a compaction keeps to the compacted log, through this store's own primary.
 //!
 //! The ordering group discards a record that does not have the next number, so any failure ends the copy.
 
@@ -265,7 +265,7 @@ impl<'a> Writer<'a> {
             return Ok(());
         };
         self.in_flight_bytes -= bytes;
-        // Responses without results can keep arriving after the coordinator has dropped the push.
+        // Responses without results can keep arriving after the primary has dropped the push.
         let deadline = Instant::now() + DEADLINE_MAX;
         while count > 0 {
             let response = timeout_at(deadline, results.next()).await.ok().flatten();

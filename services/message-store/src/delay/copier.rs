@@ -1,4 +1,4 @@
-//! The part of a scheduler that appends pending messages to their topic, through this store's own coordinator.
+//! The part of a scheduler that appends pending messages to their topic, through this store's own primary.
 //!
 //! The ordering group discards a copy that does not have the next release number. The copier therefore appends in
 //! order, and starts again at the first pending message after any failure.
@@ -184,7 +184,7 @@ async fn copy_large(
     await_ids(log, appended).await
 }
 
-/// Queues copies for the coordinator as one batch, with the release numbers from `first` on. `upload` is as in
+/// Queues copies for the primary as one batch, with the release numbers from `first` on. `upload` is as in
 /// [`local_append::append`].
 async fn append(
     log: &DelayLog,

@@ -15,7 +15,7 @@ pub(super) enum DelayError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Stopped(#[from] WorkerStopped),
-    /// A call to a voter has failed, or the coordinator has rejected a copy.
+    /// A call to a voter has failed, or the primary has rejected a copy.
     #[error(transparent)]
     Rejected(#[from] Status),
     #[error("the leader of the ordering group is not known")]

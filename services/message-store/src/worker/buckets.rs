@@ -65,7 +65,7 @@ impl Worker {
         let store = &mut self.store;
         let is_dropped = |log: &LogNo| buckets.contains(&store.catalog.log(*log).log_id.bucket);
         for log in Vec::from_iter(store.catalog.logs().in_memory().filter(is_dropped)) {
-            self.coordinator.on_log_closed(store, log);
+            self.primary.on_log_closed(store, log);
             self.replication.forget(store, log);
             self.payloads.on_truncated(store, log, Sequence::FIRST);
             self.payloads.forget(log);

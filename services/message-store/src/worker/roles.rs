@@ -52,7 +52,7 @@ impl Worker {
             let state = catalog.log(log);
             !is_left(state.log_id.bucket)
                 || (state.ordered_end() >= state.accepted_end()
-                    && !self.coordinator.waits_below(log, state.accepted_end()))
+                    && !self.primary.waits_below(log, state.accepted_end()))
         });
         if is_drained {
             tracing::info!(
@@ -75,7 +75,7 @@ impl Worker {
         let was_drained = self.is_drained();
         let before = self.store.set_layout(layout);
         self.save_roles();
-        self.coordinator.on_layout_changed(&self.store, &before);
+        self.primary.on_layout_changed(&self.store, &before);
         self.payloads.on_layout_changed(&mut self.store);
         self.readers.on_layout_changed(&self.store);
         self.apply_buckets(|bucket| match before.role(bucket) {

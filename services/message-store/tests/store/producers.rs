@@ -1,4 +1,4 @@
-//! Deduplication: the coordinator's results for duplicates, and how their receipts resolve in every
+//! Deduplication: the primary's results for duplicates, and how their receipts resolve in every
 //! datacenter.
 
 use std::time::Duration;

@@ -214,10 +214,7 @@ async fn deleted_topic_is_purged_everywhere() {
     cluster.start(MCI).await;
     let mut pusher = cluster.pusher(MCI).await;
     pusher.send(first, &bodies("late", 0..1), AckLevel::Ordered).await;
-    assert!(
-        matches!(pusher.results(1).await[0].1, Kind::Rejected(_)),
-        "the coordinator rejects a deleted topic"
-    );
+    assert!(matches!(pusher.results(1).await[0].1, Kind::Rejected(_)), "the primary rejects a deleted topic");
     cluster.assert_no_store_exited();
 }
 

@@ -12,16 +12,16 @@ use trunkline_types::access::{AccessPolicy, PrefixQuota};
 use crate::cluster::{Cluster, LONG, stored_size};
 use crate::full_disk::fill_disk;
 
-/// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's coordinator in nyc.
+/// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's primary in nyc.
 async fn start() -> (Cluster, TopicId, String) {
     let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
     let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
     cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
     let topic = cluster.orderer.create_topic("a.1");
-    let coordinator = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[0].name.clone();
+    let primary = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[0].name.clone();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    (cluster, topic, coordinator)
+    (cluster, topic, primary)
 }
 
 /// Waits until the stores of nyc report `expected` bytes for the prefix.
@@ -36,15 +36,15 @@ async fn wait_for_bytes(cluster: &Cluster, expected: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn record_counts_once_from_its_append_until_it_expires() {
-    let (cluster, topic, coordinator) = start().await;
+    let (cluster, topic, primary) = start().await;
     let other = cluster.orderer.create_topic_beside("b", topic);
-    let (mut pusher, bodies) = (cluster.pusher(&coordinator).await, vec!["x".repeat(100); 200]);
+    let (mut pusher, bodies) = (cluster.pusher(&primary).await, vec!["x".repeat(100); 200]);
     cluster.orderer.set_paused(true);
     pusher.push(topic, &bodies).await;
     pusher.push(other, &bodies).await;
     wait_for_bytes(&cluster, 200 * stored_size(100)).await;
     cluster.orderer.set_paused(false);
-    cluster.read_all(&coordinator, topic, 200).await;
+    cluster.read_all(&primary, topic, 200).await;
     wait_for_bytes(&cluster, 200 * stored_size(100)).await;
     cluster.orderer.trim(topic, 201);
     wait_for_bytes(&cluster, 0).await;
@@ -52,17 +52,17 @@ async fn record_counts_once_from_its_append_until_it_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
-    let (mut cluster, topic, coordinator) = start().await;
+    let (mut cluster, topic, primary) = start().await;
     cluster.cut_off("nyc");
-    cluster.pusher(&coordinator).await.push(topic, &vec!["x".repeat(100); 30]).await;
-    cluster.crash(&coordinator);
+    cluster.pusher(&primary).await.push(topic, &vec!["x".repeat(100); 30]).await;
+    cluster.crash(&primary);
     wait_for_bytes(&cluster, 30 * stored_size(100)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn sibling_counts_the_records_that_a_full_store_lacks() {
-    let (cluster, topic, coordinator) = start().await;
-    fill_disk(&cluster, &coordinator).await;
+    let (cluster, topic, primary) = start().await;
+    fill_disk(&cluster, &primary).await;
     let sibling = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[1].name.clone();
     cluster.pusher(&sibling).await.push(topic, &vec!["x".repeat(100); 30]).await;
     wait_for_bytes(&cluster, 30 * stored_size(100)).await;
@@ -70,8 +70,8 @@ async fn sibling_counts_the_records_that_a_full_store_lacks() {
 
 #[tokio::test(start_paused = true)]
 async fn upload_counts_until_it_is_abandoned() {
-    let (cluster, topic, coordinator) = start().await;
-    let (ctx, address) = cluster.client_context(&coordinator);
+    let (cluster, topic, primary) = start().await;
+    let (ctx, address) = cluster.client_context(&primary);
     let upload = Upload::open(&ctx, &address, topic, None, 1_000, 100).await.unwrap();
     wait_for_bytes(&cluster, 1_000).await;
     drop(upload);

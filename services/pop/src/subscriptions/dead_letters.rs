@@ -1,6 +1,6 @@
 //! Pushes messages that are out of delivery attempts, or past their TTL, to a dead letter topic.
 //!
-//! A dead letter is appended to partition 0 of that topic, at the coordinator of its bucket. Its producer ID and sequence
+//! A dead letter is appended to partition 0 of that topic, at the primary of its bucket. Its producer ID and sequence
 //! number are committed first (see `dedup_keys`), so a repeated push is deduplicated even if another
 //! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
 //! durable as the original.

@@ -24,8 +24,8 @@ use trunkline_types::{NodeId, TopicId};
 
 use crate::append::{Append, AppendOutcome, AppendUpdate};
 use crate::context::PushContext;
-use crate::coordinator::Coordinator;
 use crate::error::PushError;
+use crate::primary::Primary;
 use crate::writers::resend_deadline;
 
 /// Once this many partitions of a stream are stopped, all are.
@@ -69,8 +69,8 @@ impl ConditionalBatch {
 /// The destination of a partition's batches.
 #[derive(Clone)]
 struct Route {
-    coordinator: Coordinator,
-    /// Whether the store is the winner of a conflict, instead of the bucket's local coordinator.
+    primary: Primary,
+    /// Whether the store is the winner of a conflict, instead of the bucket's local primary.
     is_redirected: bool,
     push_stream: u64,
 }
@@ -156,9 +156,9 @@ impl ConditionalSender<'_> {
     /// Sends a batch, unless its flow has no route.
     async fn send(&mut self, partition: TopicId, number: u64) {
         let flow = self.flows.get_mut(&partition).expect("each batch has a flow");
-        let Some(Route { coordinator, is_redirected, push_stream }) = flow.route.clone() else { return };
+        let Some(Route { primary, is_redirected, push_stream }) = flow.route.clone() else { return };
         let batch = self.batches.get_mut(&number).expect("a flow lists only existing batches");
-        let (store, deadline) = (coordinator.stream.node, batch.append.deadline);
+        let (store, deadline) = (primary.stream.node, batch.append.deadline);
         if batch.failure.is_some() {
             let (offsets, outcome) = (0..batch.count, AppendOutcome::Resent);
             // Without this update, the client could get the receipt of the discarded records.
@@ -178,9 +178,9 @@ impl ConditionalSender<'_> {
         if is_redirected {
             self.ctx.writers.record_append(partition, store);
         }
-        let (reply, stream) = (self.reply.clone(), coordinator.stream);
+        let (reply, stream) = (self.reply.clone(), primary.stream);
         let append = Append { reply, stream, push_stream, rejects_following: true, ..batch.append.clone() };
-        coordinator.link.append(append).await;
+        primary.link.append(append).await;
         // The link may have rejected the batch, and the next one must not pass it.
         if Instant::now() >= deadline {
             self.stop(partition);
@@ -198,7 +198,7 @@ impl ConditionalSender<'_> {
         attempt.is_ordered |= matches!(update.outcome, AppendOutcome::Ordered(_));
         let error = match &update.outcome {
             AppendOutcome::Rejected(error) => Some(error.clone()),
-            AppendOutcome::Lost => Some(PushError::CoordinatorLost),
+            AppendOutcome::Lost => Some(PushError::PrimaryLost),
             _ => None,
         };
         // The store has rejected the whole batches behind this one too, and they must not be sent again.
@@ -288,16 +288,16 @@ impl ConditionalSender<'_> {
         }
         let writer = self.ctx.writers.find(partition, deadline).await;
         let is_redirected = writer.is_some();
-        let coordinator = match writer {
+        let primary = match writer {
             Some(writer) => writer,
-            None => self.ctx.coordinators.for_bucket(partition.bucket(), deadline).await?,
+            None => self.ctx.primaries.for_bucket(partition.bucket(), deadline).await?,
         };
         if let Some(until) = resend_until
             && !self.client_waits(until).await
         {
             return Err(PushError::RejectedToKeepOrder);
         }
-        Ok(Route { coordinator, is_redirected, push_stream: self.ctx.coordinators.next_stream_number() })
+        Ok(Route { primary, is_redirected, push_stream: self.ctx.primaries.next_stream_number() })
     }
 
     /// Returns whether the client is known to wait for its results, before the time `until`.
@@ -334,6 +334,6 @@ fn curable(error: PushError, is_redirected: bool) -> Option<PushError> {
     if error.is_conflict() || follows_failure(&error) {
         return Some(error);
     }
-    // The writer's own error would make this server replace its local coordinator.
+    // The writer's own error would make this server replace its local primary.
     (is_redirected && error.is_not_stored()).then_some(PushError::RejectedToKeepOrder)
 }

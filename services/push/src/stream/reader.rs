@@ -1,6 +1,6 @@
 //! Validates the requests of a PushStream, assigns the stream indexes and the partitions, and forms batches.
 //!
-//! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
+//! The chunks of a large payload are forwarded to the primary as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
 
 mod requests;
@@ -33,10 +33,10 @@ use super::window::StreamWindow;
 use crate::admission::Owner;
 use crate::batch::{CheckedBatch, Encoder, PushTime};
 use crate::context::PushContext;
-use crate::coordinator::Coordinator;
 use crate::error::PushError;
 use crate::members::Members;
 use crate::partitions::{self, Chooser, Part, Target};
+use crate::primary::Primary;
 use crate::producers::ProducerScope;
 use crate::spans::SendSpans;
 use crate::throttle::{Demand, Throttled};
@@ -93,7 +93,7 @@ enum Chunks<'a> {
 /// A large message whose chunks are being forwarded.
 struct ActiveUpload<'a> {
     message: Message,
-    coordinator: Coordinator,
+    primary: Primary,
     upload: ClientUpload,
     /// Gets the message's batch after the last chunk.
     submission: Submission<'a>,
@@ -566,10 +566,10 @@ impl<'a> Reader<'a> {
             .push(Part::of_one_batch(partition, Members::Listed(vec![(self.next, charged_bytes)])));
         submission.permit = Some(self.window.acquire(1, submission.bytes).await);
         let opened = self.submitter.open_upload(&submission, large.payload_bytes, message.is_delayed()).await;
-        let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
+        let (primary, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         self.next += 1;
         let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
-        let active = ActiveUpload { message, coordinator, upload, submission, idle_deadline };
+        let active = ActiveUpload { message, primary, upload, submission, idle_deadline };
         self.chunks = Chunks::Uploading(Box::new(active));
         Ok(())
     }
@@ -602,7 +602,7 @@ impl<'a> Reader<'a> {
 
     /// Waits until the store has written the last chunk, and appends the record.
     async fn finish_upload(&mut self, active: ActiveUpload<'a>) -> Result<(), PushError> {
-        let ActiveUpload { message, coordinator, mut upload, mut submission, .. } = active;
+        let ActiveUpload { message, primary, mut upload, mut submission, .. } = active;
         let payload = match upload.finish().await {
             Ok(payload) => payload,
             Err(error) => {
@@ -616,7 +616,7 @@ impl<'a> Reader<'a> {
         submission.parts[0]
             .batches
             .push(Encoder::new(&submission.topic, now, &mut self.producers).large(message, payload));
-        self.submitter.send_large(submission, coordinator, upload).await
+        self.submitter.send_large(submission, primary, upload).await
     }
 
     /// Returns the time at which `messages` are pushed. After one relative due time, all later ones of the stream are

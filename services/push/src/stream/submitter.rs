@@ -1,4 +1,4 @@
-//! Sends the batches of a PushStream to their coordinators, and keeps them in order (I8).
+//! Sends the batches of a PushStream to their primaries, and keeps them in order (I8).
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -22,17 +22,17 @@ use crate::admission::{Owner, Permit};
 use crate::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
 use crate::batch::Batch;
 use crate::context::{PushContext, Recovery};
-use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::members::Members;
 use crate::partitions::{Part, partition_id};
+use crate::primary::{Primary, ReplicaSearch};
 use crate::progress::BatchProgress;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 use crate::validate;
 
-/// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
+/// Maximum number of primaries that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
 /// Maximum number of topics for which a stream remembers whether their pushes are conditional.
 const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero");
@@ -81,15 +81,15 @@ impl Submission<'_> {
     }
 }
 
-/// The coordinator of each bucket that a submission uses. Partitions can share a bucket.
-type Route = BTreeMap<Bucket, Coordinator>;
+/// The primary of each bucket that a submission uses. Partitions can share a bucket.
+type Route = BTreeMap<Bucket, Primary>;
 
 /// How a stream has sent its last message to one bucket.
 #[derive(Clone, Copy, Debug)]
 struct LastSent {
     stream: AppendStreamId,
     lane: Lane,
-    /// See [`Coordinators::next_stream_number`](crate::coordinator::Coordinators::next_stream_number).
+    /// See [`Primaries::next_stream_number`](crate::primary::Primaries::next_stream_number).
     push_stream: u64,
 }
 
@@ -152,10 +152,10 @@ impl<'a> Submitter<'a> {
         self.submitted
     }
 
-    /// Waits until small messages fit into the window, and sends them to the coordinators of their partitions.
+    /// Waits until small messages fit into the window, and sends them to the primaries of their partitions.
     ///
     /// # Errors
-    /// An error ends the stream. That includes an unreachable coordinator, because each later request would wait for it in
+    /// An error ends the stream. That includes an unreachable primary, because each later request would wait for it in
     /// turn, while the client could continue in another datacenter.
     pub(super) async fn send_small(&mut self, mut submission: Submission<'a>) -> Result<(), PushError> {
         if submission.parts.is_empty() {
@@ -174,17 +174,17 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Appends the record of a large message at the `coordinator` that has its `upload`.
+    /// Appends the record of a large message at the `primary` that has its `upload`.
     ///
     /// # Errors
     /// Rejects it and returns [`PushError::OrderNotKept`] if it could overtake earlier messages.
     pub(super) async fn send_large(
         &mut self,
         submission: Submission<'a>,
-        coordinator: Coordinator,
+        primary: Primary,
         upload: ClientUpload,
     ) -> Result<(), PushError> {
-        let route = Route::from([(self.id_of(&submission, &submission.parts[0]).bucket(), coordinator)]);
+        let route = Route::from([(self.id_of(&submission, &submission.parts[0]).bucket(), primary)]);
         self.send(submission, &route, Some(Box::new(upload))).await
     }
 
@@ -196,52 +196,52 @@ impl<'a> Submitter<'a> {
         let mut route = Route::new();
         for part in &submission.parts {
             let bucket = self.id_of(submission, part).bucket();
-            route.insert(bucket, self.ctx.coordinators.for_bucket(bucket, submission.deadline).await?);
+            route.insert(bucket, self.ctx.primaries.for_bucket(bucket, submission.deadline).await?);
         }
         Ok(route)
     }
 
-    /// Opens an upload of `bytes` at the partition's coordinator. Fails over to another store if that cannot reorder the
+    /// Opens an upload of `bytes` at the partition's primary. Fails over to another store if that cannot reorder the
     /// stream.
     pub(super) async fn open_upload(
         &self,
         submission: &Submission<'a>,
         bytes: u64,
         is_delayed: bool,
-    ) -> Result<(Coordinator, ClientUpload), PushError> {
+    ) -> Result<(Primary, ClientUpload), PushError> {
         let topic = self.id_of(submission, &submission.parts[0]);
         let (ctx, bucket) = (self.ctx, topic.bucket());
-        let mut coordinator = ctx.coordinators.for_bucket(bucket, submission.deadline).await?;
+        let mut primary = ctx.primaries.for_bucket(bucket, submission.deadline).await?;
         let mut search = ReplicaSearch::new(&ctx.node, submission.deadline);
         let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
         while attempts_left > 0 {
             let opening = ClientUpload::begin(
                 &ctx.node,
-                &coordinator.link,
+                &primary.link,
                 if is_delayed { topic.delay_log() } else { topic },
                 self.access.caller(),
                 bytes,
                 ctx.options.chunk_bytes(),
             );
             let error = match opening.await {
-                Ok(upload) => return Ok((coordinator, upload)),
+                Ok(upload) => return Ok((primary, upload)),
                 Err(error) => error,
             };
-            let store = coordinator.stream.node;
+            let store = primary.stream.node;
             match ctx.recover(&error, &submission.name, topic, store) {
-                recovery if recovery.changes_coordinator() && self.last_sent.contains_key(&bucket) => {
+                recovery if recovery.changes_primary() && self.last_sent.contains_key(&bucket) => {
                     self.broken.cancel();
                     return Err(error);
                 }
                 Recovery::FindReplica => {
                     search.rejected(store, bucket, error).await?;
-                    coordinator = ctx.coordinators.for_bucket(bucket, submission.deadline).await?;
+                    primary = ctx.primaries.for_bucket(bucket, submission.deadline).await?;
                 }
-                Recovery::FailOver(other) => (coordinator, attempts_left) = (other, attempts_left - 1),
+                Recovery::FailOver(other) => (primary, attempts_left) = (other, attempts_left - 1),
                 Recovery::Retry | Recovery::None => return Err(error),
             }
         }
-        Err(PushError::NoCoordinator(bucket))
+        Err(PushError::NoPrimary(bucket))
     }
 
     /// Sends the parts once all of them have passed every check. With an `upload`, they are one large message.
@@ -274,9 +274,7 @@ impl<'a> Submitter<'a> {
         let conditional = submission.topic.has_conditional_pushes;
         let changes_path = self.was_conditional.put(submission.topic.id, conditional) == Some(!conditional);
         if (changes_path && !self.window.is_idle(unsent))
-            || route
-                .iter()
-                .any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, unsent))
+            || route.iter().any(|(bucket, primary)| self.could_overtake(*bucket, primary.stream, unsent))
             || self.broken.is_cancelled()
         {
             self.reject(&submission, &PushError::RejectedToKeepOrder).await;
@@ -287,13 +285,12 @@ impl<'a> Submitter<'a> {
                 self.reject(&submission, &PushError::RejectedToKeepOrder).await;
             }
             Ok(()) => {
-                for (bucket, coordinator) in route {
+                for (bucket, primary) in route {
                     let push_stream = match self.last_sent.get(bucket) {
                         Some(last) => last.push_stream,
-                        None => self.ctx.coordinators.next_stream_number(),
+                        None => self.ctx.primaries.next_stream_number(),
                     };
-                    self.last_sent
-                        .insert(*bucket, LastSent { stream: coordinator.stream, lane, push_stream });
+                    self.last_sent.insert(*bucket, LastSent { stream: primary.stream, lane, push_stream });
                 }
                 if !submission.copied.is_empty() {
                     self.notify(StreamEvent::Copied(submission.copied.clone())).await;
@@ -324,20 +321,17 @@ impl<'a> Submitter<'a> {
     ) -> Result<(), PushError> {
         let deadline = submission.deadline;
         let waiting = async {
-            for (bucket, coordinator) in route {
+            for (bucket, primary) in route {
                 if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(bucket)
                     && previous != lane
                 {
-                    await_barrier(coordinator, lane_barrier(*bucket, previous), permit, deadline).await?;
+                    await_barrier(primary, lane_barrier(*bucket, previous), permit, deadline).await?;
                 }
             }
             for part in &submission.parts {
                 let topic = self.id_of(submission, part);
-                let coordinator = &route[&topic.bucket()];
-                self.ctx
-                    .lanes
-                    .await_producers(lane, coordinator, topic, &part.batches, permit, deadline)
-                    .await?;
+                let primary = &route[&topic.bucket()];
+                self.ctx.lanes.await_producers(lane, primary, topic, &part.batches, permit, deadline).await?;
             }
             Ok::<(), PushError>(())
         };
@@ -348,7 +342,7 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Registers each part with the writer, and then queues it on its coordinator's link, or for the sender of
+    /// Registers each part with the writer, and then queues it on its primary's link, or for the sender of
     /// conditional batches.
     async fn append(
         &mut self,
@@ -388,9 +382,9 @@ impl<'a> Submitter<'a> {
         let (cluster, principal) = (ctx.node.map().cluster, self.access.caller().principal_tag());
         for part in parts {
             let (id, count) = (partition_id(ctx, &topic, part.partition), part.count());
-            let (Part { batches, members, .. }, coordinator) = (part, &route[&id.bucket()]);
+            let (Part { batches, members, .. }, primary) = (part, &route[&id.bucket()]);
             let parent = self.spans.last_traceparent(indexes.clone(), &members);
-            let span = coordinator.link.append_span(&ctx.node, parent, level, count);
+            let span = primary.link.append_span(&ctx.node, parent, level, count);
             let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
             self.next_batch += batches.len() as u64;
             let start = |batch: &Batch| {
@@ -405,7 +399,7 @@ impl<'a> Submitter<'a> {
             let in_flight = InFlightAppend {
                 topic: (name.clone(), id),
                 partitions: topic.partitions,
-                coordinator: coordinator.stream.node,
+                primary: primary.stream.node,
                 level,
                 batches: batches.iter().map(start).zip(members).collect(),
                 remaining: count,
@@ -424,7 +418,7 @@ impl<'a> Submitter<'a> {
                 deadline,
                 reply: self.updates.clone(),
                 permit: permit.clone(),
-                stream: coordinator.stream,
+                stream: primary.stream,
                 push_stream: self.last_sent[&id.bucket()].push_stream,
                 rejects_following: whole.is_some(),
                 conditional: topic.has_conditional_pushes,
@@ -435,7 +429,7 @@ impl<'a> Submitter<'a> {
                 let _ =
                     self.conditional.send(Box::new(ConditionalBatch::new(append, id, count, since))).await;
             } else {
-                coordinator.link.append(append).await;
+                primary.link.append(append).await;
             }
         }
         // The link may have rejected the batch, and the writer would learn that only after the next one is sent.

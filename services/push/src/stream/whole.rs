@@ -1,6 +1,6 @@
 //! The state of a stream with `whole_batches`: one result per batch, and no batch behind a failed one.
 //!
-//! This module stops the batches that have not been sent yet. The coordinator stops those that are on their way, because
+//! This module stops the batches that have not been sent yet. The primary stops those that are on their way, because
 //! they have `TaggedBatch.rejects_following`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -54,7 +54,7 @@ pub(super) struct InFlightAppend<'a> {
     pub(super) topic: (TopicName, TopicId),
     /// The number of the topic's partitions.
     pub(super) partitions: PartitionCount,
-    pub(super) coordinator: NodeId,
+    pub(super) primary: NodeId,
     pub(super) level: AckLevel,
     pub(super) batches: Vec<(BatchProgress, Members)>,
     /// The number of messages without a result.
@@ -247,7 +247,7 @@ impl<'a> Writer<'a> {
         }
         // The submitter detects a lost store from the link's state.
         if let Some(error) = &result.error
-            && self.ctx.recover(error, name, *topic, sent.coordinator).changes_coordinator()
+            && self.ctx.recover(error, name, *topic, sent.primary).changes_primary()
         {
             self.broken.cancel();
         }

@@ -40,7 +40,7 @@ fn streamed(batch: EncodedBatch) -> PushStreamRequest {
     PushStreamRequest { batch: Some(batch), ..request("orders", AckLevel::Ordered, &[]) }
 }
 
-/// Returns the batches that the coordinator of `orders` has received.
+/// Returns the batches that the primary of `orders` has received.
 fn received(cluster: &Cluster) -> Vec<StoredBatch> {
     cluster.ranked("orders")[0].appends().into_iter().filter_map(|append| append.batch).collect()
 }
@@ -186,8 +186,8 @@ async fn duplicates_are_resolved_in_ranges() {
     // (records, originals with consecutive IDs)
     for (records, consecutive) in [(20_000_u32, 20_000_u32), (200, 1)] {
         let cluster = Cluster::start().await;
-        let coordinator = cluster.ranked("orders")[0];
-        coordinator.set_behavior(AppendBehavior::Duplicates);
+        let primary = cluster.ranked("orders")[0];
+        primary.set_behavior(AppendBehavior::Duplicates);
         let duplicate = ResolveResponse { sequenced: true, duplicate: true, ..Default::default() };
         let original = ResolveResponse { message_id: 7, count: consecutive, ..duplicate };
         cluster.stores.iter().for_each(|store| store.set_resolve_response(original));
@@ -202,7 +202,7 @@ async fn duplicates_are_resolved_in_ranges() {
         let ranges: Vec<_> =
             results.iter().map(|result| (result.count, result.message_id, result.duplicate)).collect();
         assert_eq!(ranges, vec![(consecutive, 7, true); (records / consecutive) as usize]);
-        assert_eq!(coordinator.resolved_sequences().len(), ranges.len());
+        assert_eq!(primary.resolved_sequences().len(), ranges.len());
         assert!(started.elapsed() < Duration::from_secs(2), "the ranges are resolved concurrently");
     }
 }

@@ -34,7 +34,7 @@ async fn push(cluster: &Cluster, key: &str) -> Result<PushResponse, Status> {
     cluster.push_all(TOPIC, vec![keyed(key)], AckLevel::Unspecified, TIMEOUT).await
 }
 
-/// Makes the local coordinator lose every conflict to a store in another datacenter. Returns both.
+/// Makes the local primary lose every conflict to a store in another datacenter. Returns both.
 fn lose_conflicts(cluster: &Cluster) -> [&FakeStore; 2] {
     let is_remote =
         |store: &&FakeStore| store.node.ctx.identity.datacenter != cluster.server.ctx.identity.datacenter;

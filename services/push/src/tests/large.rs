@@ -257,7 +257,7 @@ async fn upload_fails_over_from_full_store() {
 
 /// Regression test for simulator seed 812, where replacing a node in another datacenter ended local streams.
 #[tokio::test(start_paused = true)]
-async fn store_with_newer_map_stays_coordinator() {
+async fn store_with_newer_map_stays_primary() {
     let cluster = cluster().await;
     let store = cluster.ranked("orders")[0];
     let (mut small, mut large) = (Stream::open(&cluster).await, Stream::open(&cluster).await);

@@ -35,7 +35,7 @@ async fn concurrent_pushes_create_topic_once() {
     assert_eq!(
         (first.received_count(), second.received_count()),
         (100, 0),
-        "the first-ranked store coordinates"
+        "the first-ranked store is the primary"
     );
 }
 
@@ -109,7 +109,8 @@ async fn sent_record_is_not_retried() {
     assert_eq!(error.code(), Code::Unavailable);
     assert!(!is_not_stored(&error), "it may have been stored");
     assert_eq!(second.received_count(), 0);
-    let again = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("the sibling coordinates now");
+    let again =
+        cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("the sibling is the primary now");
     assert_eq!((code(&again), second.received_count()), (None, 1));
 }
 
@@ -149,7 +150,7 @@ async fn unreached_level_returns_receipt_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_complete_push_after_coordinator_crash() {
+async fn replicas_complete_push_after_primary_crash() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     first.set_behavior(AppendBehavior::Reach(AckLevel::Local));
@@ -334,7 +335,7 @@ async fn full_disks_reject_every_level() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_choice_is_sticky() {
+async fn primary_choice_is_sticky() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     first.node.process.crash();

@@ -93,7 +93,7 @@ async fn invalid_message_is_rejected_individually() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_crash_ends_stream() {
+async fn primary_crash_ends_stream() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     let mut stream = open(&cluster).await;

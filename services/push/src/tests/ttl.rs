@@ -11,7 +11,7 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// Pushes a message with this TTL, and returns the properties that the coordinator has received.
+/// Pushes a message with this TTL, and returns the properties that the primary has received.
 async fn push(cluster: &Cluster, ttl: Option<prost_types::Duration>) -> RecordProperties {
     let messages = vec![Message { ttl, ..Message::default() }];
     let response = cluster.push_all("orders", messages, AckLevel::Local, Duration::from_secs(5)).await;

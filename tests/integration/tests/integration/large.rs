@@ -95,7 +95,7 @@ async fn abandoned_upload_leaves_no_message() {
 }
 
 #[tokio::test]
-async fn upload_survives_coordinator_failure() {
+async fn upload_survives_primary_failure() {
     let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default()).only("nyc").expect("an endpoint");
     let large = payload(3, 20_000_000);
@@ -103,7 +103,7 @@ async fn upload_survives_coordinator_failure() {
     let pushing = client.push_large(TOPIC, Message::default(), source, AckLevel::Ordered);
     let killing = async {
         reached.subscribe().wait_for(|half| *half).await.expect("it is sent");
-        // Either store may be the coordinator. The other one keeps running.
+        // Either store may be the primary. The other one keeps running.
         dev.cli(&["stop", "nyc-store-1"]);
         gate.send_replace(true);
     };

@@ -19,8 +19,7 @@ use crate::oracle::{Fault, PUBLISHER_ABORTED, PushAttempt, PushOutcome, RunRecor
 /// Time to reconnect after a fault, including failure detection and dial backoff.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(8);
 /// Parts of the errors that a publisher records when its stream ends to keep the order.
-const STREAM_ENDS: [&str; 3] =
-    [reason::ORDER_NOT_KEPT, "the coordinator has changed", "the stream has ended"];
+const STREAM_ENDS: [&str; 3] = [reason::ORDER_NOT_KEPT, "the primary has changed", "the stream has ended"];
 
 pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
@@ -43,7 +42,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     findings
 }
 
-/// Returns whether the push failed because its stream ended when the switch of a change gave it another coordinator.
+/// Returns whether the push failed because its stream ended when the switch of a change gave it another primary.
 fn was_ended_by_switch(record: &RunRecord, push: &PushAttempt, error: &str) -> bool {
     let from = push.sent.saturating_sub(RECOVERS_WITHIN);
     push.stream.is_some()

@@ -1,5 +1,5 @@
 //! I8: messages get IDs in send order if they share a PushStream, or if each was sent after the response to
-//! the previous one. This requires that the coordinator stays alive and its datacenter is not cut off.
+//! the previous one. This requires that the primary stays alive and its datacenter is not cut off.
 //!
 //! Faults do not excuse a PushStream, because the stream ends if order cannot be kept. The only exception is
 //! an outage, after which new messages overtake the backlog. Overtaking without an outage is a violation.
@@ -15,7 +15,7 @@ use crate::oracle::{MessageNumber, PushAttempt, RunRecord};
 
 /// Maximum time between a fault and the overtaking that it causes.
 const AFTER_FAULT: Duration = Duration::from_secs(45);
-/// Maximum time for a push server to notice that it has lost a coordinator.
+/// Maximum time for a push server to notice that it has lost a primary.
 const MARGIN: Duration = Duration::from_secs(8);
 
 /// A publisher, its PushStream if it has one, and a topic.
@@ -68,7 +68,7 @@ fn must_be_in_order(record: &RunRecord, before: &PushAttempt, push: &PushAttempt
         let mut during = record.faults.iter().filter(|fault| fault.overlaps(from, until));
         during.any(|fault| fault.is_on_push_path_of(name))
     };
-    // The switch of a change gives buckets new coordinators.
+    // The switch of a change gives buckets new primaries.
     push.stream.is_some()
         || !(touched() || record.deployment.is_switching(from, push.ended.unwrap_or(push.sent)))
 }

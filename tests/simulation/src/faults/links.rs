@@ -7,7 +7,7 @@ use trunkline_testkit::network::Side;
 use super::FaultKind;
 use super::inject::Injector;
 
-/// Longer than the time after which a coordinator assumes an outage.
+/// Longer than the time after which a primary assumes an outage.
 const LONG_MS: u64 = 14_000;
 /// The most extra latency of a slow link.
 pub(super) const SLOW_MS_MAX: u64 = 1_520;

@@ -24,7 +24,7 @@ pub struct Period {
     /// The replicas of each bucket, by datacenter index. During a change, this is the lower number of the two
     /// placements, because a node may use either. A lost datacenter has none.
     pub replicas: Vec<usize>,
-    /// Whether a change has switched and has not ended. The coordinators change in this time.
+    /// Whether a change has switched and has not ended. The primaries change in this time.
     pub is_switched: bool,
 }
 

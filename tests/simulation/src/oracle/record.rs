@@ -370,7 +370,7 @@ pub struct RunRecord {
     pub replayed: BTreeMap<(usize, String), RewoundSubscription>,
     /// The injected faults, in start order.
     pub faults: Vec<Fault>,
-    /// The time and datacenter of each case in which a coordinator let new messages overtake its backlog.
+    /// The time and datacenter of each case in which a primary let new messages overtake its backlog.
     pub overtakes: Vec<(Duration, String)>,
     /// The time and receiving store of each index copy, and the number of copied records whose order the store had.
     pub index_copies: Vec<(Duration, String, u64)>,

@@ -239,22 +239,22 @@ async fn submit_large<'a>(
         // The payload may have been decompressed, and so no other budget has counted it.
         let _memory = ctx.admission.try_acquire(owner, level, 1, submission.uncompressed_bytes, 0)?;
         submission.permit = Some(reader.window.acquire(1, submission.bytes).await);
-        let (coordinator, mut upload) =
+        let (primary, mut upload) =
             reader.submitter.open_upload(&submission, payload.len() as u64, false).await?;
         for chunk in payload.chunks(ctx.options.chunk_bytes() as usize) {
             upload.send(PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() }).await?;
         }
         let uploaded = upload.finish().await?;
         let batch = Encoder::new(&topic, now, &mut reader.producers).large(message, uploaded);
-        Ok::<_, PushError>((coordinator, upload, batch))
+        Ok::<_, PushError>((primary, upload, batch))
     };
     let uploaded = uploading.await;
     drop(payload);
     match uploaded {
-        Ok((coordinator, upload, batch)) => {
+        Ok((primary, upload, batch)) => {
             submission.deadline = reader.deadline.min(Instant::now() + LARGE_ACK_TIMEOUT);
             submission.parts[0].batches.push(batch);
-            reader.submitter.send_large(submission, coordinator, upload).await
+            reader.submitter.send_large(submission, primary, upload).await
         }
         Err(error) => {
             reader.submitter.reject(&submission, &error).await;

@@ -1,10 +1,10 @@
-//! Selects the coordinator of each bucket: the highest-ranked reachable replica in this datacenter.
+//! Selects the primary of each bucket: the highest-ranked reachable replica in this datacenter.
 //!
 //! The choice is sticky. It changes only when the store is lost or rejects an append, not when a
 //! higher-ranked store returns, because switching for load balance could reorder consecutive pushes.
 //!
 //! Stores and push servers learn of a new cluster map at different times, so a store may reject an append because it
-//! is not a replica in its own map. The search for a coordinator then widens in two steps:
+//! is not a replica in its own map. The search for a primary then widens in two steps:
 //! 1. It includes the bucket's local learners or leavers at once.
 //! 2. After [`SEARCH_ALL_AFTER`], it includes every local store, because this server may have missed a whole change.
 
@@ -31,26 +31,26 @@ use crate::throttle::Throttle;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Time without a usable replica after which all stores of the datacenter are tried.
 const SEARCH_ALL_AFTER: Duration = Duration::from_millis(500);
-/// How long a store's rejection of a bucket influences the choice of its coordinator.
+/// How long a store's rejection of a bucket influences the choice of its primary.
 const REJECTION_KEPT: Duration = Duration::from_secs(2);
 /// The pause of a push between two rounds of attempts at all candidates.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
 type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 
-/// The links to all stores of this datacenter, and the coordinator of each bucket. Cheap to clone.
+/// The links to all stores of this datacenter, and the primary of each bucket. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Coordinators {
+pub(crate) struct Primaries {
     ctx: NodeContext,
     links: watch::Receiver<Links>,
     choices: Arc<Mutex<BTreeMap<Bucket, Choice>>>,
     last_stream_number: Arc<AtomicU64>,
 }
 
-/// The state from which one bucket's coordinator is selected.
+/// The state from which one bucket's primary is selected.
 #[derive(Debug, Default)]
 struct Choice {
-    /// The coordinator, and the version of the map under which it was last ranked.
+    /// The primary, and the version of the map under which it was last ranked.
     current: Option<(NodeId, u64)>,
     /// When each store last reported that it is not a replica. Entries expire after [`REJECTION_KEPT`].
     rejections: BTreeMap<NodeId, Instant>,
@@ -65,14 +65,14 @@ impl Choice {
     }
 }
 
-/// A bucket's coordinator, with the incarnation and stream that were current when it was chosen.
+/// A bucket's primary, with the incarnation and stream that were current when it was chosen.
 #[derive(Clone, Debug)]
-pub(crate) struct Coordinator {
+pub(crate) struct Primary {
     pub(crate) link: Arc<Link>,
     pub(crate) stream: AppendStreamId,
 }
 
-impl Coordinators {
+impl Primaries {
     /// Opens a link to every store of this datacenter, and updates the links when the cluster map changes.
     pub(crate) fn start(ctx: &NodeContext) -> Self {
         let mut map = ctx.map.clone();
@@ -105,7 +105,7 @@ impl Coordinators {
         self.links.borrow().get(&store).cloned()
     }
 
-    /// Returns the throttle of each store that has been the last coordinator of one of `buckets`.
+    /// Returns the throttle of each store that has been the last primary of one of `buckets`.
     pub(crate) fn throttles(&self, buckets: impl Iterator<Item = Bucket>) -> Vec<Throttle> {
         let choices = self.choices();
         let stores: BTreeSet<NodeId> =
@@ -114,14 +114,10 @@ impl Coordinators {
         stores.into_iter().filter_map(|store| Some(self.link(store)?.throttle().clone())).collect()
     }
 
-    /// Returns the coordinator of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
-    pub(crate) async fn for_bucket(
-        &self,
-        bucket: Bucket,
-        deadline: Instant,
-    ) -> Result<Coordinator, PushError> {
-        if let Some(coordinator) = self.current(bucket) {
-            return Ok(coordinator);
+    /// Returns the primary of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
+    pub(crate) async fn for_bucket(&self, bucket: Bucket, deadline: Instant) -> Result<Primary, PushError> {
+        if let Some(primary) = self.current(bucket) {
+            return Ok(primary);
         }
         let started = Instant::now();
         let until = deadline.min(started + WAIT_MAX);
@@ -133,11 +129,11 @@ impl Coordinators {
             let (map, now) = (self.ctx.map(), Instant::now());
             let search_all = now >= started + SEARCH_ALL_AFTER;
             let candidates = self.candidates(&map, bucket, search_all);
-            if let Some(coordinator) = self.choose(&map, bucket, &candidates, now >= until) {
-                return Ok(coordinator);
+            if let Some(primary) = self.choose(&map, bucket, &candidates, now >= until) {
+                return Ok(primary);
             }
             if now >= until {
-                return Err(PushError::NoCoordinator(bucket));
+                return Err(PushError::NoPrimary(bucket));
             }
             let mut changes = vec![async move { drop(links.changed().await) }.boxed()];
             changes.extend(
@@ -148,9 +144,9 @@ impl Coordinators {
         }
     }
 
-    /// Moves `bucket` to another coordinator after the store `rejected` has rejected an append. Returns
+    /// Moves `bucket` to another primary after the store `rejected` has rejected an append. Returns
     /// `None` if no other replica is reachable.
-    pub(crate) fn fail_over(&self, rejected: NodeId, bucket: Bucket) -> Option<Coordinator> {
+    pub(crate) fn fail_over(&self, rejected: NodeId, bucket: Bucket) -> Option<Primary> {
         let map = self.ctx.map();
         let mut candidates = self.candidates(&map, bucket, false);
         candidates.retain(|store| *store != rejected);
@@ -178,10 +174,10 @@ impl Coordinators {
 
     /// Returns the previous choice if the map is unchanged and the store is reachable. This avoids ranking on
     /// every push.
-    fn current(&self, bucket: Bucket) -> Option<Coordinator> {
+    fn current(&self, bucket: Bucket) -> Option<Primary> {
         let (node, version) = self.choices().get(&bucket)?.current?;
         let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.ctx.map().version)?;
-        Some(Coordinator { stream: link.stream()?, link })
+        Some(Primary { stream: link.stream()?, link })
     }
 
     /// Returns the local stores to try for `bucket`: the replicas in rank order, followed by other stores if the search
@@ -205,7 +201,7 @@ impl Coordinators {
         stores
     }
 
-    /// Keeps the previous coordinator if it is a reachable candidate, and otherwise selects and records the first
+    /// Keeps the previous primary if it is a reachable candidate, and otherwise selects and records the first
     /// reachable one of `candidates`.
     fn choose(
         &self,
@@ -213,21 +209,18 @@ impl Coordinators {
         bucket: Bucket,
         candidates: &[NodeId],
         timed_out: bool,
-    ) -> Option<Coordinator> {
+    ) -> Option<Primary> {
         let links = self.links.borrow().clone();
         let ranked = || candidates.iter().filter_map(|store| links.get(store));
         let mut choices = self.choices();
         let choice = choices.entry(bucket).or_default();
         let previous = choice.current.map(|(node, _)| node);
-        let coordinator =
-            |link: &Arc<Link>| link.stream().map(|stream| Coordinator { link: link.clone(), stream });
-        let kept = ranked().find(|link| Some(link.node()) == previous).and_then(coordinator);
+        let primary = |link: &Arc<Link>| link.stream().map(|stream| Primary { link: link.clone(), stream });
+        let kept = ranked().find(|link| Some(link.node()) == previous).and_then(primary);
         let found = kept.or_else(|| {
             // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
             // running. Skip stores that are down.
-            ranked()
-                .take_while(|link| timed_out || link.state() != LinkState::Connecting)
-                .find_map(coordinator)
+            ranked().take_while(|link| timed_out || link.state() != LinkState::Connecting).find_map(primary)
         })?;
         choice.current = Some((found.link.node(), map.version));
         Some(found)
@@ -275,7 +268,7 @@ impl<'a> ReplicaSearch<'a> {
         // Leave time for the response, without which it would be unknown whether the messages were stored.
         if now + pause * 2 >= self.until {
             let is_replica = is_replica(&ctx.map(), store, bucket);
-            return Err(if is_replica { cause } else { PushError::NoCoordinator(bucket) });
+            return Err(if is_replica { cause } else { PushError::NoPrimary(bucket) });
         }
         if !pause.is_zero() {
             sleep(pause).await;
