@@ -29,7 +29,7 @@ jobs:
           fetch-depth: 0
       - name: Trust the checkout, which another user owns
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Cache the compiled dependencies and the test tools
+      - name: Cache the compiled crates and the test tools
         uses: actions/cache@v4
         with:
           path: |
