@@ -2,12 +2,51 @@
 
 use std::collections::BTreeMap;
 
-use crate::v1::{ExpiredRange, ReadResponse};
+use crate::batch::Record;
+use crate::v1::{ExpiredRange, Message, ReadResponse, TopicOptions};
 
 /// Marks the copy of a tombstone in another partition. The value is the partition of the original.
 ///
 /// A copy never hides a value in another partition, because a retry can push it after the key's next value.
 pub const COPY_ATTRIBUTE: &str = "trunkline-tombstone-copy";
+
+impl Message {
+    /// Returns whether this is the [copy](COPY_ATTRIBUTE) of a tombstone.
+    pub fn is_tombstone_copy(&self) -> bool {
+        self.null_payload && self.attributes.contains_key(COPY_ATTRIBUTE)
+    }
+}
+
+impl Record<'_> {
+    /// Returns whether this is the [copy](COPY_ATTRIBUTE) of a tombstone.
+    pub fn is_tombstone_copy(&self) -> bool {
+        self.value.is_none() && self.attribute(COPY_ATTRIBUTE).is_some()
+    }
+}
+
+/// The age from which readers ignore the values of a topic with several partitions. These expire at slightly different times, so
+/// an older value could outlast the message that has deleted its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgeLimit {
+    age_ms: Option<u64>,
+    /// The last restored ID of each partition. The age of those messages counts from their restore.
+    restored: Vec<u64>,
+}
+
+impl AgeLimit {
+    /// Returns the limit of a topic with these options.
+    pub fn new(options: &TopicOptions) -> Self {
+        let age = options.expiry_age().filter(|_| options.partitions > 1);
+        let restored = options.restored_ranges().iter().map(|ids| ids.last_id).collect();
+        Self { age_ms: age.and_then(|age| u64::try_from(age.as_millis()).ok()), restored }
+    }
+
+    /// Returns when the message `id`, which was pushed at `push_ms`, reaches the limit, or `u64::MAX`. Both are Unix milliseconds.
+    pub fn end_ms(&self, partition: u32, id: u64, push_ms: u64) -> u64 {
+        let age_ms = self.age_ms.filter(|_| self.restored.get(partition as usize) < Some(&id));
+        push_ms.saturating_add(age_ms.unwrap_or(u64::MAX))
+    }
+}
 
 /// Detects that one reader may have missed tombstones, by the rule of `ReadResponse.tombstones_removed_below`.
 #[derive(Debug, Default)]
@@ -58,6 +97,14 @@ pub fn gaps(
 mod tests {
     use super::*;
     use crate::v1::ReceivedMessage;
+
+    #[test]
+    fn age_limit_applies_only_to_several_partitions() {
+        let retention_age = Some(prost_types::Duration { seconds: 2, nanos: 0 });
+        let limit =
+            |partitions| AgeLimit::new(&TopicOptions { partitions, retention_age, ..Default::default() });
+        assert_eq!([1, 2].map(|partitions| limit(partitions).end_ms(0, 1, 500)), [u64::MAX, 2_500]);
+    }
 
     #[test]
     fn gaps_are_reported_only_to_a_reader_that_can_have_deleted_values() {

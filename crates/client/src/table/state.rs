@@ -10,7 +10,7 @@ use indexmap::IndexSet;
 use tokio::sync::broadcast;
 use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::convert::timestamp::to_ms;
-use trunkline_api::tombstones::COPY_ATTRIBUTE;
+use trunkline_api::tombstones::AgeLimit;
 use trunkline_api::v1::{PartitionInfo, ReadResponse, ReceivedMessage, TopicOptions};
 use trunkline_types::Partition;
 
@@ -29,6 +29,11 @@ struct Version {
 }
 
 impl Version {
+    /// Returns when the value reaches `limit` or the end of its TTL.
+    fn end_ms(&self, limit: &AgeLimit) -> u64 {
+        self.expire_ms.min(limit.end_ms(self.partition.get(), self.id, self.push_ms))
+    }
+
     fn value_at(&self, now_ms: u64) -> Option<Bytes> {
         self.content.value().filter(|_| now_ms < self.expire_ms)
     }
@@ -112,23 +117,6 @@ impl Progress {
 
     fn is_loaded(&self) -> bool {
         self.next >= self.goal.max(1)
-    }
-}
-
-/// The retention age of a topic with several partitions. They expire at slightly different times, so an older value could outlast
-/// the message that has deleted its key.
-#[derive(Clone, Default, PartialEq)]
-struct AgeLimit {
-    age_ms: Option<u64>,
-    /// The last restored ID of each partition. The age of those messages counts from their restore.
-    restored: Vec<u64>,
-}
-
-impl AgeLimit {
-    /// Returns when a value reaches this age or the end of its TTL.
-    fn end_ms(&self, version: &Version) -> u64 {
-        let age_ms = self.age_ms.filter(|_| self.restored.get(version.partition.index()) < Some(&version.id));
-        version.expire_ms.min(version.push_ms.saturating_add(age_ms.unwrap_or(u64::MAX)))
     }
 }
 
@@ -222,9 +210,7 @@ impl State {
 
     /// Applies the topic's current retention age.
     pub(super) fn set_options(&mut self, options: &TopicOptions) {
-        let age = options.expiry_age().filter(|_| options.partitions > 1);
-        let restored = options.restored_ranges().iter().map(|ids| ids.last_id).collect();
-        let limit = AgeLimit { age_ms: age.and_then(|age| u64::try_from(age.as_millis()).ok()), restored };
+        let limit = AgeLimit::new(options);
         if limit != self.age_limit {
             (self.age_limit, self.sweep_ms) = (limit, 0);
         }
@@ -309,24 +295,22 @@ impl State {
         };
         if let Some(message) = &received.message {
             if let Some(key) = message.key_bytes() {
-                let is_copy = message.null_payload && message.attributes.contains_key(COPY_ATTRIBUTE);
                 let value = (!message.null_payload).then_some(&message.payload[..]);
-                self.put(key, version(0, key, value, is_copy), now_ms);
+                self.put(key, version(0, key, value, message.is_tombstone_copy()), now_ms);
             }
             return Ok(());
         }
         let records = RecordBatch::parse(received.records.clone())?.open()?;
         for (offset, record) in records.iter().enumerate() {
             if let Some(key) = record.key {
-                let is_copy = record.value.is_none() && record.attribute(COPY_ATTRIBUTE).is_some();
-                self.put(key, version(offset, key, record.value, is_copy), now_ms);
+                self.put(key, version(offset, key, record.value, record.is_tombstone_copy()), now_ms);
             }
         }
         Ok(())
     }
 
     fn put(&mut self, key: &[u8], mut new: Version, now_ms: u64) {
-        match self.age_limit.end_ms(&new) {
+        match new.end_ms(&self.age_limit) {
             end_ms if now_ms < end_ms => self.sweep_ms = self.sweep_ms.min(end_ms),
             _ => new.content = Content::new(key, None),
         }
@@ -405,7 +389,7 @@ impl State {
             return;
         }
         let limit = self.age_limit.clone();
-        let has_ended = |version: &Version| version.content.has_value && limit.end_ms(version) <= now_ms;
+        let has_ended = |version: &Version| version.content.has_value && version.end_ms(&limit) <= now_ms;
         for key in self.keys_with(has_ended) {
             self.edit(&key, |versions| {
                 for version in versions.iter_mut().filter(|version| has_ended(version)) {
@@ -425,7 +409,7 @@ impl State {
                     && !hidden.contains(version.content.key()))
         });
         let values = self.versions().filter(|version| version.content.has_value);
-        let next_expiry_ms = values.map(|version| limit.end_ms(version)).min();
+        let next_expiry_ms = values.map(|version| version.end_ms(&limit)).min();
         self.sweep_ms = next_expiry_ms.unwrap_or(u64::MAX);
     }
 }

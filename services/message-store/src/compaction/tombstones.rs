@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use roaring::RoaringTreemap;
 use tokio::time::{Instant, sleep_until, timeout};
-use trunkline_api::tombstones::COPY_ATTRIBUTE;
 use trunkline_cluster::keys::{KEYS_PER_CALL_MAX, ValueSearch};
 use trunkline_rpc::process::next_multiple;
 use trunkline_types::MessageId;
@@ -45,8 +44,7 @@ pub(super) async fn check_expiry(
         for batch in &page.batches {
             for &(offset, kept) in &batch.messages {
                 let record = batch.opened.records().get(offset);
-                let is_copy = record.value.is_none() && record.attribute(COPY_ATTRIBUTE).is_some();
-                if let Some(key) = record.key.filter(|_| !is_copy && kept.id < end) {
+                if let Some(key) = record.key.filter(|_| !record.is_tombstone_copy() && kept.id < end) {
                     messages.push((kept.id, batch.opened.properties(offset).push_time_ms));
                     keys.push(Bytes::copy_from_slice(key));
                 }
@@ -90,7 +88,7 @@ pub(super) async fn find_removable(
         for batch in &page.batches {
             for (offset, kept) in batch.messages.iter().filter(|(_, kept)| old.contains(kept.id.0)) {
                 let record = batch.opened.records().get(*offset);
-                if record.value.is_none() && record.attribute(COPY_ATTRIBUTE).is_some() {
+                if record.is_tombstone_copy() {
                     removable.insert(kept.id.0);
                 } else {
                     ids.push(kept.id.0);

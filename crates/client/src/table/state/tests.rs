@@ -147,7 +147,7 @@ fn old_tombstone_still_hides_a_value_in_another_partition_unless_it_is_a_copy() 
         .as_mut()
         .unwrap()
         .attributes
-        .insert(COPY_ATTRIBUTE.to_owned(), "0".to_owned());
+        .insert(trunkline_api::tombstones::COPY_ATTRIBUTE.to_owned(), "0".to_owned());
     for (partition, response) in [(1, tombstones), (0, page(&[(1, "a", "1"), (2, "b", "1")], 0, 0))] {
         apply(&mut state, partition, &response);
         state.sweep(0);

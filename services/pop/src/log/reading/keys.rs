@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::join;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp::to_ms;
+use trunkline_api::tombstones::AgeLimit;
 use trunkline_api::{partitions, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::Payload as _;
@@ -36,18 +37,6 @@ pub(crate) async fn reject_compacted(
         Ok(_) => Ok(()),
         Err(_) => Err(PopError::Stale("topics")),
     }
-}
-
-/// Returns whether a value in one of several partitions is older than the retention age. Partitions expire at slightly different
-/// times, so the message that has deleted its key may be gone already. The age of a restored message counts from its restore.
-fn is_too_old(value: &v1::ReceivedMessage, options: &v1::TopicOptions, now_ms: u64) -> bool {
-    let age_ms = now_ms.saturating_sub(value.push_time.as_ref().and_then(to_ms).unwrap_or(now_ms));
-    options.partitions > 1
-        && options.expiry_age().is_some_and(|age| u128::from(age_ms) >= age.as_millis())
-        && options
-            .restored_ranges()
-            .get(value.partition as usize)
-            .is_none_or(|ids| value.message_id > ids.last_id)
 }
 
 impl ReadHandler {
@@ -122,10 +111,12 @@ impl ReadHandler {
         let live = lookup
             .into_newest()
             .filter(|newest| newest.expire_time_ms().is_none_or(|end_ms| now_ms < end_ms));
-        let is_value =
-            |received: &v1::ReceivedMessage| received.message.as_ref().is_some_and(|one| !one.null_payload);
-        let options = found.options.unwrap_or_default();
-        Ok(live.map(|live| live.received()).filter(|one| is_value(one) && !is_too_old(one, &options, now_ms)))
+        let limit = AgeLimit::new(&found.options.unwrap_or_default());
+        Ok(live.map(|live| live.received()).filter(|one| {
+            let push_ms = one.push_time.as_ref().and_then(to_ms).unwrap_or(now_ms);
+            one.message.as_ref().is_some_and(|message| !message.null_payload)
+                && now_ms < limit.end_ms(one.partition, one.message_id, push_ms)
+        }))
     }
 
     /// Returns the partition `number` of `topic`, or all `count`. The search must reflect the IDs below `next_id`.

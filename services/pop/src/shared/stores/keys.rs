@@ -7,9 +7,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::Code;
-use trunkline_api::tombstones::COPY_ATTRIBUTE;
 use trunkline_cluster::peers::Candidate;
-use trunkline_delivery::dispatcher::{Payload as _, pack};
+use trunkline_delivery::dispatcher::pack;
 use trunkline_types::{MessageId, NodeId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_KEY;
 use trunkline_wire::internal::{FindKeyRequest, FoundKey, KeyPartition};
@@ -49,7 +48,7 @@ impl KeyLookup {
     }
 
     fn add(&mut self, found: Option<(Partition, CachedMessage)>) {
-        let found = found.filter(|(_, one)| !one.is_tombstone() || one.attribute(COPY_ATTRIBUTE).is_none());
+        let found = found.filter(|(_, one)| !one.is_tombstone_copy());
         let both = self.newest.take().into_iter().chain(found);
         self.newest = both.max_by_key(|(partition, message)| (message.properties().push_time_ms, *partition));
     }

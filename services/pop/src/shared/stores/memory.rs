@@ -162,6 +162,10 @@ impl CachedMessage {
         record.is_some_and(|record| record.key.is_some() && record.value.is_none()) && !self.is_large()
     }
 
+    pub(super) fn is_tombstone_copy(&self) -> bool {
+        self.is_tombstone() && self.batch.opened().records().get(self.offset).is_tombstone_copy()
+    }
+
     /// Returns whether the record stands for a message that was already lost when its topic was backed up.
     pub(super) fn is_lost(&self) -> bool {
         self.properties().restored.as_ref().is_some_and(|restored| restored.lost)
