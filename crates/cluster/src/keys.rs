@@ -141,7 +141,7 @@ impl<'a> ValueSearch<'a> {
         self.partitions.iter().copied().find(|wanted| TopicId(wanted.topic_id).partition() == partition)
     }
 
-    /// Sends `request` to the replicas of one partition in turn.
+    /// Sends `request` to the replicas of one partition in turn. [`PeerSelector::call`] limits the repetitions of slow calls.
     async fn call(
         &self,
         wanted: KeyPartition,
@@ -151,14 +151,12 @@ impl<'a> ValueSearch<'a> {
         let (ctx, topic) = (self.peers.ctx(), TopicId(wanted.topic_id));
         let request = FindKeyRequest { envelope: Some(ctx.envelope()), partitions: vec![wanted], ..request };
         let stores = self.peers.stores(topic.bucket());
-        for store in stores.chunks(1) {
-            // The check of a trim reads messages, which can take long.
-            let until = if request.trim_below > 0 {
-                deadline
-            } else {
-                deadline.min(Instant::now() + ctx.process.failure_timeout())
-            };
-            if let Ok(mut response) = self.peers.call(store, store_service::FIND_KEY, &request, until).await
+        // The check of a trim reads messages, which can take long. A replica that is called alone has the whole deadline.
+        let per_call = if request.trim_below > 0 { 1 } else { usize::MAX };
+        for stores in stores.chunks(per_call) {
+            if Instant::now() < deadline
+                && let Ok(mut response) =
+                    self.peers.call(stores, store_service::FIND_KEY, &request, deadline).await
                 && let Some(found) = response.results.pop()
             {
                 return Ok(found);
