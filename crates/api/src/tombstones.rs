@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::batch::Record;
-use crate::v1::{ExpiredRange, Message, ReadResponse, TopicOptions};
+use crate::convert::timestamp::from_ms;
+use crate::v1::{Delivery, ExpiredRange, Message, ReadResponse, ReceivedMessage, TopicOptions};
 
 /// Marks the copy of a tombstone in another partition. The value is the partition of the original.
 ///
@@ -80,6 +81,20 @@ impl TombstoneWatch {
     }
 }
 
+/// Turns an expired range of a compacted topic into a message, for the readers that can receive nothing else. Its ack
+/// acknowledges the range. It has no key, so a publisher cannot forge it.
+pub fn missed_notice(range: ExpiredRange, now_ms: u64) -> Delivery {
+    let attributes = [("trunkline-missed-tombstones".to_owned(), "true".to_owned())].into();
+    let received = ReceivedMessage {
+        partition: range.partition,
+        message_id: range.from,
+        push_time: Some(from_ms(now_ms)),
+        message: Some(Message { null_payload: true, attributes, ..Message::default() }),
+        ..ReceivedMessage::default()
+    };
+    Delivery { message: Some(received), token: range.token, attempt: 1, ..Delivery::default() }
+}
+
 /// Returns the gaps before each of the ascending `ids` that start from `from` on, and below `below`.
 pub fn gaps(
     partition: u32,
@@ -96,7 +111,6 @@ pub fn gaps(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::ReceivedMessage;
 
     #[test]
     fn age_limit_applies_only_to_several_partitions() {

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
+use trunkline_api::tombstones::missed_notice;
 use trunkline_api::v1::{self, pop_service};
 use trunkline_api::{Code, Message as _, Status, check, pubsub, trace};
 use trunkline_rpc::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
@@ -177,16 +178,25 @@ impl Puller {
         ))
     }
 
-    /// Converts the content of a native response. If a large payload cannot be fetched, all deliveries are released.
-    async fn receive(
+    /// Acknowledges `expired`, which this API cannot report. In a compacted topic, the last range becomes a notice instead.
+    /// After a failure, the ranges are reported again at their ack deadline.
+    async fn skip_expired(
         &self,
         context: &CallContext,
         binding: &Binding,
-        mut deliveries: Vec<v1::Delivery>,
-        expired: Vec<v1::ExpiredRange>,
-    ) -> Result<Received, Status> {
+        mut expired: Vec<v1::ExpiredRange>,
+    ) -> Option<v1::Delivery> {
         let (native, topic, consumer) = (&self.subscriptions.native, &binding.topic, &binding.consumer);
-        // A failure of either call below only causes a redelivery.
+        let partition = Some(expired.last()?.partition);
+        // A pop server has no `GetTopic`, but only a compacted topic accepts `GetKey`.
+        let get = v1::GetKeyRequest { topic: topic.clone(), partition, ..Default::default() };
+        let kept =
+            match native.call(&within(&admitted(context), DEADLINE_DEFAULT), pop_service::GET_KEY, get).await
+            {
+                Ok(_) => expired.pop(),
+                Err(error) if error.code() == Code::FailedPrecondition => None,
+                Err(_) => return None,
+            };
         if !expired.is_empty() {
             let messages = expired.iter().map(|range| range.to - range.from).sum();
             tracing::warn!(
@@ -205,6 +215,33 @@ impl Puller {
             };
             let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::ACK, ack).await;
         }
+        Some(missed_notice(kept?, native.process.wall_clock_ms()))
+    }
+
+    /// Returns `deliveries` to the subscription. A failure only delays their redelivery.
+    async fn release(&self, context: &CallContext, binding: &Binding, deliveries: Vec<v1::Delivery>) {
+        let (native, topic, consumer) = (&self.subscriptions.native, &binding.topic, &binding.consumer);
+        let tokens = deliveries.into_iter().map(|delivery| delivery.token).collect();
+        let release = v1::ReleaseRequest { topic: topic.clone(), consumer: consumer.clone(), tokens };
+        let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::RELEASE, release).await;
+    }
+
+    /// Converts the content of a native response. If a large payload cannot be fetched, all deliveries are released.
+    async fn receive(
+        &self,
+        context: &CallContext,
+        binding: &Binding,
+        mut deliveries: Vec<v1::Delivery>,
+        expired: Vec<v1::ExpiredRange>,
+    ) -> Result<Received, Status> {
+        let (topic, consumer) = (&binding.topic, &binding.consumer);
+        if let Some(notice) = self.skip_expired(context, binding, expired).await {
+            // The notice takes the place of a message, because the client limits their number.
+            if let Some(last) = deliveries.pop() {
+                self.release(context, binding, vec![last]).await;
+            }
+            deliveries.insert(0, notice);
+        }
         match self.fetch_all(context, topic, &mut deliveries).await {
             Ok(reservation) => Ok((
                 deliveries.into_iter().map(|delivery| self.to_received(binding, delivery)).collect(),
@@ -217,9 +254,7 @@ impl Puller {
                     error = error.message(),
                     "cannot fetch a large payload for a Pub/Sub client"
                 );
-                let tokens = deliveries.into_iter().map(|delivery| delivery.token).collect();
-                let release = v1::ReleaseRequest { topic: topic.clone(), consumer: consumer.clone(), tokens };
-                let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::RELEASE, release).await;
+                self.release(context, binding, deliveries).await;
                 Err(status::unavailable(
                     reason::UNREACHABLE,
                     format!("cannot read a large payload: {}", error.message()),

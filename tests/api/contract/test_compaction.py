@@ -5,6 +5,7 @@ import uuid
 
 import pytest
 from client import ids, outcome, seconds, wait_until
+from google_pubsub.pubsub import Rest
 from kafka_api.wire import EARLIEST, batch, connect
 from operability.test_console import Console
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
@@ -59,6 +60,26 @@ def test_retry_of_a_tombstone_erases_only_older_values(nyc):
     for message in ({"key": "k", "partition": 0}, tombstone, {"key": "k", "partition": 2}, tombstone | {"all_partitions": True}):
         nyc.Push(messages=[message])
     assert [nyc.GetKey(key=b"k", partition=number, consistent=True).HasField("message") for number in range(3)] == [False, False, True]
+
+
+def test_google_and_webhook_readers_get_a_notice_of_missed_tombstones(shared, nyc, topic, receiver):
+    nyc.CreateTopic(options=COMPACT)
+    google, subscription = Rest(shared.endpoints["nyc"]), f"subscriptions/s-{topic}"
+    google.ok("PUT", subscription, {"topic": f"projects/trunkline/topics/{topic}"})
+    nyc.subscribe()
+    nyc.push({"key": "gone", "null_payload": True}, {"key": "lamp"})
+    nyc.TrimPartition(below=2)
+
+    def pull():
+        [received] = google.ok("POST", f"{subscription}:pull", {"maxMessages": 1})["receivedMessages"]
+        google.ok("POST", f"{subscription}:acknowledge", {"ackIds": [received["ackId"]]})
+        return received["message"]
+
+    assert pull()["attributes"] == {"trunkline-missed-tombstones": "true", "trunkline-null-payload": "true"}
+    assert pull()["orderingKey"] == "lamp"
+    nyc.UpdateSubscription(options={"webhook": {"url": receiver.url}}, update_mask={"paths": ["webhook"]})
+    assert {receiver.next().headers["Trunkline-Attributes"] for _ in range(2)} == {"trunkline-missed-tombstones=true", None}
+    wait_until(lambda: nyc.position() == 2)
 
 
 def test_kafka_reads_the_remaining_records_at_their_offsets(shared, compacted):

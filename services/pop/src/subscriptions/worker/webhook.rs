@@ -14,6 +14,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::convert::duration::to_std;
+use trunkline_api::tombstones::missed_notice;
 use trunkline_api::v1::{self, StallReason};
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack};
 use trunkline_delivery::token::Token;
@@ -28,6 +29,7 @@ use super::commands::WorkerHandle;
 use super::context::{Dispatched, WorkerContext};
 use super::reply::Reply;
 use crate::error::PopError;
+use crate::log::reading::keys::reject_compacted;
 use crate::shared::calls::access::owners::holder_names;
 use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
@@ -306,9 +308,16 @@ impl Sender {
         self.worker.pop(call, true).await
     }
 
-    /// Acknowledges the expired ranges of `response`, which an endpoint cannot receive, and returns its delivery.
-    async fn accept(&self, mut response: v1::PopResponse) -> Option<Job> {
-        for range in response.expired {
+    /// Acknowledges `ranges`, which an endpoint cannot receive. In a compacted topic, the last one becomes a notice instead.
+    async fn skip_expired(&self, mut ranges: Vec<v1::ExpiredRange>) -> Option<v1::Delivery> {
+        let deadline = Instant::now() + RETRY_DELAY;
+        let kept = match reject_compacted(&self.context.topics, &self.topic, &self.owner, deadline).await {
+            Ok(()) => None,
+            Err(PopError::Compacted(_)) => ranges.pop(),
+            // The ranges are reported again at their ack deadline.
+            Err(_) => return None,
+        };
+        for range in ranges {
             let messages = range.to - range.from;
             tracing::warn!(
                 topic = %self.topic, consumer = %self.key.consumer, partition = range.partition,
@@ -318,7 +327,19 @@ impl Sender {
             self.context.webhooks.metrics.expired_messages.inc_by(messages);
             self.settle(AckOp::AckUnconfirmed(vec![decode(&range.token)])).await;
         }
-        let delivery = response.deliveries.pop()?;
+        Some(missed_notice(kept?, self.context.ctx.process.wall_clock_ms()))
+    }
+
+    /// Returns the delivery of `response`, or the notice that precedes it.
+    async fn accept(&self, mut response: v1::PopResponse) -> Option<Job> {
+        let mut delivery = response.deliveries.pop();
+        if !response.expired.is_empty()
+            && let Some(notice) = Box::pin(self.skip_expired(response.expired)).await
+            && let Some(later) = delivery.replace(notice)
+        {
+            self.settle(AckOp::Release(vec![decode(&later.token)])).await;
+        }
+        let delivery = delivery?;
         let mut received = delivery.message?;
         if let Some(message) = &mut received.message {
             // These share the buffer of a whole batch, which a slow endpoint must not keep in memory.
@@ -353,6 +374,8 @@ impl Sender {
             && lock(&self.progress).excuse_timeout(received.partitioned_id(), attempt.number);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
+            // A notice has no retry delay, so it waits for its ack deadline.
+            Err(_) if matches!(token, Token::ExpiredRange(_)) => return,
             Err(Failure::Unreadable) => {
                 sleep(RETRY_DELAY).await;
                 AckOp::Release(vec![token])
