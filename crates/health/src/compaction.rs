@@ -4,7 +4,7 @@ use trunkline_api::v1::TopicOptions;
 
 /// The consequence of turning compaction on.
 pub const COMPACTION_WARNING: &str = "Compaction permanently deletes all but the newest message of each key, even if they \
-    have not been read. Pushes without a key then fail.";
+    have not been read. Pushes without a key then fail. A key whose tombstone has expired can return from another partition.";
 
 /// The consequence of adding partitions to a compacted topic.
 pub const MOVED_KEYS_WARNING: &str = "The topic is compacted. A key that moves leaves its old value in its earlier \

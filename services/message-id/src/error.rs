@@ -124,6 +124,11 @@ pub(crate) enum TopicError {
     )]
     KeysWouldMove(String),
     #[error(
+        "topic {0} may have lost tombstones while its compaction was off, so deleted keys could return from other \
+         partitions; trim all partitions first, or accept that with confirm_moved_keys or `trunkline topics update`"
+    )]
+    KeysCouldReturn(String),
+    #[error(
         "topic {0} has unacknowledged messages, which deleting it would drop; consume them, or first delete its \
          subscriptions and consumer groups, which `trunkline lag` lists"
     )]
@@ -152,6 +157,7 @@ impl From<TopicError> for Status {
             | TopicError::MessagesMissing { .. }
             | TopicError::CompactedMessagesMissing { .. }
             | TopicError::KeysWouldMove(_)
+            | TopicError::KeysCouldReturn(_)
             | TopicError::HasBacklog(_)
             | TopicError::TooManyCancelled => status::failed_precondition(reason::REFUSED, message),
             TopicError::Outdated(_) => Self::aborted(message),

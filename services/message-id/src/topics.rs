@@ -167,6 +167,11 @@ impl Topics {
             if merged.is_compacted() && !was_compacted {
                 member.confirm(deadline).await?;
                 member.read(|state| check_no_delayed_messages(state.topics(), topic))?;
+                if !request.confirm_moved_keys
+                    && member.read(|state| state.topics().may_have_uncovered_values(topic))
+                {
+                    return Err(TopicError::KeysCouldReturn(request.name));
+                }
             }
             if !member.read(|state| self.has_room(state.topics(), added)) {
                 return Err(TopicError::TooManyTopics);

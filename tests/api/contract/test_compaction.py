@@ -82,6 +82,19 @@ def test_google_and_webhook_readers_get_a_notice_of_missed_tombstones(shared, ny
     wait_until(lambda: nyc.position() == 2)
 
 
+def test_compaction_does_not_resume_after_a_trim_has_uncovered_a_value(nyc):
+    def switch(policy):
+        return outcome(lambda: nyc.UpdateTopic(options={"cleanup_policy": f"CLEANUP_POLICY_{policy}"}, update_mask={"paths": ["cleanup_policy"]}))
+
+    nyc.CreateTopic(options=COMPACT | {"partitions": 2})
+    nyc.push({"key": "gone", "partition": 0}, {"key": "gone", "null_payload": True, "partition": 1})
+    assert [switch(policy) for policy in ("DELETE", "COMPACT", "DELETE")] == ["OK"] * 3
+    nyc.TrimPartition(partition=1)
+    assert switch("COMPACT") == "FAILED_PRECONDITION"
+    nyc.TrimPartition(partition=0)
+    assert switch("COMPACT") == "OK"
+
+
 def test_kafka_reads_the_remaining_records_at_their_offsets(shared, compacted):
     with connect(shared) as broker:
         # The offset 1 has been removed.

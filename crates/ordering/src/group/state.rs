@@ -705,9 +705,13 @@ impl GroupState {
         if first.config_index != config_index || options.len() < existing.len() {
             return ApplyResult::Configured { id, options: first.options.to_vec(), accepted: false };
         }
-        let name = first.name.clone();
+        let (name, was_compacted) = (first.name.clone(), first.retention.compaction.is_some());
         if self.topics.add_partitions(index, id, &name, &starting_at_1(options), retention).is_err() {
             return ApplyResult::TooManyTopics;
+        }
+        if was_compacted && retention.compaction.is_none() && existing.len() > 1 {
+            // `TopicTable::may_have_uncovered_values` recognizes the topic by this log.
+            self.topics.create_compacted_log(index, id, events);
         }
         for (&topic, options) in existing.iter().zip(options) {
             let old = self.topics.get_mut(topic).expect("the partition was found above");

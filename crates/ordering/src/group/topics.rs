@@ -309,6 +309,17 @@ impl TopicTable {
         is_new
     }
 
+    /// Returns whether `topic`, whose compaction is off, was compacted before, and may have lost a message that hid a value in
+    /// another partition.
+    pub fn may_have_uncovered_values(&self, topic: TopicId) -> bool {
+        let start = |partition: &Topic| partition.first_readable_id().max(partition.trim_below);
+        let mut trimmed = self.partitions(topic).filter(|one| start(one) > MessageId::FIRST);
+        self.partitions(topic).any(|one| one.compaction.is_some())
+            && trimmed.any(|one| {
+                self.partitions(topic).any(|other| other.id != one.id && start(other) < other.next_id)
+            })
+    }
+
     /// Creates the compacted log of the partition `id`, which must exist, unless it has one.
     pub(super) fn create_compacted_log(&mut self, index: u64, id: TopicId, events: &mut Vec<OrderEvent>) {
         let partition = self.by_id.get_mut(&id).expect("the caller has found the partition");
