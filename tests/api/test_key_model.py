@@ -3,6 +3,7 @@
 The seed alone determines the calls. Compactions run all the time, and remove tombstones after a second.
 """
 
+import base64
 import contextlib
 import itertools
 import json
@@ -13,8 +14,9 @@ import zlib
 
 import pytest
 import trunkline
-from client import MIB, TIMEOUT, outcome, seconds, tokens, wait_until
+from client import MIB, TIMEOUT, outcome, seconds, stays, tokens, wait_until
 from clients.drivers import Rust
+from google_pubsub.pubsub import Rest
 from kafka_api.wire import EARLIEST, Record, connect
 from operability.test_console import Console
 from record_batch import partition_of
@@ -49,7 +51,7 @@ class Model:
 
 def live(values):
     """Leaves out the deleted keys and `LAST`."""
-    return {place: value for place, value in values.items() if value not in (None, LAST)}
+    return {place: value for place, value in values.items() if value is not None and not value.startswith(LAST)}
 
 
 def value_of(received):
@@ -84,11 +86,14 @@ class Walk:
         self.table = self.stack.enter_context(self.package.table(self.topic))
         self.subscriber = self.client.using(consumer=f"c{next(self.numbers)}")
         self.subscriber.subscribe(filter="attributes:value")
+        self.google, self.pulled = Rest(self.cluster.endpoints["nyc"]), {}
+        self.google.ok("PUT", f"subscriptions/{self.topic}", {"topic": f"projects/trunkline/topics/{self.topic}"})
+        self.rebuild_with_google()
 
     def run(self):
         writes = [self.put, self.put_with_kafka] * 2 + [self.delete, self.delete_with_kafka]
         for _ in range(ROUNDS):
-            features = [self.grow, self.compact, self.trim, self.expire, self.restore, self.fill_quota]
+            features = [self.grow, self.compact, self.trim, self.limit_size, self.expire, self.restore, self.fill_quota]
             for feature in self.random.sample(features, len(features)):
                 for step in [*self.random.choices(writes, k=8), feature]:
                     key = self.random.choice(KEYS)
@@ -130,7 +135,9 @@ class Walk:
         # The end of a TTL sends no tombstone to a subscription.
         self.compact(key)
         self.drain()
+        self.drain_with_google()
         self.delivered.pop((partition, key), None)
+        self.pulled.pop((partition, key), None)
 
     def grow(self, _):
         self.count += 1
@@ -138,14 +145,38 @@ class Walk:
 
     def trim(self, key):
         partition = partition_of(key, self.count)
-        before, code = self.model.current(), outcome(lambda: self.client.TrimPartition(partition=partition))
+        code = outcome(lambda: self.client.TrimPartition(partition=partition))
         if code != "OK":
             assert code == "FAILED_PRECONDITION" and any(other != partition for other, _ in self.model.stored())
             return
+        self.lose(partition)
+
+    def limit_size(self, key):
+        """Overfills a partition, in which `key` hides an older value, and then deletes that value."""
+        partition, fillers = partition_of(key, self.count), [f"{LAST}-filler-{number}" for number in range(4)]
+        for other in KEYS:
+            if (partition, other) in self.model.versions:
+                self.delete(other)
+        self.client.push({"key": key, "payload": b"hidden", "partition": (partition + 1) % self.count})
+        time.sleep(0.002)
+        [hiding] = self.client.Push(messages=[{"key": key, "null_payload": True, "partition": partition}]).results
+        for filler in fillers:
+            self.client.push({"key": filler, "payload": (LAST + os.urandom(MIB // 3).hex()).encode(), "partition": partition})
+        self.client.UpdateTopic(options={"retention_bytes": MIB}, update_mask={"paths": ["retention_bytes"]})
+        stays(lambda: self.get(key) is None, 3)
+        self.delete(key)
+        wait_until(lambda: self.client.GetTopic().partitions[partition].earliest > hiding.message_id)
+        self.client.UpdateTopic(update_mask={"paths": ["retention_bytes"]})
+        self.client.TrimPartition(partition=partition)
+        self.lose(partition)
+
+    def lose(self, partition):
+        before = self.model.current()
         self.model.erase(lambda other, _: other == partition)
-        assert self.model.current().items() <= before.items(), "a trim may lose keys, but must not bring a value back"
+        assert self.model.current().items() <= before.items(), "retention may lose keys, but must not bring a value back"
         # Retention sends no tombstones either.
         self.rebuild()
+        self.rebuild_with_google()
 
     def compact(self, _):
         """Waits until all old values are erased, and so are the keys that have no value in any partition."""
@@ -212,6 +243,25 @@ class Walk:
             self.subscriber.Ack(tokens=tokens(response.deliveries))
         return live(self.delivered)
 
+    def call_google(self, method, **body):
+        return self.google.ok("POST", f"subscriptions/{self.topic}:{method}", body)
+
+    def rebuild_with_google(self):
+        self.call_google("seek", time="2000-01-01T00:00:00Z")
+        self.pulled = {}
+
+    def drain_with_google(self):
+        while received := self.call_google("pull", maxMessages=1000, returnImmediately=True).get("receivedMessages"):
+            self.call_google("acknowledge", ackIds=[one["ackId"] for one in received])
+            for message in (one["message"] for one in received):
+                attributes, partition = message.get("attributes", {}), int(message["messageId"].rpartition(":")[0] or 0)
+                if "trunkline-missed-tombstones" in attributes:
+                    self.rebuild_with_google()
+                    break
+                is_null = "trunkline-null-payload" in attributes
+                self.pulled[partition, message["orderingKey"]] = None if is_null else base64.b64decode(message["data"]).decode()
+        return live(self.pulled)
+
     def check(self):
         current, stored = self.model.current(), self.model.stored()
         assert live({key: self.get(key) for key in KEYS}) == current
@@ -228,6 +278,7 @@ class Walk:
         agrees(lambda: live(replay(self.read())), stored)
         agrees(self.read_with_kafka, stored)
         agrees(self.drain, stored)
+        agrees(self.drain_with_google, stored)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
