@@ -83,6 +83,7 @@ def test_stalled_reader_holds_little_memory_and_cut_off_ends_the_stream(dev):
     client, web = dev.client(), Web(dev.endpoints["nyc"])
     client.push(*[b"x" * (MIB // 2)] * 48, batch=4)
     with web.events(lastEventId="0") as events:
+        wait_until(lambda: unread() > 0)
         stays(lambda: unread() < 6 * MIB, 1)
         assert take(events, 49)[-1] == ("message", "48")
         dev.cli("cut", "nyc")
