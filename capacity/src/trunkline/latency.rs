@@ -17,7 +17,7 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
     sheet.select_section(BETTER);
     let (latency, freshness) = (&inputs.objectives.latency, &inputs.objectives.freshness);
     // A write waits for the group commit in flight and then for its own. Stores write in parallel, and index
-    // writes are off the critical path (docs/internals/adr/0003).
+    // writes are off the critical path (docs/internals/ordering.md).
     let slower = Term::number(2.0) * (&stores.commit_interval - &measured.fsync);
     let slower = sheet.step("extra disk latency", Unit::Time, slower);
     sheet.note("the measured latencies include only the commits of a fast disk");

@@ -23,7 +23,7 @@
 //!
 //! The dispatcher reads and accepts only IDs below `Ledger::window_end`. Exactly `UNACKNOWLEDGED_MAX` messages
 //! below that ID are unacknowledged, so every acknowledgement moves it, wherever the oldest unacknowledged message
-//! is. This one rule bounds the dispatcher's memory and the state of the position group (see ADR 23).
+//! is. This one rule bounds the dispatcher's memory and the state of the position group.
 //!
 //! # Partitions
 //!

@@ -10,7 +10,7 @@
 //!
 //! If the dead letter topic has reached its producer limit, dead letters are pushed without a producer ID.
 //! They may then be duplicated, but they are not blocked
-//! (docs/internals/adr/0016-dead-letter-deduplication-key-is-committed.md).
+//! (docs/internals/delivery.md).
 //!
 //! `redrive` lists dead letters and returns them to their subscription. Both directions use `content` to build the copy
 //! of a message, and [`crate::shared::stores::append`] to append it.

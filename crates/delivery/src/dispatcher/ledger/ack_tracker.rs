@@ -222,7 +222,7 @@ impl AckTracker {
     }
 
     /// Returns whether the message was acknowledged by the client that received `delivery`. For acknowledgements
-    /// of earlier dispatchers this is unknown, and the result is `true` (see ADR 15).
+    /// of earlier dispatchers this is unknown, and the result is `true` (docs/internals/delivery.md).
     pub(crate) fn was_acknowledged_by(&self, delivery: Delivery) -> bool {
         if !self.acked_here.contains(delivery.id.0) {
             return true;

@@ -8,7 +8,7 @@
 //!
 //! The deduplication key of a redrive follows from the dead letter's ID, so the ordering group of the subscription's topic
 //! both rejects a second copy and knows which dead letters have been redriven
-//! (docs/internals/adr/0018-a-redrive-is-a-copy-that-others-skip.md).
+//! (docs/internals/delivery.md).
 //!
 //! The position group records the IDs of the copies. If the subscription starts after an unacknowledged
 //! copy, it has *skipped* it. The dead letter can then be redriven again, with a key that follows from that copy's ID.
