@@ -29,6 +29,7 @@ mod keys;
 mod lines;
 mod location;
 mod manifest;
+mod pins;
 mod policy;
 mod producers;
 mod prune;

@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::format::{TopicEntry, TopicIndex};
 use crate::location::Location;
 use crate::manifest::{Manifest, Root};
+use crate::pins;
 use crate::restore::restore_id;
 use crate::transfer::CONCURRENT_TOPICS;
 
@@ -40,7 +41,7 @@ pub struct PruneReport {
 
 /// Removes old backups, and deletes the data objects that no remaining backup refers to.
 ///
-/// Keeps the source of each restore that was incomplete during the newest backup, because that backup lacks its topic.
+/// Keeps the source of each restore that was incomplete during the newest backup, or has begun later and not finished.
 /// A concurrent backup fails with [`Error::Conflict`] if this call removes a backup first.
 ///
 /// # Errors
@@ -88,11 +89,13 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
 }
 
 /// Returns, for each restore that the last of `backups` has found incomplete, the newest backup that can complete it.
+/// Also returns the pinned backups.
 async fn restore_sources(location: &Location, backups: &[u64]) -> Result<Vec<u64>, Error> {
     let contents =
         |number: u64| async move { Root::read(location, number).await?.read_contents(location).await };
     let Some(&newest) = backups.last() else { return Ok(Vec::new()) };
-    let (mut wanted, mut sources) = (BTreeSet::from_iter(contents(newest).await?.restoring), Vec::new());
+    let mut wanted = BTreeSet::from_iter(contents(newest).await?.restoring);
+    let mut sources = pins::sources(location, newest).await?;
     for &number in backups.iter().rev() {
         if wanted.is_empty() {
             break;

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::format::{MessageRange, Messages, PartitionEntry, TopicEntry, TopicIndex, id_of, progress_in};
 use crate::location::Location;
 use crate::manifest::Gap;
+use crate::pins;
 use crate::reader::{offsets, reference_to, subscriptions, topic_range};
 use crate::selection::Selection;
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
@@ -90,12 +91,14 @@ pub async fn restore(
     check_repetition(cluster, location, topics, &existing).await?;
     // Verification can take hours. Meanwhile, clients must neither find the topics absent nor create them.
     if !options.dry_run {
+        pins::add(location, &selection).await;
         reserve(cluster, location, &selection).await?;
     }
     let damaged = verify_topics(location, topics, progress).await?;
     if !damaged.is_empty() {
         if !options.dry_run {
             release(cluster, topics, &existing).await?;
+            pins::remove(location, &selection).await;
         }
         return Err(Error::Damaged(damaged));
     }
@@ -127,6 +130,7 @@ pub async fn restore(
     let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, &slots, entry, writer));
     report.topics = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     report.topics.sort_by(|a, b| a.name.cmp(&b.name));
+    pins::remove(location, &selection).await;
     Ok(report)
 }
 

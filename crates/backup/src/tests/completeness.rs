@@ -304,15 +304,19 @@ async fn repeated_import_compares_the_messages() {
 async fn prune_keeps_the_source_of_a_restore_until_its_topic_is_saved() {
     let (cluster, _, location) = backed_up().await;
     delete(&cluster, "orders");
+    back_up(&cluster, &location).await.unwrap();
     cluster.before_calls(
         |_, method| if method == "restore" { Err(Status::aborted("interrupted")) } else { Ok(()) },
     );
     restore(&cluster, &location, &only("orders"), QUIET).await.unwrap_err();
-    back_up(&cluster, &location).await.unwrap();
-    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [1, 2]);
+    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [1, 2], "no backup has seen the restore");
+    for _ in 0..2 {
+        back_up(&cluster, &location).await.unwrap();
+    }
+    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [1, 4]);
 
     cluster.before_calls(|_, _| Ok(()));
     restore(&cluster, &location, &only("orders"), QUIET).await.unwrap();
     back_up(&cluster, &location).await.unwrap();
-    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [3]);
+    assert_eq!(prune(&location, &KEEP_ONE).await.unwrap().retained, [6]);
 }
