@@ -45,8 +45,8 @@ pub(super) struct OffsetHandler {
 }
 
 impl OffsetHandler {
-    /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Only the first commit
-    /// of an epoch checks that with a linearizable read, which takes longer than the commit itself.
+    /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Linearizable
+    /// reads check that during the commit, because the cache misses a deletion while its voter is stalled.
     pub(super) async fn commit(
         &self,
         caller: &Caller,
@@ -55,10 +55,9 @@ impl OffsetHandler {
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
         let cached = topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
-        let unconfirmed = if request.commit_epoch == 0 { &request.offsets[..] } else { &[] };
         let (written, confirmed) = join(
             self.write(caller, name, request.clone(), cached.clone(), deadline),
-            topics::confirm(&self.topics, &cached, unconfirmed, deadline),
+            topics::confirm(&self.topics, &cached, &request.offsets, deadline),
         )
         .await;
         let mut response = written?;
