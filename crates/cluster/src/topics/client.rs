@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -11,7 +12,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{CleanupPolicy, SavedProducer, Topic, TopicOptions};
 use trunkline_api::{Code, Message, Status};
 use trunkline_ports::NodeContext;
-use trunkline_rpc::trace;
+use trunkline_rpc::{Backoff, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::releases::{DueKey, Releases};
@@ -34,6 +35,9 @@ use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
+
+/// The delay before an update or a deletion is repeated after a concurrent change.
+const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
 /// Returns the first option that is set in `requested`, and has another value in `stored`.
 fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&'static str> {
@@ -654,9 +658,13 @@ impl TopicClient {
             confirm_moved_keys,
             index_seen: Some(self.index_seen(self.group(name))),
         };
+        let mut backoff = CONFLICT_BACKOFF;
         loop {
             match self.try_update(name, request.clone(), deadline).await {
-                Err(error) => request.index_seen = Some(self.index_for_retry(name, error, deadline).await?),
+                Err(error) => {
+                    request.index_seen =
+                        Some(self.index_for_retry(name, error, &mut backoff, deadline).await?)
+                }
                 updated => return updated,
             }
         }
@@ -673,11 +681,13 @@ impl TopicClient {
         &self,
         name: &TopicName,
         error: Status,
+        backoff: &mut Backoff,
         deadline: Instant,
     ) -> Result<u64, Status> {
         if error.code() != Code::Aborted {
             return Err(error);
         }
+        let _ = timeout_at(deadline, backoff.wait(&self.ctx().process)).await;
         let found = self.find_confirmed(name, deadline).await;
         Ok(found.map_err(|error| status::maybe_stored(&error))?.index)
     }
@@ -720,10 +730,14 @@ impl TopicClient {
         let index_seen = Some(self.index_seen(group));
         let mut request =
             OrderDeleteTopicRequest { envelope, name: name.as_str().to_owned(), if_drained, index_seen };
+        let mut backoff = CONFLICT_BACKOFF;
         let response = loop {
             match self.peers.call_voters(group, DELETE_TOPIC, &request, deadline).await {
                 Ok(response) => break response,
-                Err(error) => request.index_seen = Some(self.index_for_retry(name, error, deadline).await?),
+                Err(error) => {
+                    request.index_seen =
+                        Some(self.index_for_retry(name, error, &mut backoff, deadline).await?)
+                }
             }
         };
         self.last_written.record(response.group, response.index);
