@@ -25,6 +25,8 @@ pub(super) struct DeadLetters<M> {
     bytes: u64,
     messages_max: usize,
     bytes_max: u64,
+    /// When the last failed push is retried, or 0 after a success. The messages that find no room wait as long.
+    retry_at_ms: u64,
 }
 
 impl<M: Payload> DeadLetters<M> {
@@ -35,6 +37,7 @@ impl<M: Payload> DeadLetters<M> {
             bytes: 0,
             messages_max: DEAD_LETTERS_AT_ONCE,
             bytes_max: DEAD_LETTER_BYTES_MAX,
+            retry_at_ms: 0,
         }
     }
 
@@ -66,7 +69,7 @@ impl<M: Payload> DeadLetters<M> {
     pub(super) fn add(&mut self, id: MessageId, mut message: M, now_ms: u64, ledger: &mut Ledger) {
         let key = ledger.policy().key_of(&message);
         if !self.has_room() {
-            return ledger.outstanding_mut().postpone(id, key, now_ms + POSTPONE_MS);
+            return ledger.outstanding_mut().postpone(id, key, self.retry_at_ms.max(now_ms + POSTPONE_MS));
         }
         message.detach();
         let error = ledger.error(id).cloned();
@@ -93,6 +96,7 @@ impl<M: Payload> DeadLetters<M> {
     pub(super) fn on_pushed(&mut self, id: MessageId, now_ms: u64, ledger: &mut Ledger) {
         self.remove(id);
         self.messages_max = DEAD_LETTERS_AT_ONCE;
+        self.retry_at_ms = 0;
         ledger.finish_dead_lettering(id, now_ms);
     }
 
@@ -100,6 +104,7 @@ impl<M: Payload> DeadLetters<M> {
     pub(super) fn on_push_failed(&mut self, id: MessageId, retry_at_ms: u64, ledger: &mut Ledger) {
         self.remove(id);
         self.messages_max = AT_ONCE_AFTER_FAILURE;
+        self.retry_at_ms = retry_at_ms;
         ledger.outstanding_mut().dead_lettering_failed(id, retry_at_ms);
     }
 

@@ -170,6 +170,20 @@ fn few_dead_letters_are_retried_until_one_succeeds() {
 }
 
 #[test]
+fn postponed_dead_letters_wait_for_the_next_retry() {
+    let mut harness = exhausted(100);
+    harness.start_pop(named("a"), &[], 9, 9_000);
+    let mut rounds = 0;
+    for _ in 0..60 {
+        let failed = Vec::from_iter(harness.dead_letter_ids().into_iter().map(MessageId));
+        rounds += u32::from(!failed.is_empty());
+        harness.step(Event::DeadLettersPushed { moved: Vec::new(), failed, retry_ms: 40_000 });
+        harness.advance(POSTPONE_MS);
+    }
+    assert_eq!(rounds, 3, "the first push, its retry, and the messages that this retry has postponed");
+}
+
+#[test]
 fn dead_letter_waits_for_commit() {
     let mut harness = harness(&[(1, 2)], 1);
     let delivered = tokens(&harness.pop(named("a"), &[], 1));

@@ -36,6 +36,8 @@ use crate::subscriptions::dead_letters::{
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings that the dead letters of one subscription are blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum time between two retries of blocked dead letters.
+const BLOCKED_RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// The dead letters of one subscription.
 pub(super) struct DeadLetters {
@@ -46,6 +48,8 @@ pub(super) struct DeadLetters {
     /// See [`StoredSubscription::dead_letter_owner`].
     authority: String,
     warned_at: Option<Instant>,
+    /// While the pushes are blocked: since when, and the time at which all of them are retried.
+    blocked: Option<(Instant, Instant)>,
     /// The error of the last failed push.
     last_error: String,
     /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until its message is
@@ -66,6 +70,7 @@ impl DeadLetters {
             owner: of.context.dead_letters.owner(acquired),
             authority: acquired.dead_letter_owner.clone(),
             warned_at: None,
+            blocked: None,
             last_error: String::new(),
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
@@ -81,6 +86,7 @@ impl DeadLetters {
         self.to = dead_letter_topic(current);
         self.owner = of.context.dead_letters.owner(current);
         self.authority.clone_from(&current.dead_letter_owner);
+        self.blocked = None;
     }
 
     /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates
@@ -174,6 +180,7 @@ impl DeadLetters {
         counter.inc_by(moved.len() as u64);
         if !moved.is_empty() {
             self.retry.reset();
+            self.blocked = None;
             context.metrics.record_dead_letters("moved", moved.len());
         }
         let mut retry_ms = 0;
@@ -193,7 +200,21 @@ impl DeadLetters {
             }
             context.metrics.record_dead_letters("failed", failed.len());
             retry_ms = self.retry.next_ms(&context.ctx.process);
+            if is_blocked || error.code() == Code::NotFound {
+                retry_ms = retry_ms.max(self.blocked_delay_ms());
+            }
         }
         Some(Event::DeadLettersPushed { moved, failed: Vec::from_iter(failed), retry_ms })
+    }
+
+    /// Returns the delay of a blocked dead letter. It grows with the age of the blockage, because each retry costs a commit,
+    /// and only an administrator can remove the cause.
+    fn blocked_delay_ms(&mut self) -> u64 {
+        let now = Instant::now();
+        let (since, retry_at) = self.blocked.get_or_insert((now, now));
+        if *retry_at <= now {
+            *retry_at = now + ((now - *since) / 10).min(BLOCKED_RETRY_MAX);
+        }
+        u64::try_from((*retry_at - now).as_millis()).unwrap_or(0)
     }
 }
