@@ -263,7 +263,7 @@ async fn backup_calls_use_the_partition_that_they_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_batch_has_one_due_time_and_is_compressed() {
+async fn restored_batch_has_one_due_time_and_push_time_and_is_compressed() {
     check_restored_batches(v1::Compression::Lz4, v1::Compression::Lz4).await;
     check_restored_batches(v1::Compression::Unspecified, v1::Compression::Gzip).await;
 }
@@ -272,10 +272,11 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
     let cluster = TestCluster::new().await;
     let (restore, compression) = (Some(v1::TopicRestore::default()), option.into());
     cluster.topics.set_options(v1::TopicOptions { restore, compression, ..Default::default() });
-    let saved = |(message_id, due_ms): (u64, u64)| {
+    let saved = |(message_id, due_ms, push_ms): (u64, u64, u64)| {
         let message = Some(v1::Message { payload: vec![0; 1_000].into(), ..Default::default() });
-        let due_time = Some(timestamp::from_ms(due_ms));
-        let received = Some(v1::ReceivedMessage { message_id, message, due_time, ..Default::default() });
+        let [due_time, push_time] = [due_ms, push_ms].map(|ms| Some(timestamp::from_ms(ms)));
+        let received =
+            Some(v1::ReceivedMessage { message_id, message, due_time, push_time, ..Default::default() });
         v1::SavedMessage { received, commit_time: due_time, lost: false, waiting: true }
     };
     let topic = Some(v1::TopicReference {
@@ -285,7 +286,7 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
     });
     let request = v1::RestoreMessagesRequest {
         topic,
-        messages: [(1, 50), (2, 50), (3, 60)].map(saved).into(),
+        messages: [(1, 50, 7), (2, 50, 7), (3, 60, 7), (4, 60, 8)].map(saved).into(),
         gap_position: None,
     };
     cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await.unwrap();
@@ -293,6 +294,6 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
     let summary = |batch: StoredBatch| (batch.count, batch.verify().unwrap().compression());
     assert_eq!(
         Vec::from_iter(appends.into_iter().filter_map(|append| append.batch).map(summary)),
-        [(2, expected), (1, expected)]
+        [(2, expected), (1, expected), (1, expected)]
     );
 }

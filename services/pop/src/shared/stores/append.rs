@@ -195,6 +195,10 @@ impl Push<'_> {
         let size = |copy: &StoredMessage| check::size(&copy.content) + copy.properties.encoded_len();
         // A store reads a whole batch to release one of its delayed messages.
         let due_ms = |copy: &StoredMessage| self.topic.is_delay_log().then_some(copy.properties.due_ms);
+        // Kafka's clients show the batch's push time for each message without a timestamp, and a restore must not change it.
+        let shown_ms = |StoredMessage { content, properties, .. }: &StoredMessage| {
+            (properties.restored.is_some() && content.timestamp.is_none()).then_some(properties.push_time_ms)
+        };
         let (upload, large) = uploaded.unzip();
         let mut copies = ids.iter().map(|&id| (id, self.copy_of(id, large.clone()))).peekable();
         let (mut batches, mut tags) = (Vec::new(), BTreeMap::new());
@@ -203,7 +207,9 @@ impl Push<'_> {
             tags.insert(first_id.0, first_id);
             while messages.len() < messages_max
                 && let Some((id, next)) = copies.next_if(|(_, next)| {
-                    bytes + size(next) <= BATCH_BYTES_TARGET && due_ms(next) == due_ms(&messages[0])
+                    bytes + size(next) <= BATCH_BYTES_TARGET
+                        && due_ms(next) == due_ms(&messages[0])
+                        && shown_ms(next) == shown_ms(&messages[0])
                 })
             {
                 tags.insert(first_id.0 + messages.len() as u64, id);
