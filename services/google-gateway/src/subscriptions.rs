@@ -129,8 +129,8 @@ impl Subscriptions {
 
     /// Like [`Self::to_resource`], with the state `RESOURCE_ERROR` if the webhook is known to be blocked.
     async fn with_state(&self, context: &CallContext, found: v1::Subscription) -> pubsub::Subscription {
-        let mut state = pubsub::State::Active;
-        if found.options.as_ref().is_some_and(|options| options.webhook.is_some()) {
+        let mut status = None;
+        if has_webhook(&found) {
             let get = v1::GetSubscriptionRequest {
                 topic: found.topic.clone(),
                 consumer: found.consumer.clone(),
@@ -138,12 +138,9 @@ impl Subscriptions {
             };
             let context = CallContext { deadline: halfway(context), ..admitted(context) };
             let response = self.native.call(&context, pop_service::GET_SUBSCRIPTION, get).await;
-            let stall = response.ok().and_then(|response| response.status?.stall);
-            if stall.is_some_and(|stall| stall.reason() == v1::StallReason::WebhookBlocked) {
-                state = pubsub::State::ResourceError;
-            }
+            status = response.ok().and_then(|response| response.status);
         }
-        pubsub::Subscription { state: state.into(), ..self.to_resource(found) }
+        pubsub::Subscription { state: state_of(status).into(), ..self.to_resource(found) }
     }
 
     pub(crate) async fn list(
@@ -154,8 +151,17 @@ impl Subscriptions {
         let prefix = format!("projects/{}/", names::project(&request.project)?);
         let (page_size, page_token) = (page_size(request.page_size)?, request.page_token);
         let list = v1::ListSubscriptionsRequest { page_size, page_token, ..Default::default() };
-        let page = self.native.call(&context, pop_service::LIST_SUBSCRIPTIONS, list).await?;
-        let all = page.subscriptions.into_iter().map(|subscription| self.to_resource(subscription));
+        let mut page = self.native.call(&context, pop_service::LIST_SUBSCRIPTIONS, list.clone()).await?;
+        // Only a webhook can be stopped, and statuses make a page shorter and slower.
+        if page.subscriptions.iter().any(has_webhook) {
+            let list = v1::ListSubscriptionsRequest { with_status: true, ..list };
+            page = self.native.call(&admitted(&context), pop_service::LIST_SUBSCRIPTIONS, list).await?;
+        }
+        let mut statuses = page.statuses.into_iter();
+        let all = page.subscriptions.into_iter().map(|found| pubsub::Subscription {
+            state: state_of(statuses.next()).into(),
+            ..self.to_resource(found)
+        });
         let subscriptions = all.filter(|subscription| subscription.name.starts_with(&prefix)).collect();
         Ok(pubsub::ListSubscriptionsResponse { subscriptions, next_page_token: page.next_page_token })
     }
@@ -359,6 +365,17 @@ impl Subscriptions {
             state: pubsub::State::Active.into(),
             ..pubsub::Subscription::default()
         }
+    }
+}
+
+fn has_webhook(subscription: &v1::Subscription) -> bool {
+    subscription.options.as_ref().is_some_and(|options| options.webhook.is_some())
+}
+
+fn state_of(status: Option<v1::SubscriptionStatus>) -> pubsub::State {
+    match status.and_then(|status| status.stall).map(|stall| stall.reason()) {
+        Some(v1::StallReason::WebhookBlocked) => pubsub::State::ResourceError,
+        _ => pubsub::State::Active,
     }
 }
 

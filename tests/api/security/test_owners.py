@@ -2,6 +2,7 @@
 
 import json
 import time
+from urllib.parse import quote
 
 import pytest
 from client import outcome, payloads, stays, tokens, wait_until
@@ -48,6 +49,11 @@ def test_failed_creation_in_google_resumes_nothing(secured, topic, tmp_path):
     wait_until(lambda: is_blocked(client))
     assert create(secured.admin()) == 409 and is_blocked(client)
     assert Web(secured.endpoints["nyc"], topic, secured.admin()).ok("GET", f"/v1/{project}/subscriptions/{topic}")["state"] == "RESOURCE_ERROR"
+    states, page = {}, {"nextPageToken": ""}
+    while "nextPageToken" in page:
+        page = Web(secured.endpoints["nyc"], topic, secured.admin()).ok("GET", f"/v1/{project}/subscriptions?pageToken={quote(page['nextPageToken'])}")
+        states |= {one["name"]: one["state"] for one in page.get("subscriptions", [])}
+    assert states[f"{project}/subscriptions/{topic}"] == "RESOURCE_ERROR"
     client.DeleteTopic()
 
 
