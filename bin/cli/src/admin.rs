@@ -16,12 +16,29 @@ use trunkline_client::status::is_connect_failure;
 use trunkline_health::reaches_quorum;
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::internal::{
-    CutRequest, HealRequest, StartNodeRequest, StatusRequest, StatusResponse, StopNodeRequest, admin_service,
+    CutRequest, HealRequest, StartNodeRequest, StatusRequest, StatusResponse, StopNodeRequest,
+    access_service, admin_service,
 };
 
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
+
+/// The admin methods that commit a change to the cluster or its access policy.
+const CHANGES: &[&str] = &[
+    admin_service::CONFIRM_COMMIT_TIME.path(),
+    admin_service::DECLARE_DATACENTER.path(),
+    admin_service::CHANGE_CLUSTER.path(),
+    admin_service::CANCEL_CHANGE.path(),
+    admin_service::SET_CHANGE_RATE.path(),
+    admin_service::FINALIZE_UPGRADE.path(),
+    access_service::GRANT.path(),
+    access_service::REVOKE.path(),
+    access_service::SET_PRINCIPAL_QUOTA.path(),
+    access_service::SET_PREFIX_QUOTA.path(),
+    access_service::ADD_REVOCATION.path(),
+    access_service::DELETE_REVOCATION.path(),
+];
 
 pub(crate) const CUT_EXAMPLES: &str = "Examples:
   # sea still accepts local pushes to existing topics
@@ -206,6 +223,7 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
     let mut last_error =
         Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
     let (mut outdated, mut failed) = (None, FailedAttempts::default());
+    let is_change = CHANGES.contains(&method.path());
     for (index, address) in addresses.iter().enumerate() {
         let peer = Peer::new(address.trim(), TrafficClass::Calls);
         let options = CallOptions::until(Instant::now() + timeout);
@@ -217,10 +235,10 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
                     last_error = error;
                 }
             }
-            Err(error) => return outdated.ok_or_else(|| failed.into_error(method.path(), error)),
+            Err(error) => return outdated.ok_or_else(|| failed.into_error(is_change, error)),
         }
     }
-    outdated.ok_or_else(|| failed.into_error(method.path(), last_error))
+    outdated.ok_or_else(|| failed.into_error(is_change, last_error))
 }
 
 /// Ranks the errors of several addresses. A node that has responded explains more than an address at which nothing

@@ -73,27 +73,6 @@ pub fn is_unreachable(error: &Status) -> bool {
     matches!(classify(error), ErrorClass::Unreachable | ErrorClass::NoResponse)
 }
 
-/// The first words of the names of the methods that change settings, positions or the cluster, or that delete data.
-const CHANGE_VERBS: [&str; 17] = [
-    "Add",
-    "Cancel",
-    "Change",
-    "Confirm",
-    "Create",
-    "Declare",
-    "Delete",
-    "Finalize",
-    "Grant",
-    "Redrive",
-    "Reset",
-    "Revoke",
-    "Seek",
-    "Set",
-    "Subscribe",
-    "Trim",
-    "Update",
-];
-
 /// The possible effects of a call's failed attempts. The error of the last attempt alone would hide them.
 #[derive(Debug, Default)]
 pub struct FailedAttempts {
@@ -112,13 +91,13 @@ impl FailedAttempts {
             (error.code() == Code::Unavailable || is_unreachable(error)) && !is_not_stored(error);
     }
 
-    /// Returns the error of the whole call to the method at `path`. That is `error`, unless an attempt may have had an effect.
-    pub fn into_error(self, path: &str, error: Status) -> Status {
-        let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
+    /// Returns the error of the whole call. That is `error`, unless an attempt may have had an effect.
+    /// `is_change` is true for a call that changes settings, positions or the cluster, or that deletes data.
+    pub fn into_error(self, is_change: bool, error: Status) -> Status {
         match self.pending {
             Some(pending) => pending,
             None if !self.is_uncertain => error,
-            None if CHANGE_VERBS.iter().any(|verb| name.starts_with(verb)) => {
+            None if is_change => {
                 let message = format!("{}; the change may still take effect", error.message());
                 maybe_stored(&Status::with_details(error.code(), message, error.details().to_vec().into()))
             }
@@ -136,21 +115,16 @@ mod tests {
     #[test]
     fn last_error_does_not_hide_an_earlier_effect() {
         let last = overloaded("busy", Duration::ZERO);
-        for (path, first, message, has_no_effect) in [
-            ("/a.B/TrimPartition", unavailable(reason::CHANGE_PENDING, "pending"), "pending", false),
-            (
-                "/a.B/DeleteTopic",
-                Status::deadline_exceeded(""),
-                "busy; the change may still take effect",
-                false,
-            ),
-            ("/a.B/DeleteTopic", last.clone(), "busy", true),
-            ("/a.B/Pop", Status::deadline_exceeded(""), "busy", false),
+        for (is_change, first, message, has_no_effect) in [
+            (true, unavailable(reason::CHANGE_PENDING, "pending"), "pending", false),
+            (true, Status::deadline_exceeded(""), "busy; the change may still take effect", false),
+            (true, last.clone(), "busy", true),
+            (false, Status::deadline_exceeded(""), "busy", false),
         ] {
             let mut attempts = FailedAttempts::default();
             attempts.record(&first);
             attempts.record(&last);
-            let error = attempts.into_error(path, last.clone());
+            let error = attempts.into_error(is_change, last.clone());
             assert_eq!((error.message(), is_not_stored(&error)), (message, has_no_effect));
         }
     }

@@ -9,7 +9,7 @@ use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, FailedAttempts, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::trace::TraceContext;
-use trunkline_api::v1::Compression;
+use trunkline_api::v1::{Compression, consumer_group_service, pop_service, topic_service};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::Partition;
@@ -28,6 +28,22 @@ use crate::traces::ContextSource;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait before a call that a quota has rejected is repeated. The quota may have been raised by then.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The methods that change settings or positions, or that delete data.
+const CHANGES: &[&str] = &[
+    topic_service::CREATE_TOPIC.path(),
+    topic_service::UPDATE_TOPIC.path(),
+    topic_service::DELETE_TOPIC.path(),
+    topic_service::TRIM_PARTITION.path(),
+    pop_service::SUBSCRIBE.path(),
+    pop_service::UPDATE_SUBSCRIPTION.path(),
+    pop_service::DELETE_SUBSCRIPTION.path(),
+    pop_service::SEEK.path(),
+    pop_service::REDRIVE_DEAD_LETTERS.path(),
+    pop_service::CANCEL_DELAYED_MESSAGES.path(),
+    consumer_group_service::RESET_OFFSETS.path(),
+    consumer_group_service::DELETE_OFFSETS.path(),
+    consumer_group_service::DELETE_CONSUMER_GROUP.path(),
+];
 
 /// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or
 /// fails over when that is safe.
@@ -320,7 +336,7 @@ impl Client {
             }
             if !self.wait_for_retry(decision, endpoint, &attempts, params.deadline).await {
                 let error = most_informative_error(server_error, error, params.kind);
-                return Err(failed.into_error(method.path(), error));
+                return Err(failed.into_error(CHANGES.contains(&method.path()), error));
             }
             if reason_of(&error).is_some() {
                 server_error = Some(error);

@@ -19,8 +19,22 @@ from ._errors import TrunklineError, from_rpc, should_fail_over
 from ._proto import encode, methods, to_count
 from ._waiting import Notifier, in_background, is_blocking
 
-# The first words of the methods that change settings or positions, or delete data.
-CHANGE_VERBS = ("Cancel", "Create", "Delete", "Redrive", "Reset", "Seek", "Subscribe", "Trim", "Update")
+# The methods that change settings or positions, or delete data.
+CHANGES = {
+    "CreateTopic",
+    "UpdateTopic",
+    "DeleteTopic",
+    "TrimPartition",
+    "Subscribe",
+    "UpdateSubscription",
+    "DeleteSubscription",
+    "Seek",
+    "RedriveDeadLetters",
+    "CancelDelayedMessages",
+    "ResetOffsets",
+    "DeleteOffsets",
+    "DeleteConsumerGroup",
+}
 
 T = TypeVar("T")
 log = logging.getLogger("trunkline")
@@ -192,7 +206,7 @@ class Connection:
             # The last error must not hide the effect of an earlier attempt.
             if "CHANGE_PENDING" in uncertain:
                 raise uncertain["CHANGE_PENDING"] from None
-            if uncertain and method.startswith(CHANGE_VERBS):
+            if uncertain and method in CHANGES:
                 error.message += "; the change may still take effect"
             raise
 
