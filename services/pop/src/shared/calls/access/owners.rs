@@ -29,12 +29,17 @@ impl OwnerChecks {
 
     /// Returns the owner and the editor as callers without identity groups. Returns none if no check applies.
     pub(super) fn callers(&self, authority: &str) -> Vec<Caller> {
-        let Some(superusers) = self.superusers.as_ref().filter(|_| !authority.is_empty()) else {
-            return Vec::new();
-        };
-        let Ok(authority) = authority.parse::<Authority>() else {
-            return vec![Caller::new(Authentication::Anonymous)];
-        };
+        if authority.is_empty() {
+            Vec::new()
+        } else {
+            self.callers_of(authority.parse::<Authority>().ok().as_ref())
+        }
+    }
+
+    /// `authority` is `None` if its text is malformed. It then has no permissions.
+    fn callers_of(&self, authority: Option<&Authority>) -> Vec<Caller> {
+        let Some(superusers) = &self.superusers else { return Vec::new() };
+        let Some(authority) = authority else { return vec![Caller::new(Authentication::Anonymous)] };
         let caller = |holder: &AuthorityHolder| {
             let is_superuser = superusers.iter().any(|name| name == holder.principal.as_str());
             let principal = Arc::new(Principal::new(holder.principal.clone(), is_superuser));
@@ -48,8 +53,7 @@ impl OwnerChecks {
     }
 
     /// Returns the name of the owner or the editor, if its credential is revoked.
-    fn find_revoked(&self, authority: &str) -> Option<String> {
-        let authority = authority.parse::<Authority>().ok()?;
+    fn find_revoked(&self, authority: &Authority) -> Option<String> {
         authority
             .holders()
             .iter()
@@ -64,10 +68,14 @@ impl OwnerChecks {
         from: &TopicName,
         to: Option<&TopicName>,
     ) -> Result<(), AccessError> {
-        if let Some(name) = self.find_revoked(authority) {
+        if authority.is_empty() {
+            return Ok(());
+        }
+        let authority = authority.parse::<Authority>().ok();
+        if let Some(name) = authority.as_ref().and_then(|authority| self.find_revoked(authority)) {
             return Err(AccessError::CredentialRevoked(name));
         }
-        for caller in self.callers(authority) {
+        for caller in self.callers_of(authority.as_ref()) {
             for (permission, topic) in
                 [(Permission::Consume, from)].into_iter().chain(to.map(|to| (Permission::Push, to)))
             {
@@ -115,10 +123,9 @@ impl OwnerChecks {
 
     /// Returns whether `caller` is the owner, and a stored credential is revoked.
     pub(crate) fn needs_renewal(&self, authority: &str, caller: &Caller) -> bool {
-        self.find_revoked(authority).is_some()
-            && caller
-                .principal()
-                .is_some_and(|principal| principal.name().as_str() == holder_names(authority).0)
+        let Ok(authority) = authority.parse::<Authority>() else { return false };
+        self.find_revoked(&authority).is_some()
+            && caller.principal().is_some_and(|principal| *principal.name() == authority.owner().principal)
     }
 
     /// Marks the revoked credentials in `authority` for a backup, because the cluster that restores it may not know them.
