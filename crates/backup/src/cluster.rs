@@ -1,7 +1,8 @@
 //! The calls that backups make to a cluster.
 
 use bytes::Bytes;
-use trunkline_api::{Status, v1};
+use trunkline_api::method::Unary;
+use trunkline_api::{Message, Status, v1};
 use trunkline_types::FeatureState;
 use trunkline_types::access::AccessPolicy;
 
@@ -47,69 +48,10 @@ pub trait Cluster {
         payload: Bytes,
     ) -> Result<u64, Status>;
 
-    /// Calls `BackupService.ListSavedSubscriptions`.
-    async fn list_saved_subscriptions(
+    /// Calls a unary method of `BackupService`.
+    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
-        request: v1::ListSavedSubscriptionsRequest,
-    ) -> Result<v1::ListSavedSubscriptionsResponse, Status>;
-
-    /// Calls `BackupService.ListSavedOffsets`.
-    async fn list_saved_offsets(
-        &self,
-        request: v1::ListSavedOffsetsRequest,
-    ) -> Result<v1::ListSavedOffsetsResponse, Status>;
-
-    /// Calls `BackupService.ListSavedProducers`.
-    async fn list_saved_producers(
-        &self,
-        request: v1::ListSavedProducersRequest,
-    ) -> Result<v1::ListSavedProducersResponse, Status>;
-
-    /// Calls `BackupService.GetTopicRange`.
-    async fn get_topic_range(
-        &self,
-        request: v1::GetTopicRangeRequest,
-    ) -> Result<v1::GetTopicRangeResponse, Status>;
-
-    /// Calls `BackupService.ReadSavedMessages`.
-    async fn read_saved_messages(
-        &self,
-        request: v1::ReadSavedMessagesRequest,
-    ) -> Result<v1::ReadSavedMessagesResponse, Status>;
-
-    /// Calls `BackupService.BeginRestore`.
-    async fn begin_restore(
-        &self,
-        request: v1::BeginRestoreRequest,
-    ) -> Result<v1::BeginRestoreResponse, Status>;
-
-    /// Calls `BackupService.RestoreSubscription`.
-    async fn restore_subscription(
-        &self,
-        request: v1::RestoreSubscriptionRequest,
-    ) -> Result<v1::RestoreSubscriptionResponse, Status>;
-
-    /// Calls `BackupService.RestoreOffsets`.
-    async fn restore_offsets(
-        &self,
-        request: v1::RestoreOffsetsRequest,
-    ) -> Result<v1::RestoreOffsetsResponse, Status>;
-
-    /// Calls `BackupService.RestoreProducers`.
-    async fn restore_producers(
-        &self,
-        request: v1::RestoreProducersRequest,
-    ) -> Result<v1::RestoreProducersResponse, Status>;
-
-    /// Calls `BackupService.RestoreMessages`.
-    async fn restore_messages(
-        &self,
-        request: v1::RestoreMessagesRequest,
-    ) -> Result<v1::RestoreMessagesResponse, Status>;
-
-    /// Calls `BackupService.FinishRestore`.
-    async fn finish_restore(
-        &self,
-        request: v1::FinishRestoreRequest,
-    ) -> Result<v1::FinishRestoreResponse, Status>;
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status>;
 }

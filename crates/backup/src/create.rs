@@ -30,7 +30,8 @@ use prost::Message as _;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
-use trunkline_api::{Code, Status, v1};
+use trunkline_api::v1::{self, backup_service};
+use trunkline_api::{Code, Status};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cutoff, DueKey};
@@ -438,7 +439,7 @@ impl<C: Cluster> Run<'_, C> {
     async fn read_last_id(&self, mut draft: Draft) -> Result<Draft, Error> {
         let (topic, keys) = (Some(draft.topic.clone()), mem::take(&mut draft.waiting_keys));
         let request = v1::GetTopicRangeRequest { topic, with_released: !keys.is_empty() };
-        let range = self.cluster.get_topic_range(request).await?;
+        let range = self.cluster.call(backup_service::GET_TOPIC_RANGE, request).await?;
         let index = &mut draft.index;
         // A message that has expired since the first step is still needed if a saved subscription has not passed it.
         let unfinished = draft.lowest_position.map_or(u64::MAX, |position| position + 1);
@@ -545,7 +546,7 @@ impl<C: Cluster> Run<'_, C> {
         let read = |from, last_id| {
             let request =
                 v1::ReadSavedMessagesRequest { topic: Some(topic.clone()), from, last_id, waiting: true };
-            self.cluster.read_saved_messages(request)
+            self.cluster.call(backup_service::READ_SAVED_MESSAGES, request)
         };
         let (mut ranges, mut batch) = (Vec::new(), Batch::default());
         let (mut from, mut last, mut since) = (1, PEER_NUMBER_MAX, Instant::now());
@@ -610,7 +611,7 @@ impl<C: Cluster> Run<'_, C> {
         let (mut producers, mut page_token) = (Producers::default(), String::new());
         loop {
             let request = v1::ListSavedProducersRequest { topic: Some(topic.clone()), page_token };
-            let page = self.cluster.list_saved_producers(request).await?;
+            let page = self.cluster.call(backup_service::LIST_SAVED_PRODUCERS, request).await?;
             page.producers.into_iter().for_each(|producer| producers.add_saved(producer));
             page_token = page.next_page_token;
             if page_token.is_empty() {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
-use trunkline_api::{Code, Status, v1};
+use trunkline_api::v1::{self, backup_service};
+use trunkline_api::{Code, Status};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -131,7 +132,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 last_id,
                 waiting: false,
             };
-            let response = self.cluster.read_saved_messages(request).await?;
+            let response = self.cluster.call(backup_service::READ_SAVED_MESSAGES, request).await?;
             if from.max(response.earliest) < self.compaction_min.0
                 && (response.compacted_below, response.tombstones_removed_below) < self.compaction_min
             {
@@ -236,9 +237,8 @@ pub(crate) async fn topic_range(
     cluster: &impl Cluster,
     topic: &v1::TopicReference,
 ) -> Result<v1::GetTopicRangeResponse, Status> {
-    cluster
-        .get_topic_range(v1::GetTopicRangeRequest { topic: Some(topic.clone()), with_released: false })
-        .await
+    let request = v1::GetTopicRangeRequest { topic: Some(topic.clone()), with_released: false };
+    cluster.call(backup_service::GET_TOPIC_RANGE, request).await
 }
 
 /// Returns all subscriptions of `topic`, sorted by consumer.
@@ -249,7 +249,7 @@ pub(crate) async fn subscriptions(
     let (mut subscriptions, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListSavedSubscriptionsRequest { topic: Some(topic.clone()), page_token };
-        let page = cluster.list_saved_subscriptions(request).await?;
+        let page = cluster.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, request).await?;
         subscriptions.extend(page.subscriptions);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -266,7 +266,7 @@ pub(crate) async fn offsets(
     let (mut offsets, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListSavedOffsetsRequest { topic: Some(topic.clone()), page_token };
-        let page = cluster.list_saved_offsets(request).await?;
+        let page = cluster.call(backup_service::LIST_SAVED_OFFSETS, request).await?;
         offsets.extend(page.consumer_groups);
         page_token = page.next_page_token;
         if page_token.is_empty() {

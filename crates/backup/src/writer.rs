@@ -4,7 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::Serialize;
 use tokio::time::Instant;
-use trunkline_api::{Code, v1};
+use trunkline_api::Code;
+use trunkline_api::v1::{self, backup_service};
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::cluster::Cluster;
@@ -122,9 +123,11 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
                 })
                 .collect(),
         };
-        let response = cluster.begin_restore(request).await.map_err(|status| match status.code() {
-            Code::AlreadyExists => Error::TopicExists(name.to_owned()),
-            _ => status.into(),
+        let response = cluster.call(backup_service::BEGIN_RESTORE, request).await.map_err(|status| {
+            match status.code() {
+                Code::AlreadyExists => Error::TopicExists(name.to_owned()),
+                _ => status.into(),
+            }
         })?;
         let topic = response.topic.unwrap_or_default();
         Ok(Self {
@@ -195,7 +198,7 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
                 topic: Some(self.topic.clone()),
                 subscription: Some(subscription),
             };
-            match self.cluster.restore_subscription(request).await {
+            match self.cluster.call(backup_service::RESTORE_SUBSCRIPTION, request).await {
                 Err(error) if error.code() == Code::AlreadyExists => skipped.push(consumer),
                 restored => _ = restored?,
             }
@@ -213,7 +216,7 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
         for saved in offsets {
             let name = saved.consumer_group.clone();
             let request = v1::RestoreOffsetsRequest { topic: Some(self.topic.clone()), offsets: Some(saved) };
-            match self.cluster.restore_offsets(request).await {
+            match self.cluster.call(backup_service::RESTORE_OFFSETS, request).await {
                 Err(error) if error.code() == Code::OutOfRange => skipped.push(name),
                 restored => _ = restored?,
             }
@@ -224,7 +227,9 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
     /// Makes the topic available to clients, and returns its ID.
     pub(crate) async fn finish(self) -> Result<u64, Error> {
         let topic_id = self.topic.topic_id;
-        self.cluster.finish_restore(v1::FinishRestoreRequest { topic: Some(self.topic) }).await?;
+        self.cluster
+            .call(backup_service::FINISH_RESTORE, v1::FinishRestoreRequest { topic: Some(self.topic) })
+            .await?;
         Ok(topic_id)
     }
 }
@@ -279,7 +284,7 @@ impl<C: Cluster> PartitionWriter<'_, C> {
                 topic: Some(self.topic.clone()),
                 producers: producers.collect(),
             };
-            self.cluster.restore_producers(request).await?;
+            self.cluster.call(backup_service::RESTORE_PRODUCERS, request).await?;
         }
         Ok(())
     }
@@ -370,7 +375,7 @@ impl<C: Cluster> PartitionWriter<'_, C> {
                 gap_position: messages[0].1,
             };
             let bytes = request.encoded_len();
-            let next_id = self.cluster.restore_messages(request).await?.next_id;
+            let next_id = self.cluster.call(backup_service::RESTORE_MESSAGES, request).await?.next_id;
             self.advance(next_id, bytes, since).await?;
         }
     }

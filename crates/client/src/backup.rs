@@ -37,128 +37,22 @@ impl Client {
 }
 
 impl Backup {
-    /// Returns one page of a topic's subscriptions, with their committed acknowledgements.
+    /// Calls a unary `method` of [`backup_service`].
     ///
     /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn list_saved_subscriptions(
+    /// Returns the status of the failed call. The API reference lists the errors of each method.
+    pub async fn call<Q: Message, A: Message + Default>(
         &self,
-        request: &v1::ListSavedSubscriptionsRequest,
-    ) -> Result<v1::ListSavedSubscriptionsResponse, Status> {
-        self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, request).await
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        // The deadline leaves time for an attempt in a second datacenter.
+        let (wait, deadline) = (EXTRA_TIME, self.client.deadline(2 * EXTRA_TIME));
+        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        self.client.call(method, request, params).await
     }
 
-    /// Returns one page of the offsets of consumer groups in a topic.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn list_saved_offsets(
-        &self,
-        request: &v1::ListSavedOffsetsRequest,
-    ) -> Result<v1::ListSavedOffsetsResponse, Status> {
-        self.call(backup_service::LIST_SAVED_OFFSETS, request).await
-    }
-
-    /// Returns one page of the sequence numbers that producers have used in a partition.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn list_saved_producers(
-        &self,
-        request: &v1::ListSavedProducersRequest,
-    ) -> Result<v1::ListSavedProducersResponse, Status> {
-        self.call(backup_service::LIST_SAVED_PRODUCERS, request).await
-    }
-
-    /// Returns a topic's options and the first and last ID of one partition, from a linearizable read.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn get_topic_range(
-        &self,
-        request: &v1::GetTopicRangeRequest,
-    ) -> Result<v1::GetTopicRangeResponse, Status> {
-        self.call(backup_service::GET_TOPIC_RANGE, request).await
-    }
-
-    /// Returns consecutive messages. The response is empty if they have not reached a store yet, or have all expired.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call: `DATA_LOSS` if the first message is corrupt on every replica.
-    pub async fn read_saved_messages(
-        &self,
-        request: &v1::ReadSavedMessagesRequest,
-    ) -> Result<v1::ReadSavedMessagesResponse, Status> {
-        self.call(backup_service::READ_SAVED_MESSAGES, request).await
-    }
-
-    /// Creates the topic of a restore, or returns it if the same restore has already begun.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call: `ALREADY_EXISTS` if another topic has the name.
-    pub async fn begin_restore(
-        &self,
-        request: &v1::BeginRestoreRequest,
-    ) -> Result<v1::BeginRestoreResponse, Status> {
-        self.call(backup_service::BEGIN_RESTORE, request).await
-    }
-
-    /// Creates a subscription at its saved position.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn restore_subscription(
-        &self,
-        request: &v1::RestoreSubscriptionRequest,
-    ) -> Result<v1::RestoreSubscriptionResponse, Status> {
-        self.call(backup_service::RESTORE_SUBSCRIPTION, request).await
-    }
-
-    /// Stores the saved offsets of one consumer group.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call: `OUT_OF_RANGE` if they would exceed a size limit of consumer groups.
-    pub async fn restore_offsets(
-        &self,
-        request: &v1::RestoreOffsetsRequest,
-    ) -> Result<v1::RestoreOffsetsResponse, Status> {
-        self.call(backup_service::RESTORE_OFFSETS, request).await
-    }
-
-    /// Adds sequence numbers to those that the topic treats as duplicates.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn restore_producers(
-        &self,
-        request: &v1::RestoreProducersRequest,
-    ) -> Result<v1::RestoreProducersResponse, Status> {
-        self.call(backup_service::RESTORE_PRODUCERS, request).await
-    }
-
-    /// Appends consecutive messages under their original IDs. Continue at the response's `next_id`, which can be any ID.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn restore_messages(
-        &self,
-        request: &v1::RestoreMessagesRequest,
-    ) -> Result<v1::RestoreMessagesResponse, Status> {
-        self.call(backup_service::RESTORE_MESSAGES, request).await
-    }
-
-    /// Completes a restore, which makes the topic available to clients.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call: `FAILED_PRECONDITION` if messages are missing.
-    pub async fn finish_restore(
-        &self,
-        request: &v1::FinishRestoreRequest,
-    ) -> Result<v1::FinishRestoreResponse, Status> {
-        self.call(backup_service::FINISH_RESTORE, request).await
-    }
-
-    /// Like [`Backup::restore_messages`], for one message with a large payload. If `message` does not have the payload's
+    /// Restores one message with a large payload. If `message` does not have the payload's
     /// size and checksum, they are computed.
     ///
     /// # Errors
@@ -235,16 +129,5 @@ impl Backup {
             }
             () = send_until_stalled => Err(stalled()),
         }
-    }
-
-    async fn call<Q: Message, A: Message + Default>(
-        &self,
-        method: Unary<Q, A>,
-        request: &Q,
-    ) -> Result<A, Status> {
-        // The deadline leaves time for an attempt in a second datacenter.
-        let (wait, deadline) = (EXTRA_TIME, self.client.deadline(2 * EXTRA_TIME));
-        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
-        self.client.call(method, request, params).await
     }
 }

@@ -5,6 +5,7 @@
 //! cluster has recovered, and returns after its last check. Both use the cluster only through [`Clients`].
 
 mod backup;
+mod backup_tool;
 mod clients;
 pub(crate) mod compaction;
 mod consumer_groups;

@@ -253,81 +253,12 @@ impl Cluster for RemoteCluster {
         Ok(self.backup.restore_large_message(&topic, &message, gap_position, payload).await?.next_id)
     }
 
-    async fn list_saved_subscriptions(
+    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
-        request: api::ListSavedSubscriptionsRequest,
-    ) -> Result<api::ListSavedSubscriptionsResponse, Status> {
-        self.backup.list_saved_subscriptions(&request).await
-    }
-
-    async fn list_saved_offsets(
-        &self,
-        request: api::ListSavedOffsetsRequest,
-    ) -> Result<api::ListSavedOffsetsResponse, Status> {
-        self.backup.list_saved_offsets(&request).await
-    }
-
-    async fn list_saved_producers(
-        &self,
-        request: api::ListSavedProducersRequest,
-    ) -> Result<api::ListSavedProducersResponse, Status> {
-        self.backup.list_saved_producers(&request).await
-    }
-
-    async fn get_topic_range(
-        &self,
-        request: api::GetTopicRangeRequest,
-    ) -> Result<api::GetTopicRangeResponse, Status> {
-        self.backup.get_topic_range(&request).await
-    }
-
-    async fn read_saved_messages(
-        &self,
-        request: api::ReadSavedMessagesRequest,
-    ) -> Result<api::ReadSavedMessagesResponse, Status> {
-        self.backup.read_saved_messages(&request).await
-    }
-
-    async fn begin_restore(
-        &self,
-        request: api::BeginRestoreRequest,
-    ) -> Result<api::BeginRestoreResponse, Status> {
-        self.backup.begin_restore(&request).await
-    }
-
-    async fn restore_subscription(
-        &self,
-        request: api::RestoreSubscriptionRequest,
-    ) -> Result<api::RestoreSubscriptionResponse, Status> {
-        self.backup.restore_subscription(&request).await
-    }
-
-    async fn restore_offsets(
-        &self,
-        request: api::RestoreOffsetsRequest,
-    ) -> Result<api::RestoreOffsetsResponse, Status> {
-        self.backup.restore_offsets(&request).await
-    }
-
-    async fn restore_producers(
-        &self,
-        request: api::RestoreProducersRequest,
-    ) -> Result<api::RestoreProducersResponse, Status> {
-        self.backup.restore_producers(&request).await
-    }
-
-    async fn restore_messages(
-        &self,
-        request: api::RestoreMessagesRequest,
-    ) -> Result<api::RestoreMessagesResponse, Status> {
-        self.backup.restore_messages(&request).await
-    }
-
-    async fn finish_restore(
-        &self,
-        request: api::FinishRestoreRequest,
-    ) -> Result<api::FinishRestoreResponse, Status> {
-        self.backup.finish_restore(&request).await
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        self.backup.call(method, &request).await
     }
 }
 

@@ -6,8 +6,9 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use prost::Message as _;
+use prost::Message;
 use trunkline_api::convert::timestamp;
+use trunkline_api::method::Unary;
 use trunkline_api::{Status, entries, v1};
 use trunkline_types::FeatureState;
 use trunkline_types::access::AccessPolicy;
@@ -259,12 +260,12 @@ impl FakeCluster {
         });
     }
 
-    fn call(&self, method: &str) -> Result<(), Status> {
+    fn record_call(&self, method: &str) -> Result<(), Status> {
         self.hook.borrow_mut().as_mut().map_or(Ok(()), |hook| hook(self, method))
     }
 
     fn find(&self, method: &str, topic: Option<&v1::TopicReference>) -> Result<RefMut<'_, Topic>, Status> {
-        self.call(method)?;
+        self.record_call(method)?;
         let v1::TopicReference { name, topic_id, partition } = topic.unwrap();
         let found = RefMut::filter_map(self.topics.borrow_mut(), |topics| {
             let exists = topics.get(name).is_some_and(|topic| [0, topic.id].contains(topic_id));
@@ -287,6 +288,27 @@ fn page<T: Clone>(items: &[T], token: &str) -> (Vec<T>, String) {
 }
 
 impl Cluster for FakeCluster {
+    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
+        &self,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        Ok(match method.path().rsplit('/').next() {
+            Some("ListSavedSubscriptions") => convert(&self.list_saved_subscriptions(convert(&request))?),
+            Some("ListSavedOffsets") => convert(&self.list_saved_offsets(convert(&request))?),
+            Some("ListSavedProducers") => convert(&self.list_saved_producers(convert(&request))?),
+            Some("GetTopicRange") => convert(&self.get_topic_range(convert(&request))?),
+            Some("ReadSavedMessages") => convert(&self.read_saved_messages(convert(&request))?),
+            Some("BeginRestore") => convert(&self.begin_restore(convert(&request))?),
+            Some("RestoreSubscription") => convert(&self.restore_subscription(convert(&request))?),
+            Some("RestoreOffsets") => convert(&self.restore_offsets(convert(&request))?),
+            Some("RestoreProducers") => convert(&self.restore_producers(convert(&request))?),
+            Some("RestoreMessages") => convert(&self.restore_messages(convert(&request))?),
+            Some("FinishRestore") => convert(&self.finish_restore(convert(&request))?),
+            _ => panic!("{method:?} is not in BackupService"),
+        })
+    }
+
     async fn cluster_id(&self) -> Result<u64, Status> {
         Ok(self.id)
     }
@@ -314,7 +336,7 @@ impl Cluster for FakeCluster {
     }
 
     async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status> {
-        self.call("add_policy")?;
+        self.record_call("add_policy")?;
         let revocations =
             self.policy.take().revocations.entries().chain(policy.revocations.entries()).collect();
         self.policy.replace(AccessPolicy { revocations, ..policy.clone() });
@@ -342,7 +364,25 @@ impl Cluster for FakeCluster {
             .ok_or_else(|| Status::data_loss("no copy"))
     }
 
-    async fn list_saved_subscriptions(
+    async fn restore_large_message(
+        &self,
+        topic: v1::TopicReference,
+        message: v1::SavedMessage,
+        gap_position: Option<v1::GapPosition>,
+        payload: Bytes,
+    ) -> Result<u64, Status> {
+        Ok(self.find_incomplete(Some(&topic))?.restore(message, gap_position, Some(payload)))
+    }
+}
+
+/// Converts between a generic message and its concrete type.
+fn convert<T: Message + Default>(message: &impl Message) -> T {
+    T::decode(&message.encode_to_vec()[..]).unwrap()
+}
+
+/// The unary methods of `BackupService`.
+impl FakeCluster {
+    fn list_saved_subscriptions(
         &self,
         request: v1::ListSavedSubscriptionsRequest,
     ) -> Result<v1::ListSavedSubscriptionsResponse, Status> {
@@ -351,7 +391,7 @@ impl Cluster for FakeCluster {
         Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
     }
 
-    async fn list_saved_offsets(
+    fn list_saved_offsets(
         &self,
         request: v1::ListSavedOffsetsRequest,
     ) -> Result<v1::ListSavedOffsetsResponse, Status> {
@@ -361,7 +401,7 @@ impl Cluster for FakeCluster {
         Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token })
     }
 
-    async fn list_saved_producers(
+    fn list_saved_producers(
         &self,
         request: v1::ListSavedProducersRequest,
     ) -> Result<v1::ListSavedProducersResponse, Status> {
@@ -370,7 +410,7 @@ impl Cluster for FakeCluster {
         Ok(v1::ListSavedProducersResponse { producers, next_page_token })
     }
 
-    async fn get_topic_range(
+    fn get_topic_range(
         &self,
         request: v1::GetTopicRangeRequest,
     ) -> Result<v1::GetTopicRangeResponse, Status> {
@@ -396,7 +436,7 @@ impl Cluster for FakeCluster {
         })
     }
 
-    async fn read_saved_messages(
+    fn read_saved_messages(
         &self,
         request: v1::ReadSavedMessagesRequest,
     ) -> Result<v1::ReadSavedMessagesResponse, Status> {
@@ -426,11 +466,8 @@ impl Cluster for FakeCluster {
         })
     }
 
-    async fn begin_restore(
-        &self,
-        request: v1::BeginRestoreRequest,
-    ) -> Result<v1::BeginRestoreResponse, Status> {
-        self.call("begin")?;
+    fn begin_restore(&self, request: v1::BeginRestoreRequest) -> Result<v1::BeginRestoreResponse, Status> {
+        self.record_call("begin")?;
         let (is_new, restore) =
             (!self.topics.borrow().contains_key(&request.topic), request.restore.unwrap());
         if is_new {
@@ -463,7 +500,7 @@ impl Cluster for FakeCluster {
         })
     }
 
-    async fn restore_subscription(
+    fn restore_subscription(
         &self,
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, Status> {
@@ -476,7 +513,7 @@ impl Cluster for FakeCluster {
         Ok(v1::RestoreSubscriptionResponse { instance })
     }
 
-    async fn restore_offsets(
+    fn restore_offsets(
         &self,
         request: v1::RestoreOffsetsRequest,
     ) -> Result<v1::RestoreOffsetsResponse, Status> {
@@ -491,7 +528,7 @@ impl Cluster for FakeCluster {
         Ok(v1::RestoreOffsetsResponse {})
     }
 
-    async fn restore_producers(
+    fn restore_producers(
         &self,
         request: v1::RestoreProducersRequest,
     ) -> Result<v1::RestoreProducersResponse, Status> {
@@ -499,7 +536,7 @@ impl Cluster for FakeCluster {
         Ok(v1::RestoreProducersResponse {})
     }
 
-    async fn restore_messages(
+    fn restore_messages(
         &self,
         request: v1::RestoreMessagesRequest,
     ) -> Result<v1::RestoreMessagesResponse, Status> {
@@ -516,20 +553,7 @@ impl Cluster for FakeCluster {
         Ok(v1::RestoreMessagesResponse { next_id })
     }
 
-    async fn restore_large_message(
-        &self,
-        topic: v1::TopicReference,
-        message: v1::SavedMessage,
-        gap_position: Option<v1::GapPosition>,
-        payload: Bytes,
-    ) -> Result<u64, Status> {
-        Ok(self.find_incomplete(Some(&topic))?.restore(message, gap_position, Some(payload)))
-    }
-
-    async fn finish_restore(
-        &self,
-        request: v1::FinishRestoreRequest,
-    ) -> Result<v1::FinishRestoreResponse, Status> {
+    fn finish_restore(&self, request: v1::FinishRestoreRequest) -> Result<v1::FinishRestoreResponse, Status> {
         let ranges = self.find("finish", request.topic.as_ref())?.options.restored_ranges();
         let name = request.topic.unwrap().name;
         for (partition, range) in (0_u32..).zip(ranges) {

@@ -9,22 +9,19 @@
 //! - No client can read the topic before the restore is complete.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::timeout;
-use trunkline_api::v1::{self, AckLevel, backup_service, consumer_group_service};
-use trunkline_api::{Code, Status};
+use trunkline_api::Status;
+use trunkline_api::v1::{self, AckLevel, consumer_group_service};
 use trunkline_testkit::Client;
-use trunkline_types::checksum;
-use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
 
-use super::clients::{CALL_TIMEOUT, Clients, describe, non_empty, not_readable_yet, push};
+use super::backup_tool::{BackupTool, Saved};
+use super::clients::{Clients, describe, push};
 use super::subscription::{Subscription, id_of, tokens};
 use crate::check::RESTORE_MATCHES_BACKUP;
 use crate::oracle::Feature;
-use crate::plan::index;
 
 const SOURCE: &str = "orders";
 const COPY: &str = "orders-restored";
@@ -32,22 +29,10 @@ const CONSUMER: &str = "billing";
 /// The offset of the consumer group, which has the same name as the subscription.
 const OFFSET: i64 = 3;
 const PRODUCER: [u8; 16] = [7; 16];
-/// The mean pause of each client. In a restore, it spreads the calls over several faults.
+/// The mean pause of each client.  
 const INTERVAL: Duration = Duration::from_millis(1_500);
 /// The mean time for which the topic is in use under faults before its backup starts.
 const BACKUP_AFTER: Duration = Duration::from_secs(16);
-
-/// The backup of one topic.
-struct Saved {
-    subscriptions: Vec<v1::SavedSubscription>,
-    offsets: Vec<v1::SavedOffsets>,
-    producers: Vec<v1::SavedProducer>,
-    range: v1::GetTopicRangeResponse,
-    /// The messages from ID 1 on.
-    messages: Vec<v1::SavedMessage>,
-    /// The large payloads, by message ID.
-    payloads: BTreeMap<u64, Bytes>,
-}
 
 /// The workload that backs up and restores a topic.
 #[derive(Debug)]
@@ -161,138 +146,22 @@ impl Backup {
     }
 
     async fn back_up_and_restore(&self) -> Result<Saved, Status> {
+        let tool = BackupTool::new(&self.clients, &[SOURCE]);
         let back_up = async {
             self.clients.pause(BACKUP_AFTER).await;
-            self.back_up(SOURCE).await
+            tool.create().await
         };
         let saved = tokio::select! {
             biased;
             saved = back_up => saved?,
             () = self.use_source() => unreachable!("the clients run forever"),
         };
-        // Before the topic exists, a read would fail for another reason.
-        self.begin(&saved).await?;
         tokio::select! {
             biased;
-            restored = futures::future::try_join(self.restore(&saved), self.restore(&saved)) => restored?,
+            restored = futures::future::try_join(tool.restore(SOURCE, COPY), tool.restore(SOURCE, COPY)) => restored?,
             () = self.read_early() => unreachable!("the reader runs forever"),
         };
         Ok(saved)
-    }
-
-    /// Reads a topic in the same order as `trunkline backup create`.
-    async fn back_up(&self, name: &str) -> Result<Saved, Status> {
-        let topic = self.clients.range(name).await?.topic.map(|topic| reference(&topic));
-        let list = v1::ListSavedSubscriptionsRequest { topic: topic.clone(), page_token: String::new() };
-        let subscriptions =
-            self.clients.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?.subscriptions;
-        let list = v1::ListSavedOffsetsRequest { topic: topic.clone(), page_token: String::new() };
-        let offsets = self.clients.call(backup_service::LIST_SAVED_OFFSETS, &list).await?.consumer_groups;
-        let list = v1::ListSavedProducersRequest { topic: topic.clone(), page_token: String::new() };
-        let mut producers = self.clients.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
-        let range = self.clients.range(name).await?;
-        let (mut messages, mut payloads) = (Vec::new(), BTreeMap::new());
-        while (messages.len() as u64) < range.last_id {
-            let (from, last_id) = (messages.len() as u64 + 1, range.last_id);
-            let read = v1::ReadSavedMessagesRequest { topic: topic.clone(), from, last_id, waiting: false };
-            let page = self.clients.retry(async |client| {
-                let page = client.call_with_timeout(CALL_TIMEOUT, backup_service::READ_SAVED_MESSAGES, &read);
-                non_empty(page.await?.messages)
-            });
-            messages.extend(page.await?);
-        }
-        for received in messages.iter().filter_map(|saved| saved.received.as_ref()) {
-            if received.large.is_some() {
-                let id = received.message_id;
-                let fetch = async |client: &Client| match client.fetch(name, id).await {
-                    Err(error) if error.code() == Code::NotFound => Err(not_readable_yet()),
-                    result => result,
-                };
-                payloads.insert(id, self.clients.retry(fetch).await?.into());
-            }
-            // These include the messages that were ordered after the producers were read.
-            if let Some(message) = received.message.as_ref().filter(|message| message.producer_sequence > 0) {
-                let from = message.producer_sequence;
-                let sequences = vec![v1::SequenceRange { from, to: from + 1 }];
-                producers.push(v1::SavedProducer { producer_id: message.producer_id.clone(), sequences });
-            }
-        }
-        Ok(Saved { subscriptions, offsets, producers, range, messages, payloads })
-    }
-
-    async fn begin(&self, saved: &Saved) -> Result<v1::BeginRestoreResponse, Status> {
-        let source = saved.range.topic.clone().unwrap_or_default();
-        let restore = Some(v1::TopicRestore {
-            restore_id: 1,
-            source_cluster_id: saved.range.cluster_id,
-            source_topic_id: source.topic_id,
-            first_id: saved.range.first_id,
-            last_id: saved.range.last_id,
-            complete: false,
-            gaps: None,
-        });
-        let request = v1::BeginRestoreRequest {
-            topic: COPY.to_owned(),
-            options: source.options,
-            restore,
-            ..Default::default()
-        };
-        self.clients.call(backup_service::BEGIN_RESTORE, &request).await
-    }
-
-    async fn restore(&self, saved: &Saved) -> Result<(), Status> {
-        let begun = self.begin(saved).await?;
-        let topic = begun.topic.as_ref().map(reference);
-        match self.fill(topic.as_ref(), saved, begun.next_id).await {
-            // The other client has completed the restore.
-            Err(error) if error.code() == Code::FailedPrecondition => {}
-            result => result?,
-        }
-        self.clients.call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic }).await.map(drop)
-    }
-
-    /// Restores the subscriptions, the offsets, the producer state, and the messages from `next_id` on.
-    async fn fill(
-        &self,
-        topic: Option<&v1::TopicReference>,
-        saved: &Saved,
-        mut next_id: u64,
-    ) -> Result<(), Status> {
-        for subscription in saved.subscriptions.iter().cloned().map(Some) {
-            let request = v1::RestoreSubscriptionRequest { topic: topic.cloned(), subscription };
-            self.clients.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
-        }
-        for offsets in saved.offsets.iter().cloned().map(Some) {
-            let request = v1::RestoreOffsetsRequest { topic: topic.cloned(), offsets };
-            self.clients.call(backup_service::RESTORE_OFFSETS, &request).await?;
-        }
-        let request =
-            v1::RestoreProducersRequest { topic: topic.cloned(), producers: saved.producers.clone() };
-        self.clients.call(backup_service::RESTORE_PRODUCERS, &request).await?;
-        while next_id <= saved.range.last_id {
-            let rest = &saved.messages[usize::try_from(next_id - 1).unwrap_or(usize::MAX)..];
-            next_id = if let Some(payload) = saved.payloads.get(&next_id) {
-                let first = v1::RestoreLargeMessageRequest {
-                    topic: topic.cloned(),
-                    message: Some(rest[0].clone()),
-                    chunk_checksums: chunks(payload, PAYLOAD_CHUNK_BYTES.into())
-                        .map(|chunk| checksum(&chunk))
-                        .collect(),
-                    chunk: Bytes::new(),
-                    gap_position: None,
-                };
-                self.clients.retry(async |client| restore_large(client, &first, payload).await).await?
-            } else {
-                let small = (next_id..).zip(rest).take_while(|(id, _)| !saved.payloads.contains_key(id));
-                let messages =
-                    small.take(1 + index(&self.clients.random, 8)).map(|(_, one)| one.clone()).collect();
-                let request =
-                    v1::RestoreMessagesRequest { topic: topic.cloned(), messages, gap_position: None };
-                self.clients.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id
-            };
-            self.clients.pause(INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Keeps trying to read the copy, and reports a success before the restore is complete.
@@ -309,7 +178,7 @@ impl Backup {
     }
 
     async fn check(&self, saved: &Saved) -> Result<(), Status> {
-        let last_id = saved.range.last_id;
+        let last_id = saved.messages.len() as u64;
         let original = self.clients.read_all(self.clients.any(), SOURCE).await?;
         for client in self.clients.current() {
             let restored = self.clients.read_all(client, COPY).await?;
@@ -317,13 +186,12 @@ impl Backup {
             self.expect(differing.is_none(), || format!("{} read {differing:?}", client.name()));
         }
 
-        let second = self.back_up(COPY).await?;
-        self.expect(second.range.last_id == last_id, || {
-            format!("the last ID is {} instead of {last_id}", second.range.last_id)
-        });
+        let second = BackupTool::new(&self.clients, &[COPY]).create().await?;
+        let last = self.clients.range(COPY).await?.last_id;
+        self.expect(last == last_id, || format!("the last ID is {last} instead of {last_id}"));
         let differing = saved.messages.iter().zip(&second.messages).find(|(first, second)| first != second);
         self.expect(differing.is_none(), || format!("a backup of the restored topic differs: {differing:?}"));
-        let is_same = !saved.payloads.is_empty() && second.payloads == saved.payloads;
+        let is_same = !saved.large_payloads.is_empty() && second.large_payloads == saved.large_payloads;
         self.expect(is_same, || "the large payload is missing or differs".to_owned());
         let offsets =
             Vec::from_iter(second.offsets.iter().flat_map(|one| &one.offsets).map(|one| one.offset));
@@ -364,29 +232,6 @@ impl Backup {
     }
 }
 
-pub(super) fn reference(topic: &v1::Topic) -> v1::TopicReference {
-    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition: 0 }
-}
-
 fn chunks(payload: &Bytes, chunk_bytes: u64) -> impl Iterator<Item = Bytes> {
     payload.chunks(usize::try_from(chunk_bytes).unwrap_or(usize::MAX)).map(|chunk| payload.slice_ref(chunk))
-}
-
-/// Makes one attempt to restore a large message, and returns the topic's next ID.
-async fn restore_large(
-    client: &Client,
-    first: &v1::RestoreLargeMessageRequest,
-    payload: &Bytes,
-) -> Result<u64, Status> {
-    let attempt = async {
-        let (requests, mut responses) = client.open(backup_service::RESTORE_LARGE_MESSAGE).await?;
-        // The response stream reports a failed send.
-        let _ = requests.send(first).await;
-        for chunk in chunks(payload, PAYLOAD_CHUNK_BYTES.into()) {
-            let _ = requests.send(&v1::RestoreLargeMessageRequest { chunk, ..Default::default() }).await;
-        }
-        let response = responses.next().await?;
-        Ok(response.ok_or_else(|| Status::unknown("the stream has ended"))?.next_id)
-    };
-    timeout(2 * CALL_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
 }

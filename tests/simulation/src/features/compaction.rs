@@ -10,7 +10,6 @@
 //!   copy has the same values (G9).
 
 mod model;
-mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +24,7 @@ use trunkline_types::invariants::{
     DEDUPLICATION, EVENTUAL_ORDERING, EXPLICIT_DELETION, NO_SKIPPED_MESSAGES, TOTAL_ORDER,
 };
 
+use super::backup_tool::BackupTool;
 use super::clients::{CALL_TIMEOUT, Clients, PAUSE, describe, not_readable_yet, push};
 use super::subscription::{Consumer, ConsumerPlan, Subscription};
 use crate::check::{KEYS_ARE_CURRENT, RESTORE_MATCHES_BACKUP};
@@ -325,7 +325,9 @@ impl Compaction {
     }
 
     async fn check_restore(&self) -> Result<(), Status> {
-        restore::copy(&self.clients, TOPIC, COPY).await?;
+        let tool = BackupTool::new(&self.clients, &[TOPIC]);
+        tool.create().await?;
+        tool.restore(TOPIC, COPY).await?;
         let original = values(self.read_all(self.clients.any(), TOPIC).await?);
         for client in self.clients.current() {
             if values(self.read_all(client, COPY).await?) != original {

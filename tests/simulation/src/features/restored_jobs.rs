@@ -6,19 +6,16 @@
 //! - Each job that had its ID before the backup is delivered again, is a restored dead letter, or was finished.
 //! - No job whose acknowledgement had succeeded before the backup is delivered again.
 
-mod cluster;
-
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::join_all;
 use trunkline_api::Status;
 use trunkline_api::v1::{self, AckLevel, AckMode};
-use trunkline_backup::{CreateOptions, Error, Location, RestoreOptions};
 use trunkline_testkit::Client;
 
-use self::cluster::SimulatedCluster;
+use super::backup_tool::BackupTool;
 use super::clients::{Clients, describe, push};
 use super::subscription::{Subscription, id_of};
 use crate::check::RESTORE_MATCHES_BACKUP;
@@ -70,36 +67,26 @@ impl RestoredJobs {
 
     /// Runs the clients and the checks.
     pub async fn run(&self) {
-        let findings = match Box::pin(self.check()).await {
-            Ok(findings) => findings,
-            Err(Error::Cluster(status)) => vec![describe(&status)],
-            Err(error) => vec![error.to_string()],
-        };
+        let findings = Box::pin(self.check()).await.unwrap_or_else(|error| vec![describe(&error)]);
         findings.into_iter().for_each(|finding| self.clients.report(RESTORE_MATCHES_BACKUP, finding));
     }
 
-    async fn check(&self) -> Result<Vec<String>, Error> {
-        let cluster = SimulatedCluster { clients: &self.clients, topics: [WORKER.topic, DEAD] };
-        let location = Location::in_memory();
+    async fn check(&self) -> Result<Vec<String>, Status> {
+        let tool = BackupTool::new(&self.clients, &[WORKER.topic, DEAD]);
         let back_up = async {
             self.clients.pause(BACKUP_AFTER).await;
             let last_id = self.clients.range(WORKER.topic).await?.last_id;
             let confirmed = self.confirmed.borrow().clone();
-            let options = CreateOptions { full: false, rate: None, now: || SystemTime::UNIX_EPOCH };
-            let backup = trunkline_backup::create(&cluster, &location, &options, &|_| {}).await?;
-            Ok::<_, Error>((last_id, confirmed, backup.missing))
+            tool.create().await.map(|_| (last_id, confirmed))
         };
-        let (last_id, confirmed, missing) = tokio::select! {
+        let (last_id, confirmed) = tokio::select! {
             biased;
             saved = back_up => saved?,
             () = self.publish() => unreachable!("the producer runs forever"),
             () = self.clients.repeat(async |client| self.work(client).await) => unreachable!("so does the worker"),
         };
-        for (topic, rename) in [(DEAD, RESTORED_DEAD), (WORKER.topic, RESTORED_WORKER.topic)] {
-            let (topic, rename) = (Some(topic.to_owned()), Some(rename.to_owned()));
-            let options = RestoreOptions { topic, rename, ..RestoreOptions::default() };
-            trunkline_backup::restore(&cluster, &location, &options, &|_| {}).await?;
-        }
+        tool.restore(DEAD, RESTORED_DEAD).await?;
+        tool.restore(WORKER.topic, RESTORED_WORKER.topic).await?;
         self.clients.recovery().await;
 
         let dead_letters = self.clients.read_all(self.clients.any(), RESTORED_DEAD).await?;
@@ -114,7 +101,7 @@ impl RestoredJobs {
         let repeated = delivered.intersection(&confirmed).next();
         let repeated =
             repeated.map(|id| format!("job {id} was finished before the backup, and is delivered again"));
-        Ok(missing.iter().map(ToString::to_string).chain(lost).chain(repeated).collect())
+        Ok(lost.into_iter().chain(repeated).collect())
     }
 
     /// Pushes jobs forever. A failed push is not repeated.
