@@ -17,11 +17,10 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_ports::services::{AccessService, AdminService};
 use trunkline_rpc::declaration::all_fields;
-use trunkline_rpc::{Audit, CallContext, Declaration, Handler, PauseDetector, Router};
+use trunkline_rpc::{Audit, CallContext, Declaration, Handler, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_types::{DatacenterName, Role};
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CancelChangeRequest, CancelChangeResponse,
@@ -99,7 +98,7 @@ impl AdminListener {
         });
         let (metrics, wan) = (env.metrics.clone(), env.wan.clone());
         let state = AdminState {
-            pauses: PauseDetector::start(&process, SERVER_PAUSE_MIN),
+            pauses: process.pauses(),
             network,
             map: map.clone(),
             nodes,

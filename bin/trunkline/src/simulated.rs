@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{PauseDetector, Router};
+use trunkline_rpc::Router;
 use trunkline_transport::Wan;
-use trunkline_types::limits::SERVER_PAUSE_MIN;
 
 use crate::admin::{self, AdminState};
 use crate::map_cache::MapCache;
@@ -30,7 +29,7 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
     let datacenter = ctx.identity.datacenter.clone();
     let links = map.datacenters.iter().map(|other| (datacenter.clone(), other.name.clone(), Duration::ZERO));
     let state = AdminState {
-        pauses: PauseDetector::start(&ctx.process, SERVER_PAUSE_MIN),
+        pauses: ctx.process.pauses(),
         network: ctx.network.clone(),
         map: ctx.map.clone(),
         nodes: Arc::new([]),

@@ -9,13 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_types::limits::HEARTBEAT_INTERVAL;
 
 use crate::caller::{Caller, ConnectionState};
-use crate::process::{Process, next_multiple};
 
 /// Reports a pause if two checks are at least a threshold apart. The requests that are read within the same time afterward
 /// count as having waited in a socket.
@@ -32,24 +30,12 @@ struct Times {
 }
 
 impl PauseDetector {
-    /// Creates a detector for tests, which takes an idle time for a pause.
+    /// Creates a detector that takes an idle time for a pause. Servers use [`Process::pauses`](crate::Process::pauses).
     pub fn new(threshold: Duration) -> Arc<Self> {
         Arc::new(Self {
             threshold,
             times: Mutex::new(Times { checked_at: Instant::now(), resumed_at: None }),
         })
-    }
-
-    /// Creates a detector that a task of `process` checks every [`HEARTBEAT_INTERVAL`], until it is dropped.
-    pub fn start(process: &Process, threshold: Duration) -> Arc<Self> {
-        let detector = Self::new(threshold);
-        let weak = Arc::downgrade(&detector);
-        process.spawn("pause checks", async move {
-            while weak.upgrade().map(|detector| detector.has_just_resumed()).is_some() {
-                sleep_until(next_multiple(HEARTBEAT_INTERVAL)).await;
-            }
-        });
-        detector
     }
 
     /// Returns whether a request that is read now may have waited during a pause.
@@ -105,6 +91,7 @@ mod tests {
 
     use tokio::sync::watch;
     use tokio::time::sleep;
+    use trunkline_types::limits::HEARTBEAT_INTERVAL;
 
     use super::*;
 

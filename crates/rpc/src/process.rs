@@ -2,13 +2,15 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
-use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
+use tokio::time::{Instant, sleep_until};
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, SERVER_PAUSE_MIN};
+
+use crate::pauses::PauseDetector;
 
 /// How long after each multiple of [`HEARTBEAT_INTERVAL`] comes a second instant that [`align_timer`] may return.
 /// Without it, a stream would send a heartbeat at each multiple even if it had just sent a message.
@@ -98,13 +100,14 @@ pub struct Process(Arc<Shared<dyn ProcessPort>>);
 struct Shared<P: ?Sized> {
     /// When the first timer was aligned, and the time since the Unix epoch at that instant.
     timer_origin: OnceLock<(Instant, Duration)>,
+    pauses: Mutex<Weak<PauseDetector>>,
     port: P,
 }
 
 impl Process {
     /// Creates a handle from `port`, which is backed by the operating system or by the simulator.
     pub fn new(port: impl ProcessPort) -> Self {
-        Self(Arc::new(Shared { timer_origin: OnceLock::new(), port }))
+        Self(Arc::new(Shared { timer_origin: OnceLock::new(), pauses: Mutex::default(), port }))
     }
 
     /// Returns the process of the calling task, or `None` if the task was not spawned through a [`Process`].
@@ -116,6 +119,26 @@ impl Process {
     /// Spawns a task that runs at most as long as the process. `name` identifies it in diagnostics.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Task {
         Task(self.0.port.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
+    }
+
+    /// Returns the detector of pauses of at least [`SERVER_PAUSE_MIN`], which all services of the process share.
+    pub fn pauses(&self) -> Arc<PauseDetector> {
+        let mut shared = self.0.pauses.lock().unwrap_or_else(PoisonError::into_inner);
+        let detector = shared.upgrade().unwrap_or_else(|| self.detect_pauses(SERVER_PAUSE_MIN));
+        *shared = Arc::downgrade(&detector);
+        detector
+    }
+
+    /// Creates a detector that a task checks every [`HEARTBEAT_INTERVAL`], until it is dropped.
+    pub fn detect_pauses(&self, threshold: Duration) -> Arc<PauseDetector> {
+        let detector = PauseDetector::new(threshold);
+        let weak = Arc::downgrade(&detector);
+        self.spawn("pause checks", async move {
+            while weak.upgrade().map(|detector| detector.has_just_resumed()).is_some() {
+                sleep_until(next_multiple(HEARTBEAT_INTERVAL)).await;
+            }
+        });
+        detector
     }
 
     /// Returns the milliseconds since the Unix epoch. The clock may jump, so safety must never depend on it.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{PauseDetector, Router};
+use trunkline_rpc::Router;
 use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
@@ -55,7 +55,7 @@ impl Gateway {
         if brokers.position(&ctx.identity.datacenter).is_none() {
             return Err(format!("kafka.brokers: must name this datacenter, {}", ctx.identity.datacenter));
         }
-        let pauses = PauseDetector::start(&ctx.process, GATEWAY_STATE_LIFETIME);
+        let pauses = ctx.process.detect_pauses(GATEWAY_STATE_LIFETIME);
         let backend = Arc::new(Backend {
             router: public,
             process: ctx.process.clone(),

@@ -10,9 +10,8 @@ use trunkline_cluster::metadata::Feed;
 use trunkline_placement::all_voters;
 use trunkline_ports::services::{BrokerService, MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
-use trunkline_rpc::{PauseDetector, Router};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown, replaced};
-use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_types::{ClusterMap, GroupId};
 
 use crate::clocks::Clocks;
@@ -89,7 +88,7 @@ pub fn start(
 
         let server = Arc::new(Server {
             ctx: ctx.clone(),
-            pauses: PauseDetector::start(&ctx.process, SERVER_PAUSE_MIN),
+            pauses: ctx.process.pauses(),
             sessions: SessionServer::new(ctx.clone(), members.clone(), router.clone(), shutdown.clone()),
             forwards: ForwardServer::new(
                 ctx.clone(),

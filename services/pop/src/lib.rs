@@ -61,9 +61,7 @@ use trunkline_ports::services::{
     BackupService as _, ConsumerGroupService as _, LogService as _, PopPeerService as _, PopService as _,
 };
 use trunkline_ports::webhooks::WebhookPorts;
-use trunkline_rpc::PauseDetector;
 use trunkline_runtime::{Service, Shutdown};
-use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use error::StartError;
@@ -155,7 +153,7 @@ pub fn start(
             ctx.map.clone(),
             ctx.identity.datacenter.clone(),
             metrics.quota_rejections.clone(),
-            PauseDetector::start(&ctx.process, SERVER_PAUSE_MIN),
+            ctx.process.pauses(),
         );
         let consumer_groups =
             ConsumerGroupServer::start(&subscriptions, offsets, &guard, &shutdown, registry);

@@ -65,10 +65,9 @@ use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PushService as _, TopicService as _};
-use trunkline_rpc::{PauseDetector, Router};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::GroupId;
-use trunkline_types::limits::SERVER_PAUSE_MIN;
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use options::Options;
@@ -137,7 +136,7 @@ pub fn start(
             context.node.map.clone(),
             context.node.identity.datacenter.clone(),
             context.metrics.quota_rejections(),
-            PauseDetector::start(&context.node.process, SERVER_PAUSE_MIN),
+            context.node.process.pauses(),
         );
         let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
         Ok(Service {

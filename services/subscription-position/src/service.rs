@@ -12,9 +12,7 @@ use trunkline_delivery::token::TokenKey;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::PositionService;
 use trunkline_rpc::{CallContext, PauseDetector};
-use trunkline_types::limits::{
-    COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX, SERVER_PAUSE_MIN,
-};
+use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
 use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, Partition, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
@@ -335,7 +333,7 @@ impl PositionService for PositionServer {
 
 impl PositionServer {
     pub(crate) fn new(ctx: NodeContext, groups: Arc<PositionGroups>) -> Self {
-        Self { pauses: PauseDetector::start(&ctx.process, SERVER_PAUSE_MIN), ctx, groups }
+        Self { pauses: ctx.process.pauses(), ctx, groups }
     }
 
     fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
