@@ -12,16 +12,12 @@
 //! - `payload`: the payload header, which carries the intended send time.
 //! - `recorder`: counters, latencies, and which messages arrived where (no I/O).
 //! - `senders`, `readers`, `poppers`: the load generators.
-//! - `disk`: the raw performance of the disk.
-//! - `usage`, `memory`, `cpu`: the cluster's resource usage and memory growth, and the machine's CPU load.
+//! - `usage`: the resource usage that the cluster reports.
 //! - `lower_bound`: the minimum latencies that the WAN allows.
 //! - `report`: the results and their plausibility checks.
 
-mod cpu;
-mod disk;
 mod load;
 mod lower_bound;
-mod memory;
 mod metronome;
 mod payload;
 mod poppers;
@@ -33,7 +29,6 @@ mod state;
 mod subscribers;
 mod usage;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use trunkline_types::PartitionCount;
@@ -43,13 +38,10 @@ use crate::context::Context;
 use crate::failure::Failure;
 use payload::HEADER_BYTES;
 
-pub use cpu::CpuLoad;
-pub use disk::DiskStats;
-pub use load::{Interrupted, LoadSpec, run_load, run_load_with};
+pub use load::{LoadSpec, run_load};
 pub use lower_bound::WanDelays;
-pub use memory::MemorySamples;
 pub use payload::PayloadSizes;
-pub use report::{Latency, PairLatency, Report, RunEnvironment, cores, ms};
+pub use report::{Latency, PairLatency, Report, cores};
 pub use subscribers::Subscribers;
 pub use usage::ClusterUsage;
 
@@ -96,10 +88,6 @@ pub struct Args {
     /// Fail over to another datacenter when one is unreachable, as applications do
     #[arg(long)]
     failover: bool,
-    /// Directory in which the benchmark measures the disk itself, for comparison. It should be on the same
-    /// file system as the cluster's data [default: ./data if it exists, otherwise .]
-    #[arg(long, value_name = "DIR")]
-    probe_dir: Option<PathBuf>,
     /// Client addresses of the datacenters [default: those of `trunkline dev`]
     #[command(flatten)]
     connection: Connection,
@@ -129,7 +117,6 @@ impl Args {
             partitions: self.partitions,
             subscribers: Subscribers::Eager(self.subscribers),
             settle_timeout: self.stragglers,
-            probe_dir: self.probe_dir.unwrap_or_else(disk::directory),
             admin: self.admin.addresses_for(&self.connection),
             connection: self.connection,
             failover: self.failover,
@@ -142,8 +129,7 @@ impl Args {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let mut interrupted = (context.interrupted)();
-    let report = run_load(&args.load(), context, &mut interrupted).await?;
+    let report = run_load(&args.load(), context, async { Ok(()) }).await?;
     report.print(context)?;
     match report.problems() {
         problems if problems.is_empty() => Ok(()),

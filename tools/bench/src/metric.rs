@@ -2,6 +2,7 @@
 //! file and the title of a table row.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The values of one measurement, by name.
 pub(crate) type Values = BTreeMap<String, f64>;
@@ -55,4 +56,10 @@ pub(crate) fn in_datacenter(metric: &str, datacenter: &str) -> String {
 pub(crate) fn values<'a, V: Into<Option<f64>>>(pairs: impl IntoIterator<Item = (&'a str, V)>) -> Values {
     let present = pairs.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.into()?)));
     present.filter(|(_, value)| value.is_finite()).collect()
+}
+
+/// Returns the median of `times`, which must not be empty, in milliseconds.
+pub(crate) fn median_ms(mut times: Vec<Duration>) -> f64 {
+    times.sort();
+    times[times.len() / 2].as_secs_f64() * 1e3
 }

@@ -1,13 +1,13 @@
 //! The parameters of one measurement, and the load generator of `trunkline bench`.
 
 use std::env;
-use std::future::{pending, ready};
+use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use trunkline_cli::bench::{Interrupted, LoadSpec, Report, Subscribers, run_load_with};
+use trunkline_cli::bench::{LoadSpec, Report, Subscribers, run_load};
 use trunkline_cli::{Connection, Context, CredentialArgs, Failure};
 use trunkline_launcher::{Cluster, DEV};
 use trunkline_types::PartitionCount;
@@ -81,7 +81,6 @@ impl Run<'_> {
                 eager => eager,
             },
             settle_timeout: SETTLE_TIMEOUT,
-            probe_dir: cluster.directory().to_owned(),
             connection: Connection {
                 endpoints: cluster.endpoints().parse().ok().context("the cluster's endpoints are invalid")?,
                 datacenter: None,
@@ -122,8 +121,7 @@ impl Run<'_> {
         spec: &LoadSpec,
         meanwhile: impl Future<Output = Result<(), Failure>>,
     ) -> Result<Report> {
-        let mut never: Interrupted = Box::pin(pending());
-        let report = run_load_with(spec, self.context, &mut never, meanwhile).await?;
+        let report = run_load(spec, self.context, meanwhile).await?;
         let problems = report.problems();
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         ensure!(

@@ -16,6 +16,8 @@ pub struct CpuTimes {
     servers: f64,
     own: f64,
     machine: f64,
+    stolen: f64,
+    idle: f64,
 }
 
 /// The mean number of busy cores during a period.
@@ -29,6 +31,10 @@ pub struct CpuUsage {
     pub own_cores: f64,
     /// The cores that the rest of the machine used, including the kernel's threads.
     pub other_cores: f64,
+    /// The share of the machine's CPU time that programs and the kernel used.
+    pub busy_percent: f64,
+    /// The share that the hypervisor gave to other machines.
+    pub steal_percent: f64,
 }
 
 impl CpuTimes {
@@ -38,12 +44,15 @@ impl CpuTimes {
     /// Fails if a server does not exist, or if the system has no /proc.
     pub fn now(servers: &[u32]) -> Result<Self> {
         let process = |pid: &u32| Ok(process_seconds(&read(&format!("/proc/{pid}/stat"))?));
+        let stat = read("/proc/stat")?;
         Ok(Self {
             time: Instant::now(),
             servers: servers.iter().map(process).sum::<Result<f64>>()?,
             own: process(&std::process::id())?,
             // The fields are user, nice, system, irq and softirq.
-            machine: sum_ticks(&read("/proc/stat")?, &[1, 2, 3, 6, 7]),
+            machine: sum_ticks(&stat, &[1, 2, 3, 6, 7]),
+            stolen: sum_ticks(&stat, &[8]),
+            idle: sum_ticks(&stat, &[4, 5]),
         })
     }
 
@@ -52,8 +61,11 @@ impl CpuTimes {
         let seconds = (self.time - start.time).as_secs_f64();
         let (server_cores, own_cores) =
             ((self.servers - start.servers) / seconds, (self.own - start.own) / seconds);
-        let other_cores = (self.machine - start.machine) / seconds - server_cores - own_cores;
-        CpuUsage { seconds, server_cores, own_cores, other_cores }
+        let (busy, stolen) = (self.machine - start.machine, self.stolen - start.stolen);
+        let other_cores = busy / seconds - server_cores - own_cores;
+        let [busy_percent, steal_percent] =
+            [busy, stolen].map(|time| 100.0 * time / (busy + stolen + self.idle - start.idle));
+        CpuUsage { seconds, server_cores, own_cores, other_cores, busy_percent, steal_percent }
     }
 }
 

@@ -1,12 +1,9 @@
 //! One benchmark run, from creating its topics to building its report.
 
-use std::future::ready;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _};
 use indicatif::ProgressBar;
 use tokio::sync::watch;
@@ -17,12 +14,9 @@ use trunkline_rpc::Network;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::PartitionCount;
 
-use super::cpu::CpuTicks;
-use super::disk::DiskProbe;
-use super::memory::MemorySamples;
 use super::payload::{PayloadGenerator, PayloadSizes};
 use super::recorder::{PushPhase, Recorder};
-use super::report::{Report, RunEnvironment};
+use super::report::Report;
 use super::state::{Phase, RunState, STREAMED_TOPICS_MAX};
 use super::subscribers::Subscribers;
 use super::usage::ClusterUsage;
@@ -57,8 +51,6 @@ pub struct LoadSpec {
     pub subscribers: Subscribers,
     /// How long to wait at the end without progress before undelivered messages count as lost.
     pub settle_timeout: Duration,
-    /// The directory in which the raw disk performance is measured.
-    pub probe_dir: PathBuf,
     /// The client endpoints.
     pub connection: Connection,
     /// Whether clients fail over when their datacenter is unreachable. Otherwise such calls count as failed.
@@ -76,31 +68,16 @@ pub struct LoadSpec {
     pub keep_topics: bool,
 }
 
-/// A future that resolves on Ctrl-C.
-pub type Interrupted = BoxFuture<'static, ()>;
-
 /// Runs one benchmark: generates the load that `load` describes, and returns the measurements.
 ///
+/// `meanwhile` runs from the first push on, for example to inject a failure.
+///
 /// # Errors
-/// Fails if the setup fails or the run is interrupted. The topics are deleted even then, unless `keep_topics`
-/// is set.
+/// Fails if the setup or `meanwhile` fails, or if the run is interrupted. The topics are deleted even then, unless
+/// `keep_topics` is set.
 pub async fn run_load(
     load: &LoadSpec,
     context: &mut Context,
-    interrupted: &mut Interrupted,
-) -> Result<Report, Failure> {
-    run_load_with(load, context, interrupted, ready(Ok(()))).await
-}
-
-/// Like [`run_load`], but runs the future `meanwhile` concurrently with the load, for example to inject a failure.
-/// `meanwhile` starts with the first push.
-///
-/// # Errors
-/// Fails as `run_load` does, or if `meanwhile` fails.
-pub async fn run_load_with(
-    load: &LoadSpec,
-    context: &mut Context,
-    interrupted: &mut Interrupted,
     meanwhile: impl Future<Output = Result<(), Failure>>,
 ) -> Result<Report, Failure> {
     if load.rate.is_none() && load.topics as usize > STREAMED_TOPICS_MAX {
@@ -145,7 +122,7 @@ pub async fn run_load_with(
         level: load.level,
         retries_pushes: load.retries_pushes,
     };
-    let outcome = measure(load, bench.clone(), &network, context, interrupted, meanwhile).await;
+    let outcome = measure(load, bench.clone(), &network, context, meanwhile).await;
     let deleted = if load.keep_topics { Ok(()) } else { delete(&bench).await };
     let mut report = outcome?;
     report
@@ -169,27 +146,23 @@ async fn measure(
     mut bench: RunState,
     network: &Network,
     context: &mut Context,
-    interrupted: &mut Interrupted,
     meanwhile: impl Future<Output = Result<(), Failure>>,
 ) -> Result<Report, Failure> {
-    let mut disk = DiskProbe::new(&load.probe_dir, bench.pool.random(), load.sizes.mean());
+    let mut interrupted = (context.interrupted)();
     let is_closed_loop = load.rate.is_none();
-    probe(&mut disk, is_closed_loop, context).await;
     tokio::select! {
         biased;
         prepared = prepare(load, &bench) => prepared?,
-        () = &mut *interrupted => return Err(Failure::Interrupted),
+        () = &mut interrupted => return Err(Failure::Interrupted),
     }
     let before = ClusterUsage::read(network, &load.admin).await;
     let bar = context.progress_bar(load.duration);
-    let cpu = CpuTicks::read();
     bench.started = Instant::now();
     let until = bench.started + load.duration;
     let (phase, phase_rx) = watch::channel(Phase::Push);
     let mut tasks = readers::start(&bench, &phase_rx);
     tasks.extend(poppers::start(&bench, load.subscribers, load.duration));
     let sending = senders::start(&bench, load.rate, until, &phase_rx);
-    let mut memory = MemorySamples::default();
     // A trial run can be shorter than the warm-up. It then underestimates the pop rate.
     let warm_up = load.subscribers.warm_up();
     let warm_up = if warm_up < load.duration { warm_up } else { Duration::ZERO };
@@ -208,11 +181,9 @@ async fn measure(
     };
     let pushed = tokio::select! {
         biased;
-        () = &mut *interrupted => None,
-        never = memory.watch(network, &load.admin) => match never {},
+        () = &mut interrupted => None,
         both = async { tokio::try_join!(pushing, meanwhile) } => Some(both?.0),
     };
-    let cpu = cpu.and_then(|before| CpuTicks::read()?.since(before));
     phase.send_replace(Phase::Settle);
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
@@ -225,28 +196,15 @@ async fn measure(
     };
     let replicated_for = tokio::select! {
         biased;
-        () = &mut *interrupted => return Err(Failure::Interrupted),
+        () = &mut interrupted => return Err(Failure::Interrupted),
         replicated_for = settled => replicated_for,
     };
     let mut after = ClusterUsage::read(network, &load.admin).await;
     after.cpu_seconds = used.or(after.cpu_seconds);
     bar.finish_and_clear();
     drop::<Vec<TaskGuard>>(tasks);
-    probe(&mut disk, is_closed_loop, context).await;
-    let env = RunEnvironment {
-        commit: context.commit.clone(),
-        disk: disk.stats(),
-        cpu,
-        usage: ClusterUsage::between(before, after),
-        memory,
-    };
-    Ok(bench.recorder.report(&bench.datacenters, pushed, replicated_for, env))
-}
-
-async fn probe(disk: &mut DiskProbe, is_closed_loop: bool, context: &mut Context) {
-    if let Err(why) = disk.probe(is_closed_loop).await {
-        context.note(&format!("the disk could not be probed: {why}"));
-    }
+    let report = bench.recorder.report(&bench.datacenters, pushed, replicated_for);
+    Ok(Report { usage: ClusterUsage::between(before, after), ..report })
 }
 
 /// Creates the topics and subscriptions. Polling subscriptions also pop once, because otherwise the run would

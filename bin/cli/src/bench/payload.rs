@@ -73,11 +73,6 @@ impl PayloadGenerator {
         Self { run, sizes, random: random.into() }
     }
 
-    /// Returns the random buffer that payloads are copied from.
-    pub(super) fn random(&self) -> Bytes {
-        self.random.clone()
-    }
-
     pub(super) fn payload(&self, header: PayloadHeader) -> Bytes {
         let mut payload = BytesMut::with_capacity(2 * self.sizes.mean());
         payload.put_u64(self.run);

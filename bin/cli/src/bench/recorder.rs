@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use trunkline_types::IntervalSet;
 
 use super::payload::PayloadHeader;
-use super::report::{Latency, PairLatency, Report, RunEnvironment};
+use super::report::{Latency, PairLatency, Report};
 use crate::output::round;
 
 /// The largest recorded latency: two minutes in microseconds. Histograms keep three significant digits.
@@ -248,7 +248,6 @@ impl Recorder {
         datacenters: &[String],
         PushPhase { elapsed: pushed_for, popped, popped_for }: PushPhase,
         replicated_for: Option<Duration>,
-        env: RunEnvironment,
     ) -> Report {
         let counters = self.counters();
         let acked = counters.acked.len();
@@ -297,7 +296,7 @@ impl Recorder {
             redelivered,
             replicated_rate: replicated_for.map(|time| per_second(acked, time)),
             inconsistencies: counters.contradictions(datacenters),
-            env,
+            ..Report::default()
         }
     }
 }
@@ -381,7 +380,6 @@ mod tests {
             &names,
             PushPhase { elapsed: Duration::from_secs(2), popped: 6, popped_for: Duration::from_secs(1) },
             Some(Duration::from_secs(4)),
-            RunEnvironment::default(),
         )
     }
 

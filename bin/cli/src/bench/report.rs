@@ -1,13 +1,9 @@
 //! The results of a run, as a table or as one JSON object.
 
 use std::io::{self, Write};
-use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::cpu::CpuLoad;
-use super::disk::DiskStats;
-use super::memory::MemorySamples;
 use super::usage::ClusterUsage;
 use crate::context::Context;
 use crate::output;
@@ -37,23 +33,8 @@ pub struct PairLatency {
     pub latency: Latency,
 }
 
-/// The conditions of a benchmark run (build, disk speed and CPU load), and the resources that the cluster used.
-#[derive(Clone, Debug, Default)]
-pub struct RunEnvironment {
-    /// The git commit of the binary that was measured.
-    pub commit: String,
-    /// The raw performance of the disk.
-    pub disk: DiskStats,
-    /// CPU load during the push phase.
-    pub cpu: Option<CpuLoad>,
-    /// The cluster's resource usage during the run.
-    pub usage: ClusterUsage,
-    /// The cluster's memory usage during the push phase.
-    pub memory: MemorySamples,
-}
-
 /// The results of one benchmark run: latencies, message counts, failures and resource usage.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     /// The time from the intended send time until the push was acknowledged.
     pub push: Latency,
@@ -62,8 +43,10 @@ pub struct Report {
     /// The time from the intended send time until the message was read.
     pub visible: Latency,
     /// `push` for each datacenter.
+    #[serde(serialize_with = "by_name")]
     pub push_by_datacenter: Vec<(String, Latency)>,
     /// `pop` for each datacenter.
+    #[serde(serialize_with = "by_name")]
     pub pop_by_datacenter: Vec<(String, Latency)>,
     /// `visible` for each pair of datacenters.
     pub visible_by_pair: Vec<PairLatency>,
@@ -78,14 +61,18 @@ pub struct Report {
     /// Messages that had no push result when the run ended.
     pub unanswered: u64,
     /// The error of the first push that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub first_failure: Option<String>,
     /// The error of the first pop that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub first_pop_failure: Option<String>,
     /// Messages that were delivered to subscribers.
     pub popped: u64,
     /// Messages popped per second during the push phase, after the warm-up.
+    #[serde(skip)]
     pub popped_rate: f64,
     /// The fraction of failures among all pushes and all timed or failed pops, outside the excluded period.
+    #[serde(skip)]
     pub failure_ratio: f64,
     /// Acknowledged messages that a reader or subscriber never received.
     pub lost: u64,
@@ -94,63 +81,25 @@ pub struct Report {
     /// Deliveries of messages that their subscription had already received.
     pub redelivered: u64,
     /// Acknowledged messages per second, measured until every store had all of them on disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub replicated_rate: Option<f64>,
     /// Inconsistent counts and cleanup failures.
+    #[serde(skip)]
     pub inconsistencies: Vec<String>,
-    /// The machine and the resources that the run used.
-    pub env: RunEnvironment,
+    /// The resources that the cluster used during the run.
+    #[serde(flatten)]
+    pub usage: ClusterUsage,
 }
 
+/// A report as the command prints it.
 #[derive(Debug, Serialize)]
-struct Line<'a> {
-    push: Latency,
-    pop: Latency,
-    visible: Latency,
-    #[serde(serialize_with = "by_name")]
-    push_by_datacenter: &'a [(String, Latency)],
-    #[serde(serialize_with = "by_name")]
-    pop_by_datacenter: &'a [(String, Latency)],
-    visible_by_pair: &'a [PairLatency],
-    sent: u64,
-    acked: u64,
-    failed: u64,
-    unanswered: u64,
-    popped: u64,
-    pops_failed: u64,
-    lost: u64,
-    duplicated: u64,
-    redelivered: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first_failure: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first_pop_failure: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replicated_rate: Option<f64>,
+struct Printed<'a> {
+    #[serde(flatten)]
+    report: &'a Report,
     cores: usize,
     commit: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    disk_append_fsync_p50_ms: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    disk_six_files_p50_ms: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    disk_six_files_p99_ms: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    disk_bytes_per_second: Option<f64>,
-    #[serde(flatten)]
-    cpu: Option<CpuLoad>,
-    #[serde(flatten)]
-    usage: &'a ClusterUsage,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    resident_bytes_per_minute: Option<f64>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    resident_bytes_by_minute: Vec<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<String>,
-}
-
-/// Converts `time` to milliseconds, rounded to microseconds.
-pub fn ms(time: Duration) -> f64 {
-    output::round(time.as_secs_f64() * 1_000.0)
 }
 
 /// Returns the number of cores available to this process.
@@ -178,7 +127,7 @@ impl Report {
         for PairLatency { from, to, latency } in
             self.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0)
         {
-            let lower_bound = self.env.usage.distances.visible_min(from, to).as_secs_f64() * 1_000.0;
+            let lower_bound = self.usage.distances.visible_min(from, to).as_secs_f64() * 1_000.0;
             if latency.p50_ms < lower_bound {
                 let seen = format!("{from} to {to}: visible after {} ms (p50)", latency.p50_ms);
                 problems
@@ -189,83 +138,9 @@ impl Report {
     }
 
     pub(super) fn print(&self, context: &mut Context) -> io::Result<()> {
-        context.out.print(&self.line(cores()), Line::write_text)
-    }
-
-    fn line(&self, cores: usize) -> Line<'_> {
-        Line {
-            push: self.push,
-            pop: self.pop,
-            visible: self.visible,
-            push_by_datacenter: &self.push_by_datacenter,
-            pop_by_datacenter: &self.pop_by_datacenter,
-            visible_by_pair: &self.visible_by_pair,
-            sent: self.sent,
-            acked: self.acked,
-            failed: self.failed,
-            unanswered: self.unanswered,
-            popped: self.popped,
-            pops_failed: self.pops_failed,
-            lost: self.lost,
-            duplicated: self.duplicated,
-            redelivered: self.redelivered,
-            first_failure: self.first_failure.as_deref(),
-            first_pop_failure: self.first_pop_failure.as_deref(),
-            replicated_rate: self.replicated_rate,
-            cores,
-            commit: &self.env.commit,
-            disk_append_fsync_p50_ms: self.env.disk.append_fsync_p50.map(ms),
-            disk_six_files_p50_ms: self.env.disk.concurrent_p50.map(ms),
-            disk_six_files_p99_ms: self.env.disk.concurrent_p99.map(ms),
-            disk_bytes_per_second: self.env.disk.bytes_per_second.map(f64::round),
-            cpu: self.env.cpu,
-            usage: &self.env.usage,
-            resident_bytes_per_minute: self.env.memory.slope().map(f64::round),
-            resident_bytes_by_minute: self.env.memory.by_minute(),
-            errors: self.problems(),
-        }
-    }
-}
-
-impl Line<'_> {
-    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.write_table(out)?;
-        let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
-        let Self { cores, commit, cpu, usage, .. } = self;
-        writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
-        writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
-        if let Some(why) = &self.first_failure {
-            writeln!(out, "first failure: {why}")?;
-        }
-        if let Some(why) = &self.first_pop_failure {
-            writeln!(out, "{} pops failed, the first: {why}", self.pops_failed)?;
-        }
-        if let Some(rate) = self.replicated_rate {
-            writeln!(out, "on disk in every store: {rate:.0} messages/s")?;
-        }
-        write!(out, "{cores} cores, commit {commit}")?;
-        if let Some(ms) = self.disk_append_fsync_p50_ms {
-            write!(out, ", append and fsync of this disk: {ms:.2} ms")?;
-        }
-        if let Some(bytes) = self.disk_bytes_per_second {
-            write!(out, " and {:.0} MB/s", bytes / 1e6)?;
-        }
-        if let Some(CpuLoad { busy, steal }) = cpu {
-            write!(out, ", CPU {busy:.0} % busy and {steal:.1} % steal time")?;
-        }
-        for (label, value) in [
-            ("seconds of CPU", usage.cpu_seconds),
-            ("bytes over the WAN", usage.wan_bytes),
-            ("bytes of Raft", usage.raft_bytes),
-        ] {
-            if let Some(value) = value {
-                write!(out, ", {value:.0} {label}")?;
-            }
-        }
-        if let Some(slope) = self.resident_bytes_per_minute {
-            write!(out, ", memory {:+.1} MB/min", slope / 1e6)?;
-        }
-        writeln!(out)
+        let printed =
+            Printed { report: self, cores: cores(), commit: &context.commit, errors: self.problems() };
+        context.out.print(&printed, Printed::write_text)
     }
 
     fn write_table(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -294,6 +169,36 @@ impl Line<'_> {
     }
 }
 
+impl Printed<'_> {
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Self { report, cores, commit, .. } = *self;
+        let Report { sent, acked, failed, popped, lost, duplicated, redelivered, usage, .. } = report;
+        report.write_table(out)?;
+        writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
+        writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
+        if let Some(why) = &report.first_failure {
+            writeln!(out, "first failure: {why}")?;
+        }
+        if let Some(why) = &report.first_pop_failure {
+            writeln!(out, "{} pops failed, the first: {why}", report.pops_failed)?;
+        }
+        if let Some(rate) = report.replicated_rate {
+            writeln!(out, "on disk in every store: {rate:.0} messages/s")?;
+        }
+        write!(out, "{cores} cores, commit {commit}")?;
+        for (label, value) in [
+            ("seconds of CPU", usage.cpu_seconds),
+            ("bytes over the WAN", usage.wan_bytes),
+            ("bytes of Raft", usage.raft_bytes),
+        ] {
+            if let Some(value) = value {
+                write!(out, ", {value:.0} {label}")?;
+            }
+        }
+        writeln!(out)
+    }
+}
+
 fn by_name<S: Serializer>(latencies: &[(String, Latency)], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(latencies.iter().map(|(name, latency)| (name, latency)))
 }
@@ -315,7 +220,6 @@ mod tests {
             pop: latency(2.0),
             visible: latency(3.0),
             push_by_datacenter: vec![("nyc".to_owned(), latency(1.0))],
-            pop_by_datacenter: vec![],
             visible_by_pair: vec![PairLatency {
                 from: "nyc".into(),
                 to: "sea".into(),
@@ -324,34 +228,16 @@ mod tests {
             sent: 5,
             acked: 4,
             failed: 1,
-            pops_failed: 0,
-            unanswered: 0,
-            first_failure: None,
-            first_pop_failure: None,
             popped: 4,
-            popped_rate: 2.0,
-            failure_ratio: 0.1,
-            lost: 0,
-            duplicated: 0,
-            redelivered: 0,
-            replicated_rate: None,
-            inconsistencies: vec![],
-            env: RunEnvironment {
-                commit: "unknown".to_owned(),
-                disk: DiskStats {
-                    append_fsync_p50: Some(Duration::from_micros(500)),
-                    ..DiskStats::default()
-                },
-                cpu: Some(CpuLoad { busy: 75.0, steal: 2.5 }),
-                usage: ClusterUsage { cpu_seconds: Some(1.5), ..ClusterUsage::default() },
-                memory: MemorySamples::default(),
-            },
+            usage: ClusterUsage { cpu_seconds: Some(1.5), ..ClusterUsage::default() },
+            ..Report::default()
         }
     }
 
     #[test]
     fn json_has_documented_fields() {
-        let json = serde_json::to_string(&report().line(2)).expect("serializable");
+        let printed = Printed { report: &report(), cores: 2, commit: "unknown", errors: Vec::new() };
+        let json = serde_json::to_string(&printed).expect("serializable");
         let numbers = |ms: &str, two: &str, three: &str| {
             format!("\"rate\":10.0,\"p50_ms\":{ms},\"p99_ms\":{two},\"p999_ms\":{three}")
         };
@@ -361,9 +247,8 @@ mod tests {
             "{{\"push\":{{{push}}},\"pop\":{{{pop}}},\"visible\":{{{visible}}},\
              \"push_by_datacenter\":{{\"nyc\":{{{push}}}}},\"pop_by_datacenter\":{{}},\
              \"visible_by_pair\":[{{\"from\":\"nyc\",\"to\":\"sea\",{visible}}}],\
-             \"sent\":5,\"acked\":4,\"failed\":1,\"unanswered\":0,\"popped\":4,\"pops_failed\":0,\"lost\":0,\"duplicated\":0,\
-             \"redelivered\":0,\"cores\":2,\"commit\":\"unknown\",\"disk_append_fsync_p50_ms\":0.5,\
-             \"cpu_busy_percent\":75.0,\"cpu_steal_percent\":2.5,\"cpu_seconds\":1.5}}"
+             \"sent\":5,\"acked\":4,\"failed\":1,\"pops_failed\":0,\"unanswered\":0,\"popped\":4,\"lost\":0,\"duplicated\":0,\
+             \"redelivered\":0,\"cpu_seconds\":1.5,\"cores\":2,\"commit\":\"unknown\"}}"
         );
         assert_eq!(json, expected);
     }
@@ -377,7 +262,7 @@ mod tests {
         };
         let with = |change: fn(&mut Report), delay| {
             let mut report = report();
-            report.env.usage.distances = far(delay);
+            report.usage.distances = far(delay);
             change(&mut report);
             report.problems()
         };

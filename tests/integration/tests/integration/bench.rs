@@ -6,9 +6,7 @@ use trunkline_integration::TestCluster;
 #[tokio::test]
 async fn bench_loses_and_duplicates_nothing() {
     let mut dev = TestCluster::dev("30ms").await;
-    let disk = dev.directory().display().to_string();
-    let bench =
-        ["bench", "--rate", "100", "--size", "5000", "--duration", "3s", "--json", "--probe-dir", &disk];
+    let bench = ["bench", "--rate", "100", "--size", "5000", "--duration", "3s", "--json"];
     for (topics, partitions) in [("2", "1"), ("70", "2")] {
         let printed = dev.cli(&[&bench[..], &["--topics", topics, "--partitions", partitions]].concat());
         let row: Value = serde_json::from_str(&printed).unwrap_or_else(|_| panic!("one object: {printed}"));
@@ -16,8 +14,7 @@ async fn bench_loses_and_duplicates_nothing() {
         assert_eq!((number("lost"), number("duplicated"), number("redelivered")), (0, 0, 0), "{printed}");
         assert_eq!((number("sent"), number("acked")), (300, 300), "{printed}");
         assert_eq!(row["visible_by_pair"].as_array().map(Vec::len), Some(9), "{printed}");
-        for name in ["wan_bytes", "raft_bytes", "cpu_seconds", "disk_append_fsync_p50_ms", "replicated_rate"]
-        {
+        for name in ["wan_bytes", "raft_bytes", "cpu_seconds", "replicated_rate"] {
             assert!(row[name].as_f64().is_some_and(|value| value > 0.0), "{name}: {printed}");
         }
         let raft = row["raft_bytes"].as_f64().unwrap_or_default();

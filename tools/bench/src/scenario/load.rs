@@ -1,12 +1,18 @@
 //! Applies one load to `trunkline dev`: as it is, during an outage, or with and without security.
 
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use tokio::time::sleep;
-use trunkline_cli::bench::{LoadSpec, Report, Subscribers, ms};
-use trunkline_cli::call_admin;
+use tempfile::NamedTempFile;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use trunkline_cli::bench::{ClusterUsage, LoadSpec, Report, Subscribers};
+use trunkline_cli::{Failure, call_admin};
+use trunkline_launcher::host::CpuTimes;
 use trunkline_launcher::{Cluster, DEV};
+use trunkline_rpc::Network;
 use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
 
 use crate::cases::{BATCH_API, Workload};
@@ -16,6 +22,10 @@ use crate::run::Run;
 const LOST_DATACENTER: &str = "sea";
 /// The time after the loss of a datacenter in which the SLOs do not apply.
 const FAILOVER_TIME: Duration = Duration::from_secs(5);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The raw disk is measured with up to this many appends, for up to this long.
+const APPENDS: usize = 100;
+const APPEND_TIME_MAX: Duration = Duration::from_secs(2);
 
 pub(super) async fn steady(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
     with_flags(run, workload, &[]).await
@@ -34,14 +44,13 @@ pub(super) async fn security(run: &mut Run<'_>, workload: Workload) -> Result<Ve
 }
 
 async fn with_flags(run: &mut Run<'_>, workload: Workload, flags: &[&str]) -> Result<Values> {
-    let mut cluster = start(run, workload, flags).await?;
-    let report = run.apply(&run.spec(&cluster, workload)?).await?;
-    cluster.terminate(DEV).await?;
-    Ok(report_values(&report, workload.sizes.mean()))
+    let cluster = start(run, workload, flags).await?;
+    let spec = run.spec(&cluster, workload)?;
+    Ok(measure(run, cluster, &spec, async { Ok(()) }).await?.1)
 }
 
 pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
-    let mut cluster = start(run, workload, &[]).await?;
+    let cluster = start(run, workload, &[]).await?;
     let (lost_at, network) = (run.duration / 2, run.context.network.clone());
     let excluded = lost_at..lost_at + FAILOVER_TIME;
     let spec = LoadSpec { failover: true, excluded, ..run.spec(&cluster, workload)? };
@@ -60,12 +69,9 @@ pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Valu
         }
         Ok(())
     };
-    let report = run.apply_with(&spec, outage).await?;
-    cluster.terminate(DEV).await?;
+    let (report, mut all) = measure(run, cluster, &spec, outage).await?;
     let remaining = report.visible_by_pair.iter().filter(|pair| pair.to != LOST_DATACENTER);
-    let mut all =
-        values([(VISIBLE_REMAINING_P99, remaining.map(|pair| pair.latency.p99_ms).reduce(f64::max))]);
-    all.extend(report_values(&report, workload.sizes.mean()));
+    all.extend(values([(VISIBLE_REMAINING_P99, remaining.map(|pair| pair.latency.p99_ms).reduce(f64::max))]));
     Ok(all)
 }
 
@@ -85,10 +91,65 @@ pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> 
     Ok(cluster)
 }
 
+/// Applies a load, runs `meanwhile` from its first push on, and stops the cluster. Returns the report, and its values
+/// together with those of the disk, the memory and the CPU.
+pub(super) async fn measure(
+    run: &mut Run<'_>,
+    mut cluster: Cluster,
+    spec: &LoadSpec,
+    meanwhile: impl Future<Output = Result<(), Failure>>,
+) -> Result<(Report, Values)> {
+    let (network, payload_bytes) = (run.context.network.clone(), spec.sizes.mean());
+    let mut appends = time_appends(cluster.directory(), payload_bytes)?;
+    let mut sampled = Ok(Values::new());
+    let sampling = async { sampled = sample(&network, spec).await };
+    let report = run.apply_with(spec, async { tokio::join!(meanwhile, sampling).0 }).await?;
+    appends.extend(time_appends(cluster.directory(), payload_bytes)?);
+    cluster.terminate(DEV).await?;
+    let mut all = sampled?;
+    all.insert(FSYNC.to_owned(), median_ms(appends));
+    all.extend(report_values(&report, payload_bytes));
+    Ok((report, all))
+}
+
+/// Times appends of random payloads, each with an fsync. No durable push can be faster.
+fn time_appends(directory: &Path, payload_bytes: usize) -> Result<Vec<Duration>> {
+    let (mut file, mut payload) = (NamedTempFile::new_in(directory)?, vec![0; payload_bytes]);
+    File::open("/dev/urandom")?.read_exact(&mut payload)?;
+    let (until, mut times) = (Instant::now() + APPEND_TIME_MAX, Vec::new());
+    while times.len() < APPENDS && Instant::now() < until {
+        let started = Instant::now();
+        file.write_all(&payload)?;
+        file.as_file().sync_data()?;
+        times.push(started.elapsed());
+    }
+    Ok(times)
+}
+
+/// Observes the cluster's memory and the machine's CPU for the duration of the load.
+async fn sample(network: &Network, spec: &LoadSpec) -> Result<Values> {
+    let (start, mut resident_bytes) = (CpuTimes::now(&[])?, Vec::new());
+    let mut ticks = interval(MEMORY_SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let watch_memory = async {
+        loop {
+            ticks.tick().await;
+            resident_bytes.extend(ClusterUsage::read(network, &spec.admin).await.resident_bytes);
+        }
+    };
+    let _: Result<(), _> = timeout(spec.duration, watch_memory).await;
+    let cpu = CpuTimes::now(&[])?.since(&start);
+    Ok(values([
+        (PEAK_MEMORY, resident_bytes.into_iter().reduce(f64::max).map(|bytes| bytes / 1e6)),
+        (MACHINE_BUSY, Some(cpu.busy_percent)),
+        (MACHINE_STEAL, Some(cpu.steal_percent)),
+    ]))
+}
+
 /// Derives the named values from the report of a load whose mean payload has `payload_bytes`.
 pub(super) fn report_values(report: &Report, payload_bytes: usize) -> Values {
     let pairs = report.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0);
-    let (usage, acked, popped) = (&report.env.usage, report.acked as f64, report.popped as f64);
+    let (usage, acked, popped) = (&report.usage, report.acked as f64, report.popped as f64);
     values([
         (PUSH_P50, Some(report.push.p50_ms)),
         (PUSH_P99, Some(report.push.p99_ms)),
@@ -100,11 +161,7 @@ pub(super) fn report_values(report: &Report, payload_bytes: usize) -> Values {
         (FAILED, Some(report.failure_ratio * 100.0)),
         (REDELIVERED, Some(report.redelivered as f64)),
         (CPU_PER_MESSAGE, usage.cpu_seconds.map(|seconds| seconds * 1e6 / acked)),
-        (PEAK_MEMORY, report.env.memory.by_minute().into_iter().reduce(f64::max).map(|bytes| bytes / 1e6)),
         (FINAL_MEMORY, usage.resident_bytes.map(|bytes| bytes / 1e6)),
-        (MACHINE_BUSY, report.env.cpu.map(|shares| shares.busy)),
-        (MACHINE_STEAL, report.env.cpu.map(|shares| shares.steal)),
-        (FSYNC, report.env.disk.append_fsync_p50.map(ms)),
         (WAN_PER_PAYLOAD, usage.wan_bytes.map(|bytes| bytes / (acked * payload_bytes as f64))),
         (RAFT_PER_MESSAGE, usage.raft_bytes.map(|bytes| bytes / acked)),
         (POSITIONS_PER_POP, usage.position_bytes.map(|bytes| bytes / popped)),
@@ -126,9 +183,9 @@ mod tests {
         };
         let mut report =
             Report { visible_by_pair: vec![pair(6.0), pair(2.0)], acked: 4, ..Report::default() };
-        report.env.usage.wan_bytes = Some(80_000.0);
-        report.env.usage.raft_bytes = Some(64.0);
-        report.env.usage.position_bytes = Some(40.0);
+        report.usage.wan_bytes = Some(80_000.0);
+        report.usage.raft_bytes = Some(64.0);
+        report.usage.position_bytes = Some(40.0);
         let values = report_values(&report, 10_000);
         let found = [VISIBLE_P99, WAN_PER_PAYLOAD, RAFT_PER_MESSAGE, CPU_PER_MESSAGE, POSITIONS_PER_POP];
         assert_eq!(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::Instant;
-use trunkline_cli::bench::{LoadSpec, Report, ms};
+use trunkline_cli::bench::{LoadSpec, Report};
 use trunkline_client::Client;
 use trunkline_client::api::{AckLevel, Message, SubscriptionOptions};
 use trunkline_launcher::{DATACENTERS, DEV};
@@ -77,8 +77,7 @@ async fn ack_p50_ms(client: &Client, datacenter: &str) -> Result<f64> {
         subscriber.ack().await.context("an ack failed")?;
         times.push(started.elapsed());
     }
-    times.sort();
-    Ok(ms(times[ACKS / 2]))
+    Ok(median_ms(times))
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::process::{self, Command};
 
 use anyhow::{Result, ensure};
 use trunkline_cli::bench::LoadSpec;
-use trunkline_launcher::DEV;
 
 use super::{Variants, load};
 use crate::cases::{OVERLOAD, Workload};
@@ -24,14 +23,12 @@ pub(super) async fn measure(run: &mut Run<'_>, rates: &[u64]) -> Result<Variants
         let (_restore, cluster_core) = (RestoreAffinity(all_cores), 1_u128 << all_cores.ilog2());
         // The cluster inherits the affinity, and so sizes its thread pools for one core.
         set_affinity(cluster_core)?;
-        let mut cluster = load::start(run, workload, &[]).await?;
+        let cluster = load::start(run, workload, &[]).await?;
         set_affinity(all_cores & !cluster_core)?;
         let spec = LoadSpec { retries_pushes: false, keep_topics: true, ..run.spec(&cluster, workload)? };
-        let report = run.apply(&spec).await?;
-        cluster.terminate(DEV).await?;
+        let (report, mut all) = load::measure(run, cluster, &spec, async { Ok(()) }).await?;
         let delivered = report.popped_rate / SUBSCRIPTIONS_PER_TOPIC;
-        let mut all = values([(OFFERED_RATE, rate as f64), (DELIVERED_RATE, delivered)]);
-        all.extend(load::report_values(&report, workload.sizes.mean()));
+        all.extend(values([(OFFERED_RATE, rate as f64), (DELIVERED_RATE, delivered)]));
         variants.push((format!("{}/s", number(rate as f64)), all));
     }
     Ok(variants)
