@@ -47,10 +47,6 @@ pub(crate) enum Scenario {
         bytes: u64,
         fresh: Workload,
     },
-    /// Consumes a backlog of this many messages without a filter, and with one that matches 1%.
-    Filter {
-        messages: u64,
-    },
     /// Fills each store with `bytes`, and measures the disk usage and the time to restart.
     Restart {
         bytes: u64,
@@ -66,10 +62,6 @@ pub(crate) enum Scenario {
     /// Pushes `bytes` of a JSON log to a topic without compression, and to one with Zstandard.
     Compression {
         bytes: u64,
-    },
-    /// Writes this many keys five times to three Trunkline servers and to three Kafka brokers, and compacts the topic.
-    Compaction {
-        keys: u64,
     },
     /// Measures the processes that deploy/ ships: idle, and under [`DEPLOYED_LOAD`].
     Deployed,
@@ -91,8 +83,6 @@ pub(crate) struct Variant {
     pub(crate) name: &'static str,
     /// The generator's arguments that select the system and the variant.
     pub(crate) arguments: &'static [&'static str],
-    /// A name that the server's API must have. A baseline without it is measured without this variant.
-    pub(crate) needs: Option<&'static str>,
     /// Whether the generator connects to Trunkline's Kafka gateway.
     pub(crate) uses_gateway: bool,
 }
@@ -181,14 +171,14 @@ const fn neutral(payload_bytes: u32, pace: Pace, metrics: &'static [&'static str
     NeutralLoad { payload_bytes, pace, metrics }
 }
 
-pub(crate) const SMALL_LIGHT: NeutralLoad =
+const SMALL_LIGHT: NeutralLoad =
     neutral(100, Pace::PerSecond(100), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99]);
-pub(crate) const LARGE_AT_PEAK: NeutralLoad =
+const LARGE_AT_PEAK: NeutralLoad =
     neutral(5_000, Pace::PerSecond(723), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE]);
-pub(crate) const LARGE_SATURATED: NeutralLoad = neutral(5_000, Pace::InFlight(1_024), THROUGHPUT);
-pub(crate) const SMALL_SATURATED: NeutralLoad = neutral(100, Pace::InFlight(4_096), THROUGHPUT);
+const LARGE_SATURATED: NeutralLoad = neutral(5_000, Pace::InFlight(1_024), THROUGHPUT);
+const SMALL_SATURATED: NeutralLoad = neutral(100, Pace::InFlight(4_096), THROUGHPUT);
 /// Leaves nearly all partitions idle while subscribers wait on them.
-pub(crate) const NEARLY_IDLE: NeutralLoad = neutral(100, Pace::PerSecond(1), &[SERVER_CORES]);
+const NEARLY_IDLE: NeutralLoad = neutral(100, Pace::PerSecond(1), &[SERVER_CORES]);
 const THROUGHPUT: &[&str] = &[RECEIVED_RATE, CPU_PER_MESSAGE];
 
 /// The light loads come first, because the heavy ones leave compactions behind.
@@ -219,49 +209,26 @@ const PARTITION_LOADS: &[NeutralLoad] = &[NEARLY_IDLE, LARGE_SATURATED, SMALL_SA
 /// Many small requests, which make the JVM compile a broker's code.
 pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
 
-// The names of variants.
-pub(crate) const MESSAGES: &str = "messages";
-pub(crate) const BATCHES: &str = "batches";
-pub(crate) const PARTITIONED_MESSAGES: &str = "messages, 256 partitions";
-pub(crate) const PARTITIONED_BATCHES: &str = "batches, 256 partitions";
-pub(crate) const MOST_PARTITIONS: &str = "messages, 1,024 partitions";
-pub(crate) const GATEWAY: &str = "gateway";
-pub(crate) const WITH_FSYNC: &str = "with fsync";
-pub(crate) const UNCOMPRESSED: &str = "uncompressed";
-pub(crate) const ZSTD: &str = "zstd";
-pub(crate) const ALL_PUSH: &str = "all datacenters push";
-pub(crate) const ONE_PUSHES: &str = "one datacenter pushes";
-
-/// A name in the API of every server that stores batches.
-pub(crate) const BATCH_API: &str = "EncodedBatch";
-
 const fn variant(name: &'static str, arguments: &'static [&'static str]) -> Variant {
-    Variant { name, arguments, needs: None, uses_gateway: false }
-}
-
-/// A variant for servers that have partitions.
-const fn partitioned(name: &'static str, arguments: &'static [&'static str]) -> Variant {
-    Variant { needs: Some("PartitionStatus"), ..variant(name, arguments) }
+    Variant { name, arguments, uses_gateway: false }
 }
 
 pub(crate) const ONLY_MESSAGES: Variant = Variant { name: "", ..WITH_MESSAGES };
-const WITH_MESSAGES: Variant = variant(MESSAGES, &["trunkline"]);
-const WITH_BATCHES: Variant =
-    Variant { needs: Some(BATCH_API), ..variant(BATCHES, &["trunkline", "--batches"]) };
-const THROUGH_GATEWAY: Variant =
-    Variant { needs: Some("ListSlowProducers"), uses_gateway: true, ..variant(GATEWAY, &["kafka"]) };
+const WITH_MESSAGES: Variant = variant("messages", &["trunkline"]);
+const WITH_BATCHES: Variant = variant("batches", &["trunkline", "--batches"]);
+const THROUGH_GATEWAY: Variant = Variant { uses_gateway: true, ..variant("gateway", &["kafka"]) };
 const PARTITION_VARIANTS: &[Variant] = &[
     WITH_MESSAGES,
-    partitioned(PARTITIONED_MESSAGES, &["trunkline", "--partitions=256"]),
-    partitioned(MOST_PARTITIONS, &["trunkline", "--partitions=1024"]),
+    variant("messages, 256 partitions", &["trunkline", "--partitions=256"]),
+    variant("messages, 1,024 partitions", &["trunkline", "--partitions=1024"]),
     WITH_BATCHES,
-    partitioned(PARTITIONED_BATCHES, &["trunkline", "--batches", "--partitions=256"]),
+    variant("batches, 256 partitions", &["trunkline", "--batches", "--partitions=256"]),
     variant("keys", &["trunkline", "--keys"]),
-    partitioned("keys, 256 partitions", &["trunkline", "--keys", "--partitions=256"]),
+    variant("keys, 256 partitions", &["trunkline", "--keys", "--partitions=256"]),
 ];
 pub(crate) const NATS_VARIANTS: &[Variant] = &[variant("", &["nats"])];
 pub(crate) const KAFKA_VARIANTS: &[Variant] =
-    &[variant("", &["kafka"]), variant(WITH_FSYNC, &["kafka", "--fsync"])];
+    &[variant("", &["kafka"]), variant("with fsync", &["kafka", "--fsync"])];
 
 /// The messages per second of [`DEPLOYED_LOAD`].
 pub(crate) const DEPLOYED_RATE: u32 = 200;
@@ -441,12 +408,6 @@ static CASES: &[Case] = &[
         30,
     ),
     Case::new(
-        "filter",
-        "a backlog of a million messages of 100 B, no WAN delay",
-        Scenario::Filter { messages: 1_000_000 },
-        0,
-    ),
-    Case::new(
         "security",
         "5 kB at the maximum rate, 3 subscribers, real WAN",
         Scenario::Security(SATURATED),
@@ -467,14 +428,7 @@ static CASES: &[Case] = &[
         0,
     ),
     Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
-    Case::new(
-        "compaction",
-        "ten million keys with 100 B, five writes each, no WAN delay",
-        Scenario::Compaction { keys: 10_000_000 },
-        0,
-    )
-    .unpublished(),
-    // The cluster is configured as for `full-real`, so that the difference between the two is the cost of pops.
+    // For `make profile`. The cluster is configured as for `full-real`, so that the difference is the cost of pops.
     Case::load(
         "full-unpopped",
         "the pushes of the full load, real WAN",

@@ -1,7 +1,7 @@
 //! The benchmark runner behind `make bench`. docs/benchmarks/README.md describes the method. It runs in the root of the
 //! repository.
 //!
-//! - `cases` lists what is measured, `metric` names the measured values, and `targets` has their limits.
+//! - `cases` lists what is measured, and `metric` names the measured values.
 //! - `runner` repeats a case with each system in turn, and `scenario` takes one measurement on a new cluster. `run`
 //!   holds the parameters of that measurement, and applies the load generator of `trunkline bench`.
 //! - `results` is the results file. `pages` generates the published figures from it, with the tables of `table` and the
@@ -17,7 +17,6 @@ mod run;
 mod runner;
 mod scenario;
 mod table;
-mod targets;
 
 use std::future::pending;
 use std::io::{self, IsTerminal as _};
@@ -37,6 +36,7 @@ use trunkline_transport::GrpcTransport;
 
 use crate::options::Options;
 use crate::runner::Runner;
+use crate::table::Ratios;
 
 /// After a build, a virtual machine returns the freed memory to its host, and its disk can stall meanwhile.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ async fn run_cases(options: &Options) -> Result<()> {
         ));
         match runner.run(case, &mut context).await {
             Ok(result) => {
-                context.out.summarize(&table::of_cases(&[(case, &result)]))?;
+                context.out.summarize(&table::of_cases(&[(case, &result)], Ratios::Shown))?;
                 if options.save && case.is_published {
                     saved.insert(case.name.to_owned(), result);
                     results::save(&saved)?;

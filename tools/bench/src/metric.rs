@@ -45,7 +45,6 @@ pub(crate) const RECEIVE_P99: &str = "receive p99, ms";
 pub(crate) const RECEIVED_RATE: &str = "received per second";
 pub(crate) const SERVER_CORES: &str = "server cores";
 pub(crate) const SERVER_MEMORY: &str = "server memory, MB";
-pub(crate) const OFFSET_COMMIT_P50: &str = "offset commit p50, ms";
 
 /// Returns the name of `metric` for the clients of one datacenter.
 pub(crate) fn in_datacenter(metric: &str, datacenter: &str) -> String {

@@ -96,7 +96,11 @@ fn section(names: &str, results: &Results) -> Result<String> {
     let cases = names.split(',').map(cases::find).collect::<Result<Vec<_>>>()?;
     let measured: Vec<_> =
         cases.into_iter().filter_map(|case| Some((case, results.get(case.name)?))).collect();
-    Ok(if measured.is_empty() { "Not measured.\n".to_owned() } else { table::of_cases(&measured) })
+    Ok(if measured.is_empty() {
+        "Not measured.\n".to_owned()
+    } else {
+        table::of_cases(&measured, table::Ratios::Omitted)
+    })
 }
 
 fn summary(results: &Results) -> Result<String> {
@@ -136,7 +140,7 @@ mod tests {
     #[test]
     fn summary_may_lack_a_case_but_not_a_metric_of_a_measured_one() {
         let mut results = results::load(Path::new("../..")).unwrap();
-        let without_latencies = results.remove("filter").unwrap();
+        let without_latencies = results.remove("start").unwrap();
         results.remove("full-real");
         assert!(summary(&results).unwrap().contains("| push latency, p99 | no result |"));
         results.insert("full-real".to_owned(), without_latencies);

@@ -10,10 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::metric::Values;
 
 const FILE: &str = "docs/benchmarks/results.toml";
-/// The name of the measured binary in a column's name.
-pub(crate) const TRUNKLINE: &str = "Trunkline";
-/// The word before the commit in the name of a baseline.
-pub(crate) const BASELINE: &str = "baseline";
 
 /// The results, by the name of the case.
 pub(crate) type Results = BTreeMap<String, CaseResult>;
@@ -52,15 +48,6 @@ impl CaseResult {
         for (metric, value) in values {
             column.values.entry(metric).or_default().push((value * 1e3).round() / 1e3);
         }
-    }
-
-    /// Returns the column of `variant` of the system whose name begins with `system`.
-    pub(crate) fn column(&self, system: &str, variant: &str) -> Option<&Column> {
-        self.columns.iter().find(|column| match column.name.split_once(": ") {
-            Some((own_system, own_variant)) => own_system.starts_with(system) && own_variant == variant,
-            None if variant.is_empty() => column.name.starts_with(system),
-            None => system == TRUNKLINE && column.name == variant,
-        })
     }
 
     /// Returns the median of `metric` in the first column.

@@ -38,15 +38,6 @@ impl Run<'_> {
         amount * u64::from(self.options.scale) / 100
     }
 
-    /// Returns whether the server's API has `name`, which an older baseline may lack. The binary contains the descriptors
-    /// of its protos, for reflection.
-    pub(crate) fn supports(&self, name: &str) -> Result<bool> {
-        let status =
-            Command::new("grep").args(["--quiet", "--fixed-strings", name]).arg(self.binary).status()?;
-        ensure!(matches!(status.code(), Some(0 | 1)), "cannot search {}", self.binary.display());
-        Ok(status.success())
-    }
-
     /// Returns `trunkline dev` with the WAN of `workload` and additional `flags`. It is not started.
     pub(crate) fn dev(&self, workload: Workload, flags: &[&str]) -> Result<Cluster> {
         Cluster::dev(self.binary, &self.options.data, &[&["--wan", workload.wan], flags].concat())

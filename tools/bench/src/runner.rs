@@ -13,7 +13,7 @@ use trunkline_launcher::host;
 
 use crate::cases::{Case, Peer, Scenario};
 use crate::options::Options;
-use crate::results::{BASELINE, CaseResult, TRUNKLINE};
+use crate::results::CaseResult;
 use crate::run::{Run, output};
 use crate::scenario::{self, Fixtures};
 
@@ -51,7 +51,7 @@ impl<'a> Runner<'a> {
         );
         let commit = commit_of(&options.binary)?;
         let mut systems =
-            vec![System { name: TRUNKLINE.to_owned(), binary: options.binary.clone(), peer: None }];
+            vec![System { name: "Trunkline".to_owned(), binary: options.binary.clone(), peer: None }];
         if let Some(baseline) = &options.baseline {
             let is_file = Path::new(baseline).is_file();
             let binary = if is_file {
@@ -59,7 +59,7 @@ impl<'a> Runner<'a> {
             } else {
                 output(Command::new("tools/build-commit").arg(baseline))?
             };
-            let name = format!("{BASELINE} {:.8}", commit_of(binary.as_ref())?);
+            let name = format!("baseline {:.8}", commit_of(binary.as_ref())?);
             systems.push(System { name, binary: binary.into(), peer: None });
         }
         for &peer in cases.iter().flat_map(|case| peers(case)) {
@@ -70,13 +70,7 @@ impl<'a> Runner<'a> {
         }
         let target = env::current_dir()?.join("target/compare");
         let needs_generator = |case: &&Case| {
-            matches!(
-                case.scenario,
-                Scenario::Comparison { .. }
-                    | Scenario::Compaction { .. }
-                    | Scenario::Stretched(_)
-                    | Scenario::Deployed
-            )
+            matches!(case.scenario, Scenario::Comparison { .. } | Scenario::Stretched(_) | Scenario::Deployed)
         };
         if options.generator.is_none() && cases.iter().any(needs_generator) {
             let mut cargo = Command::new("cargo");
@@ -133,7 +127,7 @@ impl<'a> Runner<'a> {
 fn peers(case: &Case) -> &'static [Peer] {
     match case.scenario {
         Scenario::Comparison { peers, .. } => peers,
-        Scenario::Compaction { .. } | Scenario::Stretched(_) => &[Peer::Kafka],
+        Scenario::Stretched(_) => &[Peer::Kafka],
         _ => &[],
     }
 }

@@ -1,10 +1,8 @@
 //! Takes one measurement on a new cluster, which is deleted afterwards. Only Kafka's brokers serve all runs of a case.
 
-mod compaction;
 mod comparison;
 mod compression;
 mod delay_proxy;
-mod filter;
 mod interference;
 mod kafka;
 mod load;
@@ -87,7 +85,6 @@ pub(crate) async fn measure(
         Scenario::Outage(workload) => load::outage(run, workload).await,
         Scenario::Large(workload) => interference::large(run, workload).await,
         Scenario::Replay { bytes, fresh } => interference::replay(run, bytes, fresh).await,
-        Scenario::Filter { messages } => filter::measure(run, messages).await,
         Scenario::Restart { bytes } => restart::measure(run, bytes).await,
         Scenario::Comparison { loads, variants, .. } => {
             return match peer {
@@ -103,8 +100,6 @@ pub(crate) async fn measure(
             };
         }
         Scenario::Compression { bytes } => return compression::measure(run, &fixtures.log, bytes).await,
-        Scenario::Compaction { keys } if peer.is_some() => compaction::peer(run, generator, keys).await,
-        Scenario::Compaction { keys } => compaction::trunkline(run, generator, keys).await,
         Scenario::Ordered(workload) => return ordered::measure(run, workload).await,
         Scenario::Stretched(workload) if peer.is_some() => stretched::peer(run, generator, workload).await,
         Scenario::Stretched(workload) => stretched::trunkline(run, generator, workload).await,

@@ -2,30 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use crate::cases::{Case, Scenario};
-use crate::results::{BASELINE, CaseResult, Column};
-use crate::targets::{self, Limit, Target};
+use crate::cases::Case;
+use crate::results::{CaseResult, Column};
 
 const MISSING: &str = "–";
 
+/// Whether the table of a single case has the ratio of its first column to each other one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ratios {
+    Shown,
+    Omitted,
+}
+
 /// Returns one table of all `cases`, followed by their loads and conditions.
-///
-/// The columns of a single case are compared: the table has the ratio of the first one to each other one. If the
-/// case has targets, it has only the ratios to a baseline, and a table of the targets follows. The rates of an overload
-/// are not compared with each other either.
-pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)]) -> String {
+pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)], ratios: Ratios) -> String {
     let columns: Vec<(&Case, &Column)> = cases
         .iter()
         .flat_map(|&(case, result)| result.columns.iter().map(move |column| (case, column)))
         .collect();
     let others = if cases.len() == 1 { columns.get(1..).unwrap_or_default() } else { &[] };
-    let target_table = if let [(case, result)] = cases { of_targets(case, result) } else { String::new() };
-    let compares_all =
-        |case: &Case| target_table.is_empty() && !matches!(case.scenario, Scenario::Overload { .. });
-    let compared: Vec<_> = others
-        .iter()
-        .filter(|(case, other)| compares_all(case) || other.name.starts_with(BASELINE))
-        .collect();
+    let compared = if ratios == Ratios::Shown { others } else { &[] };
     let mut header = vec![String::new()];
     for (case, column) in &columns {
         header.push(if others.is_empty() { format!("`{}`", case.name) } else { column.name.clone() });
@@ -40,7 +36,7 @@ pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)]) -> String {
             let summary = column.summary(metric).filter(|_| shown_metrics(case, column).contains(&metric));
             line.push(summary.map_or(MISSING.to_owned(), cell));
         }
-        for (_, other) in &compared {
+        for (_, other) in compared {
             let ratio =
                 columns[0].1.median(metric).zip(other.median(metric)).map(|(first, other)| first / other);
             line.push(ratio.filter(|ratio| ratio.is_finite()).map_or(MISSING.to_owned(), number));
@@ -49,28 +45,7 @@ pub(crate) fn of_cases(cases: &[(&Case, &CaseResult)]) -> String {
     }
     let loads: Vec<_> = cases.iter().map(|(case, result)| load(case, result)).collect();
     let conditions = conditions(cases.iter().map(|(case, result)| (case.name, *result)));
-    format!("{}\n{target_table}{}\n{conditions}", markdown(&lines), loads.concat())
-}
-
-/// Returns a table of the targets of `case` and an empty line, or nothing if it has no targets.
-fn of_targets(case: &Case, result: &CaseResult) -> String {
-    let line = |target: &Target| {
-        let reference = target.reference.map(|(system, variant)| format!("{system} {variant}"));
-        let limit = match target.limit {
-            Limit::AtLeast(limit) => format!("≥ {}", number(limit)),
-            Limit::AtMost(limit) => format!("≤ {}", number(limit)),
-        };
-        let outcome = match target.value(result) {
-            Some(value) if target.limit.is_met_by(value) => format!("{}, met", number(value)),
-            Some(value) => format!("{}, **missed**", number(value)),
-            None => "not measured".to_owned(),
-        };
-        let reference = reference.unwrap_or_default().trim_end().to_owned();
-        vec![target.metric.clone(), target.variant.to_owned(), reference, limit, outcome]
-    };
-    let mut lines = vec![["target", "variant", "ratio to", "limit", "result"].map(str::to_owned).to_vec()];
-    lines.extend(targets::of(case).iter().map(line));
-    if lines.len() == 1 { String::new() } else { format!("{}\n", markdown(&lines)) }
+    format!("{}\n{}\n{conditions}", markdown(&lines), loads.concat())
 }
 
 fn shown_metrics<'a>(case: &'a Case, column: &'a Column) -> Vec<&'a str> {
@@ -142,28 +117,6 @@ mod tests {
     }
 
     #[test]
-    fn each_variant_is_checked_against_the_reference_of_its_target() {
-        let (mut result, metric) = (CaseResult::default(), "5 kB at 723/s: receive p50, ms");
-        for (column, value) in [
-            ("Trunkline: messages", 6.0),
-            ("Trunkline: batches", 5.0),
-            ("Kafka 4.4.0", 1.0),
-            ("Kafka 4.4.0: with fsync", 20.0),
-        ] {
-            result.record(column, values([(metric, value)]));
-        }
-        let text = of_cases(&[(cases::find("kafka").unwrap(), &result)]);
-        for line in [
-            format!("| {metric} | 6.00 | 5.00 | 1.00 | 20.0 |\n"),
-            format!("| {metric} | messages | Kafka with fsync | ≤ 0.250 | 0.300, **missed** |\n"),
-            format!("| {metric} | batches | Kafka with fsync | ≤ 0.250 | 0.250, met |\n"),
-            "| batches | Kafka | ≥ 1.00 | not measured |\n".to_owned(),
-        ] {
-            assert!(text.contains(&line), "{line} is missing from\n{text}");
-        }
-    }
-
-    #[test]
     fn ratio_divides_the_medians_of_the_runs() {
         let mut result = CaseResult::default();
         for (column, value) in
@@ -172,7 +125,7 @@ mod tests {
             result.record(column, values([("rate", value)]));
         }
         result.record("ours", values([("only ours", 1.0)]));
-        let text = of_cases(&[(cases::find("nats").unwrap(), &result)]);
+        let text = of_cases(&[(cases::find("nats").unwrap(), &result)], Ratios::Shown);
         let expected = "|  | ours | theirs | ratio to theirs |\n|---|---:|---:|---:|\n| only ours | 1.00 | – | – |\n\
                         | rate | 200 (100–900) | 400 (200–600) | 0.500 |\n";
         assert!(text.starts_with(expected), "{text}");

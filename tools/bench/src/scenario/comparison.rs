@@ -26,7 +26,7 @@ const QUIET_WINDOW: Duration = Duration::from_millis(300);
 /// In its first minute, a Kafka broker carries only a fraction of its later load.
 const JVM_WARM_UP_SECONDS: u64 = 150;
 
-/// Applies `loads` to three new servers for each variant that the binary supports.
+/// Applies `loads` to three new servers for each variant.
 pub(super) async fn trunkline(
     run: &Run<'_>,
     generator: &Path,
@@ -35,15 +35,13 @@ pub(super) async fn trunkline(
 ) -> Result<Vec<(String, Values)>> {
     let mut measured = Vec::new();
     for variant in in_turn(run, variants) {
-        if variant.needs.map_or(Ok(true), |name| run.supports(name))? {
-            let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
-            let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
-            if variant.uses_gateway {
-                add_gateways(&mut cluster);
-            }
-            start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
-            measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
+        let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
+        let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
+        if variant.uses_gateway {
+            add_gateways(&mut cluster);
         }
+        start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
+        measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
     }
     Ok(measured)
 }
@@ -112,16 +110,6 @@ pub(super) async fn deployed(run: &Run<'_>, generator: &Path) -> Result<Values> 
     let mut values = apply(generator, &ONLY_MESSAGES, &mut cluster, &DEPLOYED_LOAD, run.duration).await?;
     values.insert(IDLE_CORES.to_owned(), idle);
     Ok(values)
-}
-
-/// Starts three servers with Kafka gateways. Returns them, and the address of the first gateway.
-pub(super) async fn start_with_gateways(run: &Run<'_>) -> Result<(Cluster, String)> {
-    let mut cluster =
-        Cluster::serve(run.binary, &run.options.data, &DATACENTERS.map(|name| (name, ALL_ROLES)))?;
-    add_gateways(&mut cluster);
-    start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
-    let gateway = cluster.ports().address(GATEWAY_PORT_OFFSETS[0]);
-    Ok((cluster, gateway))
 }
 
 /// Configures a Kafka gateway in the server of each datacenter.

@@ -12,7 +12,7 @@ use trunkline_client::api::{AckLevel, Compression, Message, TopicOptions};
 use trunkline_launcher::{DATACENTERS, DEV};
 
 use super::restart::{STORES, stored_bytes};
-use crate::cases::{BATCH_API, POLLED_EVERY, SCALED, UNCOMPRESSED, Workload, ZSTD};
+use crate::cases::{POLLED_EVERY, SCALED, Workload};
 use crate::metric::{DISK_PER_PAYLOAD, Values, WAN_PER_PAYLOAD, values};
 use crate::run::Run;
 
@@ -39,14 +39,12 @@ pub(super) async fn log_lines(run: &mut Run<'_>) -> Result<Vec<Bytes>> {
     Ok(text.lines().map(|line| Bytes::from(line.to_owned())).collect())
 }
 
-/// Pushes `bytes` of the repeated `lines` to a new cluster for each kind of compression that the server has.
+/// Pushes `bytes` of the repeated `lines` to a new cluster without compression, and to one with it.
 pub(super) async fn measure(run: &Run<'_>, lines: &[Bytes], bytes: u64) -> Result<Vec<(String, Values)>> {
-    let mut variants =
-        vec![(UNCOMPRESSED.to_owned(), usage(run, lines, bytes, Compression::Unspecified).await?)];
-    if run.supports(BATCH_API)? {
-        variants.push((ZSTD.to_owned(), usage(run, lines, bytes, Compression::Zstd).await?));
-    }
-    Ok(variants)
+    Ok(vec![
+        ("uncompressed".to_owned(), usage(run, lines, bytes, Compression::Unspecified).await?),
+        ("zstd".to_owned(), usage(run, lines, bytes, Compression::Zstd).await?),
+    ])
 }
 
 async fn usage(run: &Run<'_>, lines: &[Bytes], bytes: u64, compression: Compression) -> Result<Values> {

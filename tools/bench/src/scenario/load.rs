@@ -15,7 +15,7 @@ use trunkline_launcher::{Cluster, DEV};
 use trunkline_rpc::Network;
 use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
 
-use crate::cases::{BATCH_API, Workload};
+use crate::cases::Workload;
 use crate::metric::*;
 use crate::run::Run;
 
@@ -82,9 +82,8 @@ pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> 
         let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
         // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
         let cached_bytes = bytes_per_second * every.as_secs() * 3 / 2;
-        // The two stores of a datacenter divide the messages between their caches. Older stores each cache all of them.
-        let stores = if run.supports(BATCH_API)? { 2 } else { 1 };
-        let cache = format!("--record-cache-bytes={}", cached_bytes / stores);
+        // The two stores of a datacenter divide the messages between their caches.
+        let cache = format!("--record-cache-bytes={}", cached_bytes / 2);
         cluster.command_of(DEV).arg(cache);
     }
     cluster.start_dev().await?;

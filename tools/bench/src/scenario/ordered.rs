@@ -10,7 +10,7 @@ use trunkline_client::api::{AckLevel, Message, SubscriptionOptions};
 use trunkline_launcher::{DATACENTERS, DEV};
 
 use super::Variants;
-use crate::cases::{ALL_PUSH, ONE_PUSHES, Workload};
+use crate::cases::Workload;
 use crate::metric::*;
 use crate::run::Run;
 
@@ -42,7 +42,7 @@ pub(super) async fn measure(run: &mut Run<'_>, workload: Workload) -> Result<Var
         cluster.terminate(DEV).await?;
     }
     alone.insert(PUSH_MEAN_P50.to_owned(), alone.values().sum::<f64>() / alone.len() as f64);
-    Ok(vec![(ALL_PUSH.to_owned(), together), (ONE_PUSHES.to_owned(), alone)])
+    Ok(vec![("all datacenters push".to_owned(), together), ("one datacenter pushes".to_owned(), alone)])
 }
 
 /// Derives the values of a load from all datacenters.
