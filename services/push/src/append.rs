@@ -81,6 +81,30 @@ pub(crate) struct Append {
 }
 
 impl Append {
+    /// Returns an unconditional append without a span, which is not part of a PushStream.
+    pub(crate) fn new(
+        content: AppendContent,
+        level: AckLevel,
+        deadline: Instant,
+        reply: mpsc::Sender<AppendUpdate>,
+        permit: Arc<Permit>,
+        stream: AppendStreamId,
+    ) -> Self {
+        Self {
+            content,
+            first_batch: 0,
+            level,
+            deadline,
+            reply,
+            permit,
+            stream,
+            push_stream: 0,
+            rejects_following: false,
+            conditional: false,
+            span: None,
+        }
+    }
+
     /// Reports every record as not sent.
     pub(crate) fn reject(self) {
         self.reject_with(&PushError::NotSent);

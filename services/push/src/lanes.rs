@@ -160,19 +160,8 @@ pub(crate) async fn await_barrier(
     deadline: Instant,
 ) -> Result<(), PushError> {
     let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
-    let append = Append {
-        content: AppendContent::Barrier(barrier),
-        first_batch: 0,
-        level: AckLevel::Ordered,
-        deadline,
-        reply,
-        permit: permit.clone(),
-        stream: primary.stream,
-        push_stream: 0,
-        rejects_following: false,
-        conditional: false,
-        span: None,
-    };
+    let content = AppendContent::Barrier(barrier);
+    let append = Append::new(content, AckLevel::Ordered, deadline, reply, permit.clone(), primary.stream);
     let waiting = async {
         primary.link.append(append).await;
         while let Some(update) = updates.recv().await {

@@ -38,6 +38,7 @@ mod progress;
 mod push_service;
 mod receipt;
 mod replicas;
+mod results;
 mod spans;
 mod stream;
 #[cfg(test)]

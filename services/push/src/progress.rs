@@ -148,6 +148,10 @@ impl BatchProgress {
         steps
     }
 
+    pub(crate) fn is_done(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// Completes the remaining messages, because their deadline has passed.
     pub(crate) fn time_out(&mut self) -> Vec<(Range<u32>, MessageResult)> {
         for (_, progress) in &mut self.pending {

@@ -3,9 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use futures::StreamExt as _;
 use futures::future::join_all;
-use futures::stream::{BoxStream, SelectAll};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResult};
@@ -15,7 +13,7 @@ use trunkline_types::access::Permission;
 use trunkline_types::{Lane, Partition, PartitionCount, TopicId};
 
 use crate::admission::{Owner, Permit, entry_bytes};
-use crate::append::{Append, AppendContent, AppendUpdate, OUTCOMES_MAX};
+use crate::append::{Append, AppendContent, OUTCOMES_MAX};
 use crate::batch::{Batch, CheckedBatch, Encoder};
 use crate::context::{PushContext, Recovery};
 use crate::error::{PushError, Rejection};
@@ -23,7 +21,8 @@ use crate::members::Members;
 use crate::partitions::{self, Chooser, Part, Target, partition_id};
 use crate::primary::{Primary, ReplicaSearch};
 use crate::producers::ProducerScope;
-use crate::progress::{BatchProgress, MessageResult, Step};
+use crate::progress::MessageResult;
+use crate::results::{AppendProgress, Outcomes};
 use crate::spans::SendSpans;
 use crate::throttle::{Demand, Throttle};
 use crate::tombstones::{self, Copies, CopyResults};
@@ -303,12 +302,8 @@ impl UnaryPush<'_> {
             self.summary.check(&topic).map_err(PushError::Invalid)?;
             validate::level_of_topic(self.level, &topic).map_err(PushError::Invalid)?;
             let conditional = topic.has_conditional_pushes;
-            let writer = if conditional { ctx.writers.find(id, deadline).await } else { None };
-            let is_redirected = writer.is_some();
-            let primary = match writer.or(fallback.take()) {
-                Some(primary) => primary,
-                None => ctx.primaries.for_bucket(id.bucket(), deadline).await?,
-            };
+            let (primary, is_redirected) =
+                ctx.writers.route(id, conditional, fallback.take(), deadline).await?;
             if let Some(cause) =
                 last_cause.take().filter(|_| conditional && Instant::now() >= self.resend_until)
             {
@@ -365,68 +360,28 @@ impl UnaryPush<'_> {
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
         ctx.lanes.await_producers(Lane::SMALL, primary, topic, batches, &self.permit, deadline).await?;
-        let mut remaining: usize = batches.iter().map(|batch| batch.count() as usize).sum();
-        let (reply, mut updates) = mpsc::channel(remaining * OUTCOMES_MAX);
-        let span = primary.link.append_span(&ctx.node, trace::current(), level, remaining);
+        let count: usize = batches.iter().map(|batch| batch.count() as usize).sum();
+        let (reply, updates) = mpsc::channel(count * OUTCOMES_MAX);
+        let span = primary.link.append_span(&ctx.node, trace::current(), level, count);
         let principal = caller.principal_tag();
-        let append = Append {
-            content: AppendContent::Batches { topic, batches: batches.to_vec(), upload: None, principal },
-            first_batch: 0,
-            level,
-            deadline,
-            reply,
-            permit: self.permit.clone(),
-            stream: primary.stream,
-            push_stream: 0,
-            rejects_following: false,
-            conditional,
-            span: span.clone(),
-        };
+        let content = AppendContent::Batches { topic, batches: batches.to_vec(), upload: None, principal };
+        let append = Append::new(content, level, deadline, reply, self.permit.clone(), primary.stream);
+        let append = Append { conditional, span: span.clone(), ..append };
+        let mut progress = AppendProgress::new(ctx.node.map().cluster, &append);
         primary.link.append(append).await;
-        let cluster = ctx.node.map().cluster;
-        let mut in_flight: Vec<(BatchProgress, BatchResults)> = batches
-            .iter()
-            .map(|batch| {
-                (
-                    BatchProgress::new(cluster, batch.destination(topic), batch.count(), level, conditional),
-                    Vec::new(),
-                )
-            })
-            .collect();
-        let mut polls: SelectAll<BoxStream<'_, AppendUpdate>> = SelectAll::new();
-        while remaining > 0 {
-            let update = tokio::select! {
+        let (mut outcomes, mut done) = (Outcomes::new(&ctx.replicas, caller, updates), Vec::new());
+        while !progress.is_done() {
+            tokio::select! {
                 biased;
-                Some(update) = updates.recv() => update,
-                Some(update) = polls.next() => update,
-                () = sleep_until(deadline) => break,
-            };
-            let (progress, results) =
-                &mut in_flight[usize::try_from(update.batch).expect("the number is ours")];
-            for (offsets, step) in progress.step(&update) {
-                match step {
-                    Step::Wait => {}
-                    Step::PollReplicas(receipt) => {
-                        polls.push(ctx.replicas.poll(
-                            caller,
-                            update.batch,
-                            offsets,
-                            receipt,
-                            level,
-                            deadline,
-                        ));
-                    }
-                    Step::Done(result) => {
-                        remaining -= offsets.len();
-                        results.push((offsets, result));
-                    }
-                }
+                Some(update) = outcomes.next() => outcomes.apply(&mut progress, &update, &mut done),
+                () = sleep_until(deadline) => progress.time_out(&mut done),
             }
         }
-        for (progress, results) in &mut in_flight {
-            results.extend(progress.time_out());
+        let mut results = vec![Vec::new(); batches.len()];
+        for (position, offsets, result) in done {
+            results[position].push((offsets, result));
         }
-        Ok(in_flight.into_iter().map(|(_, results)| results).collect())
+        Ok(results)
     }
 }
 
@@ -482,7 +437,8 @@ mod tests {
     use trunkline_types::{ClusterId, Incarnation, LogId, NodeId, Ordinal, Sequence};
 
     use super::*;
-    use crate::append::AppendOutcome;
+    use crate::append::{AppendOutcome, AppendUpdate};
+    use crate::progress::BatchProgress;
 
     fn ok() -> BatchResults {
         vec![(0..1, MessageResult::default())]

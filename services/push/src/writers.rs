@@ -56,8 +56,26 @@ impl Writers {
         Self { ctx, primaries, metrics, by_partition, remote_links: Mutex::default() }
     }
 
+    /// Returns the store for a push to `partition`, and whether the push is redirected to the winner of a conflict. Any other
+    /// push goes to `fallback`, or else to the bucket's local primary.
+    pub(crate) async fn route(
+        &self,
+        partition: TopicId,
+        is_conditional: bool,
+        fallback: Option<Primary>,
+        deadline: Instant,
+    ) -> Result<(Primary, bool), PushError> {
+        if is_conditional && let Some(writer) = self.find(partition, deadline).await {
+            return Ok((writer, true));
+        }
+        match fallback {
+            Some(primary) => Ok((primary, false)),
+            None => Ok((self.primaries.for_bucket(partition.bucket(), deadline).await?, false)),
+        }
+    }
+
     /// Returns the writer of `partition`, or `None` if the bucket's local primary should take the push.
-    pub(crate) async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Primary> {
+    async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Primary> {
         let Writer { store, won_at, used_at } = *self.by_partition().get(&partition)?;
         let is_recent = used_at.elapsed() < IDLE_MAX && won_at.elapsed() < STAY_MAX;
         let found = if is_recent { self.connect(store, deadline).await } else { None };
@@ -67,7 +85,7 @@ impl Writers {
         found
     }
 
-    /// Records that a batch is sent to a `store` that [`Self::find`] has returned.
+    /// Records that a batch is redirected to `store`.
     pub(crate) fn record_append(&self, partition: TopicId, store: NodeId) {
         if let Some(writer) = self.by_partition().get_mut(&partition) {
             writer.used_at = Instant::now();

@@ -286,12 +286,7 @@ impl ConditionalSender<'_> {
         if self.stopped.len() >= STOPPED_MAX || self.stopped.contains(&partition) {
             return Err(PushError::RejectedToKeepOrder);
         }
-        let writer = self.ctx.writers.find(partition, deadline).await;
-        let is_redirected = writer.is_some();
-        let primary = match writer {
-            Some(writer) => writer,
-            None => self.ctx.primaries.for_bucket(partition.bucket(), deadline).await?,
-        };
+        let (primary, is_redirected) = self.ctx.writers.route(partition, true, None, deadline).await?;
         if let Some(until) = resend_until
             && !self.client_waits(until).await
         {

@@ -20,14 +20,13 @@ use super::window::{RECORDS_PER_MESSAGE, StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
 use crate::admission::{Owner, Permit};
 use crate::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
-use crate::batch::Batch;
 use crate::context::{PushContext, Recovery};
 use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::members::Members;
 use crate::partitions::{Part, partition_id};
 use crate::primary::{Primary, ReplicaSearch};
-use crate::progress::BatchProgress;
+use crate::results::AppendProgress;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 use crate::validate;
@@ -106,9 +105,7 @@ pub(super) struct Submitter<'a> {
     access: &'a StreamAccess<'a>,
     window: &'a StreamWindow,
     spans: &'a SendSpans<'a>,
-    events: mpsc::Sender<StreamEvent<'a>>,
-    updates: mpsc::Sender<AppendUpdate>,
-    conditional: mpsc::Sender<Box<ConditionalBatch>>,
+    outputs: Outputs<'a>,
     broken: &'a CancellationToken,
     /// Whether the last messages to each topic were conditional. It includes the topics that are not compacted, because their
     /// policy can change while messages are in flight.
@@ -127,7 +124,7 @@ impl<'a> Submitter<'a> {
         access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
         spans: &'a SendSpans<'a>,
-        Outputs { events, updates, conditional }: Outputs<'a>,
+        outputs: Outputs<'a>,
         broken: &'a CancellationToken,
     ) -> Self {
         let (was_conditional, last_sent) = (LruCache::sparse(TOPICS_MAX), BTreeMap::new());
@@ -136,9 +133,7 @@ impl<'a> Submitter<'a> {
             access,
             window,
             spans,
-            events,
-            updates,
-            conditional,
+            outputs,
             broken,
             was_conditional,
             last_sent,
@@ -387,47 +382,42 @@ impl<'a> Submitter<'a> {
             let span = primary.link.append_span(&ctx.node, parent, level, count);
             let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
             self.next_batch += batches.len() as u64;
-            let start = |batch: &Batch| {
-                BatchProgress::new(
-                    cluster,
-                    batch.destination(id),
-                    batch.count(),
+            let content = AppendContent::Batches { topic: id, batches, upload: upload_id, principal };
+            let append = Append {
+                first_batch,
+                push_stream: self.last_sent[&id.bucket()].push_stream,
+                rejects_following: whole.is_some(),
+                conditional: topic.has_conditional_pushes,
+                span: span.clone(),
+                ..Append::new(
+                    content,
                     level,
-                    topic.has_conditional_pushes,
+                    deadline,
+                    self.outputs.updates.clone(),
+                    permit.clone(),
+                    primary.stream,
                 )
             };
             let in_flight = InFlightAppend {
                 topic: (name.clone(), id),
                 partitions: topic.partitions,
                 primary: primary.stream.node,
-                level,
-                batches: batches.iter().map(start).zip(members).collect(),
-                remaining: count,
+                progress: AppendProgress::new(cluster, &append),
+                members,
                 whole: whole.clone(),
                 since,
-                deadline,
                 _permit: window_permit.clone(),
-                _span: span.clone(),
+                _span: span,
                 _upload: upload.take(),
             };
             self.notify(StreamEvent::Sent(first_batch, Box::new(in_flight))).await;
-            let append = Append {
-                content: AppendContent::Batches { topic: id, batches, upload: upload_id, principal },
-                first_batch,
-                level,
-                deadline,
-                reply: self.updates.clone(),
-                permit: permit.clone(),
-                stream: primary.stream,
-                push_stream: self.last_sent[&id.bucket()].push_stream,
-                rejects_following: whole.is_some(),
-                conditional: topic.has_conditional_pushes,
-                span,
-            };
             if append.conditional {
                 // This cannot fail, because the receiver lives as long as the stream.
-                let _ =
-                    self.conditional.send(Box::new(ConditionalBatch::new(append, id, count, since))).await;
+                let _ = self
+                    .outputs
+                    .conditional
+                    .send(Box::new(ConditionalBatch::new(append, id, count, since)))
+                    .await;
             } else {
                 primary.link.append(append).await;
             }
@@ -480,7 +470,7 @@ impl<'a> Submitter<'a> {
 
     /// Reports to the client that the stream has paused. A client that does not read gets no report.
     pub(super) fn report_throttling(&self) {
-        let _ = self.events.try_send(StreamEvent::Throttled);
+        let _ = self.outputs.events.try_send(StreamEvent::Throttled);
     }
 
     /// Reports that the rate quota has admitted the `announced_batches` with this stream index.
@@ -501,6 +491,6 @@ impl<'a> Submitter<'a> {
 
     async fn notify(&self, event: StreamEvent<'a>) {
         // This cannot fail, because the submitter is dropped when the writer returns.
-        let _ = self.events.send(event).await;
+        let _ = self.outputs.events.send(event).await;
     }
 }

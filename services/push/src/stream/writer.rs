@@ -1,28 +1,26 @@
 //! The writing half of a PushStream. It turns outcomes into results and sends them to the client.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 
-use futures::StreamExt as _;
 use futures::future::OptionFuture;
-use futures::stream::{BoxStream, SelectAll};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_api::Status;
-use trunkline_api::v1::{AckLevel, PushResult, PushStreamResponse, PushStreamResult};
+use trunkline_api::v1::{PushResult, PushStreamResponse, PushStreamResult};
 use trunkline_ports::Span;
 use trunkline_rpc::{Caller, Responder};
 use trunkline_types::{NodeId, PartitionCount, TopicId, TopicName};
 
 use super::whole::WholeBatch;
 use super::window::WindowPermit;
-use crate::append::{AppendOutcome, AppendUpdate};
+use crate::append::AppendUpdate;
 use crate::context::PushContext;
 use crate::error::{PushError, Rejection};
 use crate::members::Members;
-use crate::progress::{BatchProgress, MessageResult, Step};
+use crate::progress::MessageResult;
+use crate::results::{AppendProgress, Outcomes, RangeResult};
 use crate::spans::SendSpans;
 use crate::tombstones::CopyResults;
 use crate::upload::ClientUpload;
@@ -55,14 +53,12 @@ pub(super) struct InFlightAppend<'a> {
     /// The number of the topic's partitions.
     pub(super) partitions: PartitionCount,
     pub(super) primary: NodeId,
-    pub(super) level: AckLevel,
-    pub(super) batches: Vec<(BatchProgress, Members)>,
-    /// The number of messages without a result.
-    pub(super) remaining: usize,
+    pub(super) progress: AppendProgress,
+    /// The members of each batch.
+    pub(super) members: Vec<Members>,
     /// Merges the results, on a stream with `whole_batches`.
     pub(super) whole: Option<WholeBatch>,
     pub(super) since: Instant,
-    pub(super) deadline: Instant,
     /// Shared by all parts of the request.
     pub(super) _permit: Option<Arc<WindowPermit<'a>>>,
     pub(super) _span: Option<Span>,
@@ -76,14 +72,12 @@ pub(super) struct Writer<'a> {
     caller: &'a Caller,
     spans: &'a SendSpans<'a>,
     events: mpsc::Receiver<StreamEvent<'a>>,
-    updates: mpsc::Receiver<AppendUpdate>,
+    outcomes: Outcomes<'a>,
     broken: &'a CancellationToken,
     /// By the number of their first batch.
     in_flight: BTreeMap<u64, Box<InFlightAppend<'a>>>,
     /// Their deadlines and numbers. The two orders can differ, because large messages have a longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// Polls of the replicas, each for one range of messages.
-    polls: SelectAll<BoxStream<'a, AppendUpdate>>,
     results: Vec<PushStreamResult>,
     copy_results: CopyResults,
     /// Whether the next response reports that the stream is throttled.
@@ -106,11 +100,10 @@ impl<'a> Writer<'a> {
             caller,
             spans,
             events,
-            updates,
+            outcomes: Outcomes::new(&ctx.replicas, caller, updates),
             broken,
             in_flight: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            polls: SelectAll::new(),
             results: Vec::new(),
             copy_results: CopyResults::default(),
             is_throttled: false,
@@ -154,8 +147,7 @@ impl<'a> Writer<'a> {
         tokio::select! {
             biased;
             Some(event) = self.events.recv() => self.on_event(event),
-            Some(update) = self.updates.recv() => self.step(&update),
-            Some(update) = self.polls.next() => self.step(&update),
+            Some(update) = self.outcomes.next() => self.step(&update),
             Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => self.expire_timed_out(),
             else => {}
         }
@@ -166,7 +158,7 @@ impl<'a> Writer<'a> {
         while self.results.len() < RESULTS_MAX {
             if let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
-            } else if let Ok(update) = self.updates.try_recv() {
+            } else if let Some(update) = self.outcomes.next_queued() {
                 self.step(&update);
             } else {
                 return;
@@ -177,7 +169,7 @@ impl<'a> Writer<'a> {
     fn on_event(&mut self, event: StreamEvent<'a>) {
         match event {
             StreamEvent::Sent(first, sent) => {
-                self.deadlines.insert((sent.deadline, first));
+                self.deadlines.insert((sent.progress.deadline, first));
                 self.in_flight.insert(first, sent);
             }
             StreamEvent::Rejected { index, count, error } => {
@@ -196,29 +188,12 @@ impl<'a> Writer<'a> {
 
     fn step(&mut self, update: &AppendUpdate) {
         let Some((&first, sent)) = self.in_flight.range_mut(..=update.batch).next_back() else { return };
-        let (level, deadline) = (sent.level, sent.deadline);
-        let position = usize::try_from(update.batch - first).unwrap_or(usize::MAX);
-        let Some((progress, _)) = sent.batches.get_mut(position) else { return };
-        for (offsets, step) in progress.step(update) {
-            if matches!(update.outcome, AppendOutcome::Lost) {
-                self.broken.cancel();
-            }
-            match step {
-                Step::Wait => {}
-                Step::Done(result) => self.complete(first, position, offsets, result),
-                Step::PollReplicas(receipt) => {
-                    let (ctx, caller) = (self.ctx, self.caller);
-                    self.polls.push(ctx.replicas.poll(
-                        caller,
-                        update.batch,
-                        offsets,
-                        receipt,
-                        level,
-                        deadline,
-                    ));
-                }
-            }
+        let mut done = Vec::new();
+        self.outcomes.apply(&mut sent.progress, update, &mut done);
+        if sent.progress.has_lost_primary {
+            self.broken.cancel();
         }
+        self.complete(first, done);
     }
 
     /// Completes every message whose deadline has passed.
@@ -227,51 +202,46 @@ impl<'a> Writer<'a> {
         while let Some((_, first)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
         {
             let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
-            let late: Vec<_> = sent.batches.iter_mut().map(|(progress, _)| progress.time_out()).collect();
-            for (position, results) in late.into_iter().enumerate() {
-                for (offsets, result) in results {
-                    self.complete(first, position, offsets, result);
-                }
-            }
+            let mut done = Vec::new();
+            sent.progress.time_out(&mut done);
+            self.complete(first, done);
         }
     }
 
-    /// Queues the final result of the messages at `offsets`. Their batch has this `position` in the append `first`.
-    fn complete(&mut self, first: u64, position: usize, offsets: Range<u32>, result: MessageResult) {
+    /// Queues final results of the append `first`, and removes it after its last one.
+    fn complete(&mut self, first: u64, done: Vec<RangeResult>) {
         let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
-        sent.remaining -= offsets.len();
-        let ((name, topic), (_, members)) = (&sent.topic, &sent.batches[position]);
-        self.ctx.metrics.record_result(sent.level, &result, offsets.len(), sent.since);
-        if result.is_not_stored() {
-            self.ctx.stream_quotas.refund(self.caller, members.refunds(offsets.clone()));
-        }
-        // The submitter detects a lost store from the link's state.
-        if let Some(error) = &result.error
-            && self.ctx.recover(error, name, *topic, sent.primary).changes_primary()
-        {
-            self.broken.cancel();
-        }
-        let result = for_stream(result, self.broken);
-        let ready = match &mut sent.whole {
-            None => Some((result, offsets, 0)),
-            Some(whole) => {
-                whole.record(offsets.start, result);
-                if sent.remaining == 0 {
-                    Some((whole.take_result(), members.offsets(), whole.push_time_ms))
-                } else {
-                    None
-                }
+        let ((name, topic), partitions) = (&sent.topic, sent.partitions);
+        let mut queue = |result: MessageResult, members: &Members, offsets, push_time_ms| {
+            for (index, result) in result.expand(members, offsets, topic.partition(), partitions) {
+                let Some((index, result)) = self.copy_results.combine(index, result) else { continue };
+                let result = Some(PushResult { push_time_ms, ..result });
+                self.results.push(PushStreamResult { index, result });
             }
         };
-        if let Some((result, offsets, push_time_ms)) = ready {
-            for (index, result) in result.expand(members, offsets, topic.partition(), sent.partitions) {
-                let Some((index, result)) = self.copy_results.combine(index, result) else { continue };
-                self.results
-                    .push(PushStreamResult { index, result: Some(PushResult { push_time_ms, ..result }) });
+        for (position, offsets, result) in done {
+            let members = &sent.members[position];
+            self.ctx.metrics.record_result(sent.progress.level, &result, offsets.len(), sent.since);
+            if result.is_not_stored() {
+                self.ctx.stream_quotas.refund(self.caller, members.refunds(offsets.clone()));
+            }
+            // The submitter detects a lost store from the link's state.
+            if let Some(error) = &result.error
+                && self.ctx.recover(error, name, *topic, sent.primary).changes_primary()
+            {
+                self.broken.cancel();
+            }
+            let result = for_stream(result, self.broken);
+            match &mut sent.whole {
+                None => queue(result, members, offsets, 0),
+                Some(whole) => whole.record(offsets.start, result),
             }
         }
-        if sent.remaining == 0 {
-            self.deadlines.remove(&(sent.deadline, first));
+        if sent.progress.is_done() {
+            if let Some(whole) = &mut sent.whole {
+                queue(whole.take_result(), &sent.members[0], sent.members[0].offsets(), whole.push_time_ms);
+            }
+            self.deadlines.remove(&(sent.progress.deadline, first));
             self.in_flight.remove(&first);
         }
     }
