@@ -13,7 +13,6 @@
 
 mod context;
 mod copier;
-mod error;
 mod index;
 pub(crate) mod input;
 mod metrics;

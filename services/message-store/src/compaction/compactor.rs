@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use roaring::RoaringTreemap;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use trunkline_placement::replicas;
 use trunkline_rpc::process::next_multiple;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::DEADLINE_DEFAULT;
@@ -17,13 +16,13 @@ use trunkline_wire::internal::{
     BeginCompaction, CompactRequest, CompactResponse, CompactionPlan, FinishCompaction, PlanCompaction,
 };
 
-use crate::compaction::context::CompactionError;
 use crate::compaction::copier;
 use crate::compaction::index::KeyIndex;
 use crate::compaction::partition::{CATCH_UP_MAX, Partition, end_position, is_current};
 use crate::compaction::selection::{Estimate, Removable, Selection, old_deletions};
 use crate::compaction::tombstones::find_removable;
 use crate::compaction::trigger::{Observed, PAUSE_FACTOR, Trigger};
+use crate::copies::{CopyError, rank};
 use crate::error::StoreError;
 use crate::read::compacted::{CompactedLog, PartitionView};
 
@@ -100,7 +99,7 @@ impl<'a> Compactor<'a> {
         }
     }
 
-    async fn step(&mut self) -> Result<(), CompactionError> {
+    async fn step(&mut self) -> Result<(), CopyError> {
         let partition = self.partition;
         let revision = partition.revision();
         let now =
@@ -166,7 +165,7 @@ impl<'a> Compactor<'a> {
         plan: CompactionPlan,
         is_oversized: bool,
         is_idle: bool,
-    ) -> Result<Estimate, CompactionError> {
+    ) -> Result<Estimate, CopyError> {
         let (partition, lag_max) = (self.partition, view.options.lag_max());
         let (budget, unused) = (&partition.context.budget, self.unused_copies(view.compaction).await?);
         let index = self.index_at(plan.below).await?;
@@ -235,11 +234,7 @@ impl<'a> Compactor<'a> {
     }
 
     /// Compacts the partition. With `early`, it selects the messages by these bounds, before it begins.
-    async fn compact(
-        &mut self,
-        estimate: &Estimate,
-        early: Option<CompactionPlan>,
-    ) -> Result<(), CompactionError> {
+    async fn compact(&mut self, estimate: &Estimate, early: Option<CompactionPlan>) -> Result<(), CopyError> {
         let partition = self.partition;
         let (turn, metrics) = (partition.context.copy_turns.take().await, &partition.context.metrics);
         let mut prepared = None;
@@ -252,7 +247,7 @@ impl<'a> Compactor<'a> {
         partition.check_space(estimate.kept_bytes)?;
         let begin = BeginCompaction { below_max: early.map_or(0, |early| early.below) };
         let response = self.call_leader(Step::Begin(begin)).await?;
-        let plan = response.plan.filter(|_| response.accepted).ok_or(CompactionError::Refused)?;
+        let plan = response.plan.filter(|_| response.accepted).ok_or(CopyError::Refused)?;
         // Lower bounds only keep more messages.
         let prepared = prepared.filter(|(early, _)| {
             early.below <= plan.below && early.tombstones_below <= plan.tombstones_below
@@ -270,7 +265,7 @@ impl<'a> Compactor<'a> {
             // have messages that were removed already.
             self.unchanged_view().await?;
             self.finish(finish).await?;
-            Ok::<u64, CompactionError>(removed)
+            Ok::<u64, CopyError>(removed)
         };
         match attempt.await {
             Ok(removed) => {
@@ -304,12 +299,12 @@ impl<'a> Compactor<'a> {
     }
 
     /// Repeats `finish` until the group accepts or refuses it.
-    async fn finish(&self, finish: FinishCompaction) -> Result<(), CompactionError> {
+    async fn finish(&self, finish: FinishCompaction) -> Result<(), CopyError> {
         let mut delay = FINISH_DELAY_MIN;
         loop {
             match self.call_leader(Step::Finish(finish)).await {
                 Ok(response) if response.accepted => return Ok(()),
-                Ok(response) if !response.waiting => return Err(CompactionError::Refused),
+                Ok(response) if !response.waiting => return Err(CopyError::Refused),
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(topic = %self.partition.topic, %error, "failed to finish a compaction")
@@ -331,24 +326,24 @@ impl<'a> Compactor<'a> {
         rpc.partition(topic).await?.ok_or(StoreError::NotReplica)
     }
 
-    async fn unchanged_view(&self) -> Result<PartitionView, CompactionError> {
+    async fn unchanged_view(&self) -> Result<PartitionView, CopyError> {
         let view = self.view().await?;
-        if end_position(view.compaction) == self.after { Ok(view) } else { Err(CompactionError::Outdated) }
+        if end_position(view.compaction) == self.after { Ok(view) } else { Err(CopyError::Outdated) }
     }
 
-    async fn plan(&self) -> Result<CompactResponse, CompactionError> {
+    async fn plan(&self) -> Result<CompactResponse, CopyError> {
         let (peers, request) = (&self.partition.context.peers, self.request(Step::Plan(PlanCompaction {})));
         Ok(peers.call_voters(self.group(), COMPACT, &request, Instant::now() + DEADLINE_DEFAULT).await?)
     }
 
-    async fn call_leader(&self, step: Step) -> Result<CompactResponse, CompactionError> {
+    async fn call_leader(&self, step: Step) -> Result<CompactResponse, CopyError> {
         let (peers, leader) = (&self.partition.context.peers, self.plan().await?.leader);
         let voters = peers.voters(self.group());
-        let voter = voters.iter().find(|voter| voter.node.0 == leader).ok_or(CompactionError::NoLeader)?;
+        let voter = voters.iter().find(|voter| voter.node.0 == leader).ok_or(CopyError::NoLeader)?;
         let (request, deadline) = (self.request(step), Instant::now() + DEADLINE_DEFAULT);
         let response = peers.call(std::slice::from_ref(voter), COMPACT, &request, deadline).await?;
         let is_answer = response.accepted || response.waiting || response.leader == leader;
-        if is_answer { Ok(response) } else { Err(CompactionError::NoLeader) }
+        if is_answer { Ok(response) } else { Err(CopyError::NoLeader) }
     }
 
     fn request(&self, step: Step) -> CompactRequest {
@@ -362,13 +357,7 @@ impl<'a> Compactor<'a> {
 
     /// Returns this store's place among the partition's replicas by their distance from `leader`, starting at 0.
     fn rank(&self, leader: NodeId) -> u32 {
-        let ctx = &self.partition.context.rpc.ctx;
-        let map = ctx.map();
-        let mut stores = replicas(&map, self.partition.topic.bucket());
-        if let Some(leader) = map.member(leader) {
-            let to = &leader.datacenter;
-            stores.sort_by_key(|store| (store.datacenter != *to, map.round_trip(&store.datacenter, to)));
-        }
-        stores.iter().take_while(|store| store.id != ctx.identity.node).map(|_| 1_u32).sum()
+        let (place, _) = rank(&self.partition.context.rpc.ctx, self.partition.topic, Some(leader));
+        u32::try_from(place).expect("a bucket has few replicas")
     }
 }

@@ -1,4 +1,4 @@
-//! The limits, metrics and errors that the tasks of all compacted partitions share.
+//! The limits and metrics that the tasks of all compacted partitions share.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,17 +8,14 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use thiserror::Error;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_ports::{Pacer, StorageError};
+use trunkline_ports::Pacer;
 use trunkline_types::ByteSize;
 
 use crate::compaction::budget::Budget;
 use crate::compaction::entry::Entry;
 use crate::compaction::runs::RunStore;
-use crate::error::StoreError;
 use crate::rpc_context::RpcContext;
 
 /// The number of entries that wait in the memory of a store, for all partitions together.
@@ -84,26 +81,6 @@ impl Turns {
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The reason why an attempt to compact has failed. The compactor tries again.
-#[derive(Debug, Error)]
-pub(super) enum CompactionError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// A call to a voter has failed, or the primary has rejected a batch.
-    #[error(transparent)]
-    Rejected(#[from] Status),
-    #[error("the leader of the ordering group is not known")]
-    NoLeader,
-    #[error("the ordering group has refused the compaction")]
-    Refused,
-    #[error("a copied message got no position")]
-    NotOrdered,
-    #[error("the partition has expired or was compacted during the copy")]
-    Outdated,
 }
 
 #[derive(Default)]

@@ -6,27 +6,20 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{Compression, TopicOptions};
-use trunkline_api::{Message as _, check, status};
+use trunkline_api::{Message as _, check};
 use trunkline_types::limits::{COMPACTED_BATCH_BYTES, COMPACTED_BATCH_SPAN_MAX, DEADLINE_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 use trunkline_wire::convert::{KeptId, KeptIds, StoredMessage};
-use trunkline_wire::internal::{
-    AppendResponse, CompactionPlan, FinishCompaction, MessageAddress, RecordProperties, RestoredRecord,
-    StoredBatch, append_result,
-};
+use trunkline_wire::internal::{CompactionPlan, FinishCompaction, StoredBatch};
 
-use crate::compaction::context::CompactionError;
 use crate::compaction::partition::Partition;
 use crate::compaction::selection::Selection;
 use crate::compaction::source::{self, RECORD_OVERHEAD_BYTES};
-use crate::error::{RepairError, StoreError};
-use crate::large::upload::copy_local;
-use crate::local_append;
-use crate::stream_queue::StreamRx;
+use crate::copies::{self, Appended, CopyError, placeholder};
+use crate::error::StoreError;
 
 /// The bytes that may wait for their positions.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
@@ -47,7 +40,7 @@ pub(super) async fn copy(
     options: &TopicOptions,
     plan: CompactionPlan,
     mut selection: Selection,
-) -> Result<(FinishCompaction, u64), CompactionError> {
+) -> Result<(FinishCompaction, u64), CopyError> {
     let (mut next, below) = (MessageId(plan.earliest), MessageId(plan.below));
     let (mut writer, mut removed) = (Writer::new(partition, plan, options.compression()), 0);
     while next < below {
@@ -58,12 +51,12 @@ pub(super) async fn copy(
             next = wanted;
             let page = source::read(&partition.context.rpc, partition.topic, next, true).await?;
             if page.next == next {
-                return Err(CompactionError::Store(StoreError::MessageNotFound(next)));
+                return Err(CopyError::Store(StoreError::MessageNotFound(next)));
             }
             for id in page.lost.start..page.lost.end.min(below.0) {
                 let kept = KeptId { id: MessageId(id), commit_time_ms: writer.last.commit_time_ms };
                 if !selection.removes(kept.id).await? {
-                    writer.add(kept, placeholder(kept)).await?;
+                    writer.add(kept, placeholder(kept.commit_time_ms, 0)).await?;
                 }
             }
             for batch in &page.batches {
@@ -80,13 +73,13 @@ pub(super) async fn copy(
                 }
             }
             next = page.next;
-            Ok::<(), CompactionError>(())
+            Ok::<(), CopyError>(())
         };
         // A scan or a long gap writes nothing, so it must not be slowed down for long.
         partition.context.budget.run_for(APPEND_INTERVAL_MAX, copy_page).await?;
     }
     if writer.last.id + 1 != below {
-        return Err(CompactionError::Outdated);
+        return Err(CopyError::Outdated);
     }
     writer.drain().await?;
     // The later messages count toward the size limit too. A limit of 0 would mean none.
@@ -115,22 +108,6 @@ fn detached(mut message: StoredMessage) -> StoredMessage {
     message
 }
 
-/// Returns the replacement of a message that is declared lost. Readers receive it as an expired range.
-fn placeholder(kept: KeptId) -> StoredMessage {
-    let restored =
-        RestoredRecord { commit_time_ms: kept.commit_time_ms, lost: true, ..RestoredRecord::default() };
-    let properties = RecordProperties { restored: Some(restored), ..RecordProperties::default() };
-    StoredMessage { properties, ..StoredMessage::default() }
-}
-
-/// A batch that waits for its positions.
-struct Appended {
-    results: StreamRx<AppendResponse>,
-    count: u64,
-    /// The batch's share of [`IN_FLIGHT_BYTES_MAX`].
-    bytes: u64,
-}
-
 /// Collects messages into batches, and appends these.
 struct Writer<'a> {
     partition: &'a Partition,
@@ -144,8 +121,9 @@ struct Writer<'a> {
     /// The sequence number of the open batch's first record.
     next_number: u64,
     appended_at: Instant,
-    in_flight: VecDeque<Appended>,
-    /// The sum of the `bytes` of `in_flight`.
+    /// The batches that wait for their positions, each with its share of [`IN_FLIGHT_BYTES_MAX`].
+    in_flight: VecDeque<(Appended, u64)>,
+    /// The sum of those shares.
     in_flight_bytes: u64,
     boundaries: Boundaries,
 }
@@ -167,7 +145,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn add(&mut self, kept: KeptId, message: StoredMessage) -> Result<(), CompactionError> {
+    async fn add(&mut self, kept: KeptId, message: StoredMessage) -> Result<(), CopyError> {
         if message.properties.large.is_some() {
             return self.add_large(kept, message).await;
         }
@@ -184,24 +162,18 @@ impl<'a> Writer<'a> {
     }
 
     /// Large messages have their own origin log, so they keep their place only if nothing else is in flight.
-    async fn add_large(&mut self, kept: KeptId, message: StoredMessage) -> Result<(), CompactionError> {
+    async fn add_large(&mut self, kept: KeptId, message: StoredMessage) -> Result<(), CopyError> {
         self.drain().await?;
         let partition = self.partition;
         let (rpc, topic) = (&partition.context.rpc, partition.topic);
         let bytes = message.properties.large.as_ref().map_or(0, |large| large.bytes);
         partition.check_space(bytes)?;
-        let from = MessageAddress { topic_id: topic.0, message_id: kept.id.0 };
-        match copy_local(rpc, from, topic.compacted_log()).await {
-            Ok(guard) => {
+        match copies::copy_payload(rpc, topic, kept.id, topic.compacted_log()).await? {
+            Some(guard) => {
                 self.push(kept, message);
                 self.append(guard.upload.0).await?;
             }
-            Err(StoreError::Repair(_, RepairError::Lost))
-                if rpc.repairer.is_declared_lost(topic, kept.id).await =>
-            {
-                self.push(kept, placeholder(kept));
-            }
-            Err(error) => return Err(error.into()),
+            None => self.push(kept, placeholder(kept.commit_time_ms, 0)),
         }
         self.drain().await
     }
@@ -214,12 +186,12 @@ impl<'a> Writer<'a> {
         self.last = kept;
     }
 
-    async fn append_if_late(&mut self) -> Result<(), CompactionError> {
+    async fn append_if_late(&mut self) -> Result<(), CopyError> {
         if self.appended_at.elapsed() >= APPEND_INTERVAL_MAX { self.append(0).await } else { Ok(()) }
     }
 
     /// Appends the open batch, if it has a message. `upload` is the number of its large payload, or 0.
-    async fn append(&mut self, upload: u64) -> Result<(), CompactionError> {
+    async fn append(&mut self, upload: u64) -> Result<(), CopyError> {
         let Some(first) = self.messages.first() else { return Ok(()) };
         let large_bytes = first.properties.large.as_ref().map_or(0, |large| large.bytes);
         let partition = self.partition;
@@ -235,10 +207,10 @@ impl<'a> Writer<'a> {
             self.await_oldest().await?;
         }
         context.copy_rate.admit(bytes).await;
-        let results = loop {
-            match local_append::append(&context.rpc, self.next_number, batch.clone(), upload).await {
+        let appended = loop {
+            match copies::append(&context.rpc, self.next_number, batch.clone(), upload).await {
                 Err(StoreError::Overloaded(_)) => sleep(OVERLOAD_DELAY).await,
-                results => break results?,
+                appended => break appended?,
             }
         };
         context.metrics.written_bytes.inc_by(bytes);
@@ -246,13 +218,13 @@ impl<'a> Writer<'a> {
         self.appended_at = Instant::now();
         let bytes = bytes.max(count * IN_FLIGHT_RECORD_BYTES);
         self.in_flight_bytes += bytes;
-        self.in_flight.push_back(Appended { results, count, bytes });
+        self.in_flight.push_back((appended, bytes));
         yield_now().await;
         Ok(())
     }
 
     /// Waits until all added messages have positions.
-    async fn drain(&mut self) -> Result<(), CompactionError> {
+    async fn drain(&mut self) -> Result<(), CopyError> {
         self.append(0).await?;
         while !self.in_flight.is_empty() {
             self.await_oldest().await?;
@@ -260,29 +232,15 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    async fn await_oldest(&mut self) -> Result<(), CompactionError> {
-        let Some(Appended { mut results, mut count, bytes }) = self.in_flight.pop_front() else {
-            return Ok(());
-        };
+    async fn await_oldest(&mut self) -> Result<(), CopyError> {
+        let Some((mut appended, bytes)) = self.in_flight.pop_front() else { return Ok(()) };
         self.in_flight_bytes -= bytes;
-        // Responses without results can keep arriving after the primary has dropped the push.
-        let deadline = Instant::now() + DEADLINE_MAX;
-        while count > 0 {
-            let response = timeout_at(deadline, results.next()).await.ok().flatten();
-            for result in response.ok_or(CompactionError::NotOrdered)?.results {
-                match result.kind {
-                    Some(append_result::Kind::Rejected(error)) => {
-                        return Err(status::from_message(&error).into());
-                    }
-                    Some(append_result::Kind::Ordered(ordered)) if ordered.message_id > 0 => {
-                        count = count.saturating_sub(result.count.into());
-                    }
-                    Some(append_result::Kind::Ordered(_) | append_result::Kind::Conflict(_)) => {
-                        return Err(CompactionError::NotOrdered);
-                    }
-                    _ => {}
-                }
-            }
+        let (mut remaining, deadline) = (appended.count, Instant::now() + DEADLINE_MAX);
+        while remaining > 0 {
+            let Some((offsets, true)) = appended.next_sequenced(deadline).await? else {
+                return Err(CopyError::NotOrdered);
+            };
+            remaining = remaining.saturating_sub(offsets.len());
         }
         Ok(())
     }

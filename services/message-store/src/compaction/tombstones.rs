@@ -14,9 +14,9 @@ use trunkline_rpc::process::next_multiple;
 use trunkline_types::MessageId;
 use trunkline_types::limits::DEADLINE_DEFAULT;
 
-use crate::compaction::context::CompactionError;
 use crate::compaction::partition::{CATCH_UP_MAX, Partition};
 use crate::compaction::source;
+use crate::copies::CopyError;
 use crate::error::StoreError;
 
 /// How often the size limit is checked. The interval doubles up to the maximum while a message cannot expire.
@@ -25,10 +25,7 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(32);
 
 /// Advances [`Partition::expirable_below`] to `end`, or to the first message that hides an older value, and returns it. A call
 /// that fails or is cancelled keeps its progress.
-pub(super) async fn check_expiry(
-    partition: &Partition,
-    end: MessageId,
-) -> Result<MessageId, CompactionError> {
+pub(super) async fn check_expiry(partition: &Partition, end: MessageId) -> Result<MessageId, CopyError> {
     let (context, own) = (&partition.context, partition.topic.partition());
     let deadline = || Instant::now() + DEADLINE_DEFAULT;
     let search = ValueSearch::confirmed(&context.peers, partition.topic, deadline()).await?;
@@ -77,7 +74,7 @@ pub(super) async fn find_removable(
     old: &RoaringTreemap,
     commit_time_ms: u64,
     removable: &mut RoaringTreemap,
-) -> Result<(), CompactionError> {
+) -> Result<(), CopyError> {
     let (context, topic) = (&partition.context, partition.topic);
     let search = ValueSearch::confirmed(&context.peers, topic, Instant::now() + DEADLINE_DEFAULT).await?;
     let mut next = old.min();
@@ -126,7 +123,7 @@ pub(super) async fn permit_expiry(partition: &Partition) -> Infallible {
 }
 
 /// Returns whether the size limit has nothing more to wait for.
-async fn permit_excess(partition: &Partition) -> Result<bool, CompactionError> {
+async fn permit_excess(partition: &Partition) -> Result<bool, CopyError> {
     let (rpc, topic) = (&partition.context.rpc, partition.topic);
     let view = rpc.partition(topic).await?.ok_or(StoreError::NotReplica)?;
     let limit = view.options.retention_bytes;

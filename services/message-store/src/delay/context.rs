@@ -15,7 +15,7 @@ use trunkline_wire::internal::{
     ReadRequest, ReadResponse, RecordProperties, SelectedBatch, StoreFindTimeRequest,
 };
 
-use crate::delay::error::DelayError;
+use crate::copies::CopyError;
 use crate::delay::metrics::DelayMetrics;
 use crate::delay::voters::Voters;
 use crate::error::StoreError;
@@ -92,14 +92,14 @@ impl DelayLog {
 
     /// Reads the state from the nearest voter. The first read is linearizable, because the index may no longer have
     /// the pending messages that an older state omits.
-    pub(super) async fn refresh(&self) -> Result<(), DelayError> {
+    pub(super) async fn refresh(&self) -> Result<(), CopyError> {
         let confirmed = !self.progress.borrow().is_loaded;
         self.merge(self.context.voters.releases(self.id, confirmed).await?);
         Ok(())
     }
 
     /// Proposes a round. If it is accepted, this store may copy all pending messages.
-    pub(super) async fn propose(&self, round: &Round) -> Result<(), DelayError> {
+    pub(super) async fn propose(&self, round: &Round) -> Result<(), CopyError> {
         let (accepted, releases) = self.context.voters.propose(self.id, round).await?;
         let released = releases.released();
         self.merge(releases);

@@ -7,21 +7,16 @@ use std::convert::Infallible;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
-use tokio::time::{Instant, timeout_at};
-use trunkline_api::{check, status};
+use tokio::time::Instant;
+use trunkline_api::check;
 use trunkline_types::limits::{DEADLINE_MAX, RELEASE_BYTES_PER_SECOND_MAX, RELEASE_MESSAGES_PER_SECOND_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 use trunkline_wire::convert::{OpenedBatch, StoredMessage};
-use trunkline_wire::internal::{
-    AppendResponse, MessageAddress, RecordProperties, RestoredRecord, StoredBatch, append_result,
-};
+use trunkline_wire::internal::StoredBatch;
 
+use crate::copies::{self, Appended, CopyError};
 use crate::delay::context::{DelayLog, Progress};
-use crate::delay::error::DelayError;
-use crate::error::{RepairError, StoreError};
-use crate::large::upload::copy_local;
-use crate::local_append;
-use crate::stream_queue::StreamRx;
+use crate::error::StoreError;
 
 /// The maximum number of messages that a topic appends in one turn.
 const BATCH_MESSAGES_MAX: usize = 256;
@@ -36,11 +31,9 @@ const CONCURRENT_READS_MAX: usize = 16;
 
 /// Copies that have been appended and wait for their IDs.
 struct AppendedBatch {
-    /// The release number of the first copy.
-    first: u64,
+    copies: Appended,
     /// The due time of each copy.
     due_ms: Vec<u64>,
-    results: StreamRx<AppendResponse>,
     deadline: Instant,
 }
 
@@ -54,7 +47,7 @@ pub(super) async fn run(log: &DelayLog) -> Infallible {
     }
 }
 
-async fn copy_pending(log: &DelayLog) -> Result<Infallible, DelayError> {
+async fn copy_pending(log: &DelayLog) -> Result<Infallible, CopyError> {
     let (mut progress, mut in_flight, mut next) = (log.progress.subscribe(), FuturesOrdered::new(), 1);
     loop {
         let (first, ids) = uncopied(&progress.borrow_and_update(), next);
@@ -145,12 +138,10 @@ async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<StoredMessa
     Ok(copies)
 }
 
-/// Returns the replacement of a message that is declared lost. Readers receive it as an expired range.
+/// Returns a [`copies::placeholder`] that is due now.
 fn placeholder(log: &DelayLog) -> StoredMessage {
     let now_ms = log.context.voters.now_ms(log.id);
-    let restored = Some(RestoredRecord { commit_time_ms: now_ms, lost: true, ..RestoredRecord::default() });
-    let properties = RecordProperties { due_ms: now_ms, restored, ..RecordProperties::default() };
-    StoredMessage { properties, ..StoredMessage::default() }
+    copies::placeholder(now_ms, now_ms)
 }
 
 /// Returns the bytes that `copies` count toward the store's rate limit. Small ones count more than their size, which
@@ -166,26 +157,22 @@ async fn copy_large(
     id: MessageId,
     number: u64,
     copy: Vec<StoredMessage>,
-) -> Result<(), DelayError> {
+) -> Result<(), CopyError> {
     let rpc = &log.context.rpc;
     let turn = log.context.large_turns.acquire().await.expect("the semaphore is never closed");
     if !rpc.space.allows_new(0) {
         return Err(StoreError::DiskFull.into());
     }
-    let from = MessageAddress { topic_id: log.id.0, message_id: id.0 };
-    let appended = match copy_local(rpc, from, log.id.base()).await {
-        Ok(guard) => append(log, number, copy, guard.upload.0).await?,
-        Err(StoreError::Repair(_, RepairError::Lost)) if rpc.repairer.is_declared_lost(log.id, id).await => {
-            append(log, number, vec![placeholder(log)], 0).await?
-        }
-        Err(error) => return Err(error.into()),
+    let appended = match copies::copy_payload(rpc, log.id, id, log.id.base()).await? {
+        Some(guard) => append(log, number, copy, guard.upload.0).await?,
+        None => append(log, number, vec![placeholder(log)], 0).await?,
     };
     drop(turn);
     await_ids(log, appended).await
 }
 
 /// Queues copies for the primary as one batch, with the release numbers from `first` on. `upload` is as in
-/// [`local_append::append`].
+/// [`copies::append`].
 async fn append(
     log: &DelayLog,
     first: u64,
@@ -198,33 +185,21 @@ async fn append(
     let compression = log.compression().await?;
     let batch = StoredBatch::encode(log.id.base(), &copies, compression);
     let due_ms = copies.iter().map(|copy| copy.properties.due_ms).collect();
-    let results = local_append::append(&log.context.rpc, first, batch, upload).await?;
-    Ok(AppendedBatch { first, due_ms, results, deadline: Instant::now() + DEADLINE_MAX })
+    let copies = copies::append(&log.context.rpc, first, batch, upload).await?;
+    Ok(AppendedBatch { copies, due_ms, deadline: Instant::now() + DEADLINE_MAX })
 }
 
 /// Waits until the messages of `batch` have IDs, through its copies or through those of another store.
-async fn await_ids(log: &DelayLog, mut batch: AppendedBatch) -> Result<(), DelayError> {
-    let last = batch.first + (batch.due_ms.len() as u64 - 1);
-    let mut last_has_id = None;
+async fn await_ids(log: &DelayLog, mut batch: AppendedBatch) -> Result<(), CopyError> {
+    let (last, mut last_has_id) = (batch.copies.first + (batch.copies.count as u64 - 1), None);
     while last_has_id.is_none()
-        && let Ok(Some(response)) = timeout_at(batch.deadline, batch.results.next()).await
+        && let Some((offsets, has_ids)) = batch.copies.next_sequenced(batch.deadline).await?
     {
-        let now_ms = log.context.voters.now_ms(log.id);
-        for result in response.results {
-            match result.kind {
-                Some(append_result::Kind::Rejected(error)) => return Err(status::from_message(&error).into()),
-                Some(append_result::Kind::Ordered(ordered)) => {
-                    let offset = usize::try_from(result.tag - batch.first).expect("a batch is small");
-                    let end = offset + result.count as usize;
-                    if ordered.message_id > 0 {
-                        for due_ms in &batch.due_ms[offset..end] {
-                            log.context.metrics.record_released(now_ms.saturating_sub(*due_ms));
-                        }
-                    }
-                    last_has_id =
-                        last_has_id.or((end == batch.due_ms.len()).then_some(ordered.message_id > 0));
-                }
-                _ => {}
+        last_has_id = (offsets.end == batch.copies.count).then_some(has_ids);
+        if has_ids {
+            let now_ms = log.context.voters.now_ms(log.id);
+            for due_ms in &batch.due_ms[offsets] {
+                log.context.metrics.record_released(now_ms.saturating_sub(*due_ms));
             }
         }
     }
@@ -233,5 +208,5 @@ async fn await_ids(log: &DelayLog, mut batch: AppendedBatch) -> Result<(), Delay
     } else if log.progress.borrow().releases.copied < last {
         log.refresh().await?;
     }
-    if log.progress.borrow().releases.copied < last { Err(DelayError::NotOrdered(last)) } else { Ok(()) }
+    if log.progress.borrow().releases.copied < last { Err(CopyError::NotOrdered) } else { Ok(()) }
 }

@@ -17,8 +17,8 @@ use trunkline_types::releases::{DueKey, Releases, Round};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::SelectedBatch;
 
+use crate::copies::CopyError;
 use crate::delay::context::{DelayLog, properties_of};
-use crate::delay::error::DelayError;
 use crate::delay::input::IndexWrite;
 use crate::disk::{keys, rows};
 use crate::error::{StoreError, WorkerStopped};
@@ -44,7 +44,7 @@ pub(super) struct DelayIndex<'a> {
 }
 
 impl<'a> DelayIndex<'a> {
-    pub(super) async fn load(log: &'a DelayLog) -> Result<Self, DelayError> {
+    pub(super) async fn load(log: &'a DelayLog) -> Result<Self, CopyError> {
         let mut index = Self { log, end: MessageId::FIRST, first: Some(DueKey::default()) };
         // The deletion of an earlier scheduler's index may not have been written yet.
         index.write_and_wait(Batch::new()).await?;
@@ -61,7 +61,7 @@ impl<'a> DelayIndex<'a> {
     }
 
     /// Adds the messages below `end`, which must be readable on this store.
-    pub(super) async fn extend(&mut self, end: MessageId) -> Result<(), DelayError> {
+    pub(super) async fn extend(&mut self, end: MessageId) -> Result<(), CopyError> {
         while self.end < end {
             let _turn = self.log.context.index_turns.acquire().await.expect("the semaphore is never closed");
             let bytes = usize::try_from(READ_RESPONSE_BYTES_MAX).unwrap_or(usize::MAX);
@@ -102,7 +102,7 @@ impl<'a> DelayIndex<'a> {
     }
 
     /// Returns the first message that `releases` has not released, and deletes the rows before it.
-    pub(super) async fn first_waiting(&mut self, releases: &Releases) -> Result<Option<DueKey>, DelayError> {
+    pub(super) async fn first_waiting(&mut self, releases: &Releases) -> Result<Option<DueKey>, CopyError> {
         while let Some(from) = self.first {
             let page = self.page(Kind::ByDue, from, PAGE_ROWS).await?;
             let count = page.iter().take_while(|key| releases.is_released(**key)).count();
@@ -131,7 +131,7 @@ impl<'a> DelayIndex<'a> {
         &self,
         releases: &Releases,
         now_ms: u64,
-    ) -> Result<Option<Round>, DelayError> {
+    ) -> Result<Option<Round>, CopyError> {
         let Some(mut builder) = RoundBuilder::new(releases, self.end, now_ms) else { return Ok(None) };
         let mut waiting_from = self.end;
         if let Some(first) = self.first {
@@ -149,7 +149,7 @@ impl<'a> DelayIndex<'a> {
         kind: Kind,
         mut from: DueKey,
         mut is_match: impl FnMut(DueKey) -> bool,
-    ) -> Result<Option<DueKey>, DelayError> {
+    ) -> Result<Option<DueKey>, CopyError> {
         // The first row often matches, and many deleted rows may follow it.
         let mut rows = 1;
         loop {
@@ -163,7 +163,7 @@ impl<'a> DelayIndex<'a> {
         }
     }
 
-    async fn page(&self, kind: Kind, from: DueKey, rows: usize) -> Result<Vec<DueKey>, DelayError> {
+    async fn page(&self, kind: Kind, from: DueKey, rows: usize) -> Result<Vec<DueKey>, CopyError> {
         let from = row_key(self.log.id, kind, from);
         let to = [&keys::topic_key(self.log.id)[..], &[kind as u8 + 1]].concat().into();
         let page = self.log.context.rpc.storage.scan(keys::DELAYS, from, to, ScanLimit::rows(rows)).await?;

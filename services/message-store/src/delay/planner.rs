@@ -12,8 +12,8 @@ use trunkline_types::limits::RELEASES_PENDING_MAX;
 use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, NodeId};
 
+use crate::copies::CopyError;
 use crate::delay::context::{DelayLog, properties_of};
-use crate::delay::error::DelayError;
 use crate::delay::index::DelayIndex;
 use crate::delay::voters::SYNC_INTERVAL;
 
@@ -48,7 +48,7 @@ pub(super) async fn run(log: &DelayLog, readable_end: watch::Receiver<MessageId>
     }
 }
 
-async fn load(log: &DelayLog) -> Result<DelayIndex<'_>, DelayError> {
+async fn load(log: &DelayLog) -> Result<DelayIndex<'_>, CopyError> {
     log.refresh().await?;
     DelayIndex::load(log).await
 }
@@ -86,7 +86,7 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     /// Proposes one round, or waits until there may be something to propose.
-    async fn step(&mut self) -> Result<(), DelayError> {
+    async fn step(&mut self) -> Result<(), CopyError> {
         let (log, takes_over) = (self.log, std::mem::take(&mut self.takes_over));
         let end = *self.readable_end.borrow_and_update();
         if let Err(error) = self.index.extend(end).await {
@@ -153,7 +153,7 @@ impl Planner<'_> {
     }
 
     /// Gives the other replicas time, and then decides whether this store takes over.
-    async fn stand_by(&mut self, rank: usize, stall: Stall) -> Result<(), DelayError> {
+    async fn stand_by(&mut self, rank: usize, stall: Stall) -> Result<(), CopyError> {
         let (log, ctx) = (self.log, &self.log.context.rpc.ctx);
         let failover = ReleaseFailover {
             rank: u32::try_from(rank).unwrap_or(1),

@@ -8,7 +8,6 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_placement::replicas;
 use trunkline_ports::{NodeContext, Pacer};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::releases::{Releases, Round};
@@ -16,7 +15,7 @@ use trunkline_types::{GroupId, NodeId, TopicId};
 use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 
-use crate::delay::error::DelayError;
+use crate::copies::{CopyError, rank};
 
 /// How often a group's commit time and leader are read while messages are waiting.
 pub(super) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,11 +67,11 @@ impl Voters {
     }
 
     /// Sends a round to the group's leader. Returns whether it was accepted, and the resulting state.
-    pub(super) async fn propose(&self, log: TopicId, round: &Round) -> Result<(bool, Releases), DelayError> {
+    pub(super) async fn propose(&self, log: TopicId, round: &Round) -> Result<(bool, Releases), CopyError> {
         let _permit = self.proposals.acquire().await.expect("the semaphore is never closed");
         let (ctx, leader) = (self.peers.ctx(), self.view(log).map(|view| view.leader));
         let voters = self.peers.voters(self.group(log));
-        let leader = voters.iter().find(|voter| Some(voter.node) == leader).ok_or(DelayError::NoLeader)?;
+        let leader = voters.iter().find(|voter| Some(voter.node) == leader).ok_or(CopyError::NoLeader)?;
         let request = ReleaseRequest::new(ctx.envelope(), log, round);
         let deadline = Instant::now() + ctx.process.failure_timeout() + ctx.map().round_trip_worst() * 2;
         let response = self.peers.call(std::slice::from_ref(leader), RELEASE, &request, deadline).await?;
@@ -96,16 +95,9 @@ impl Voters {
         due.map(|view| view.sync_at = now + SYNC_INTERVAL).is_some()
     }
 
-    /// Returns this store's place among the log's replicas by their distance from the group's leader, starting at 0,
-    /// and the number of replicas.
+    /// Returns this store's [`rank`] by the last known leader of the log's group.
     pub(super) fn rank(&self, log: TopicId) -> (usize, usize) {
-        let (ctx, map) = (self.peers.ctx(), self.peers.ctx().map());
-        let mut stores = replicas(&map, log.bucket());
-        if let Some(leader) = self.view(log).and_then(|view| map.member(view.leader)) {
-            let to = &leader.datacenter;
-            stores.sort_by_key(|store| (store.datacenter != *to, map.round_trip(&store.datacenter, to)));
-        }
-        (stores.iter().position(|store| store.id == ctx.identity.node).unwrap_or(stores.len()), stores.len())
+        rank(self.peers.ctx(), log, self.view(log).map(|view| view.leader))
     }
 
     /// Notes that a message has got its ID while the other store `owner` was the owner of its delay log.
