@@ -48,6 +48,15 @@ impl<T: Copy + Ord + Sub<Output = Duration>> RateLimiter<T> {
         self.add(-i128::from(amount), now);
     }
 
+    /// Counts `amount` as used unless that would cause a debt. Returns whether it did.
+    pub fn try_charge(&mut self, amount: u64, now: T) -> bool {
+        let fits = self.balance_at(now) >= i128::from(amount) * NANOS_PER_SECOND;
+        if fits {
+            self.charge(amount, now);
+        }
+        fits
+    }
+
     /// Takes back an earlier charge. The limiter still saves at most one burst.
     pub fn refund(&mut self, amount: u64, now: T) {
         self.add(amount.into(), now);

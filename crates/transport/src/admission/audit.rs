@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use governor::{DefaultDirectRateLimiter, DefaultKeyedRateLimiter, Quota, RateLimiter};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -16,16 +14,18 @@ use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
+use trunkline_types::RateLimiter;
 use trunkline_types::access::{CredentialId, IssuedCredential, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
 use super::credential::REVOKED_CREDENTIAL;
 
 /// The rate of denial records of one [`Source`].
-const SOURCE_QUOTA: Quota =
-    Quota::per_second(NonZeroU32::new(5).unwrap()).allow_burst(NonZeroU32::new(50).unwrap());
+const SOURCE_PER_SECOND: u64 = 5;
+/// The time whose records a source may save up.
+const SOURCE_BURST: Duration = Duration::from_secs(10);
 /// The rate of denial records of all sources of one [`Limiter`].
-const TOTAL_QUOTA: Quota = Quota::per_second(NonZeroU32::new(200).unwrap());
-/// Sources whose rate is tracked. Further sources are limited only by [`TOTAL_QUOTA`].
+const TOTAL_PER_SECOND: u64 = 200;
+/// Sources whose rate is tracked. Further sources are limited only by [`TOTAL_PER_SECOND`].
 const SOURCES_MAX: usize = 4_096;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 /// Callers that get a summary of their own in one interval.
@@ -52,7 +52,7 @@ const PERMISSION_DENIED: [(&str, &str); 1] = [("reason", "permission-denied")];
 const REVOKED: [(&str, &str); 1] = [("reason", "revoked")];
 
 /// The origin of rate-limited records.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     /// A principal, from any address. Its administrative calls are limited separately, so that it cannot hide a denied
     /// change among denied reads.
@@ -82,8 +82,8 @@ struct Shared {
     /// `None` if sign-ins are not recorded.
     sign_ins: Option<SeenSet<SignIn>>,
     /// Principals have their own limits, so that anonymous callers cannot suppress their records.
-    principals: Limiter,
-    others: Limiter,
+    principals: Mutex<Limiter>,
+    others: Mutex<Limiter>,
     /// The number of records that were suppressed since the last summary, by caller.
     suppressed: Mutex<BTreeMap<String, u64>>,
     calls: Family<[(&'static str, &'static str); 1], Counter>,
@@ -92,14 +92,30 @@ struct Shared {
 
 #[derive(Debug)]
 struct Limiter {
-    by_source: DefaultKeyedRateLimiter<Source>,
-    total: DefaultDirectRateLimiter,
+    by_source: BTreeMap<Source, RateLimiter<Instant>>,
+    total: RateLimiter<Instant>,
 }
 
 impl Default for Limiter {
     fn default() -> Self {
-        Self { by_source: RateLimiter::keyed(SOURCE_QUOTA), total: RateLimiter::direct(TOTAL_QUOTA) }
+        let total = RateLimiter::new(TOTAL_PER_SECOND, Duration::from_secs(1), Instant::now()).filled();
+        Self { by_source: BTreeMap::new(), total }
     }
+}
+
+impl Limiter {
+    /// Checks the source's own limit first, so that one source cannot use up the total rate.
+    fn admits(&mut self, source: Source) -> bool {
+        let now = Instant::now();
+        let unused = RateLimiter::new(SOURCE_PER_SECOND, SOURCE_BURST, now).filled();
+        (self.by_source.len() >= SOURCES_MAX
+            || self.by_source.entry(source).or_insert(unused).try_charge(1, now))
+            && self.total.try_charge(1, now)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AuditLog {
@@ -120,17 +136,14 @@ impl AuditLog {
                 sign_ins.clear();
                 sign_ins_since = Instant::now();
             }
-            self.0.principals.by_source.retain_recent();
-            self.0.others.by_source.retain_recent();
-            let summaries = std::mem::take(&mut *self.suppressed());
+            for limiter in [&self.0.principals, &self.0.others] {
+                lock(limiter).by_source.retain(|_, rate| !rate.is_full(Instant::now()));
+            }
+            let summaries = std::mem::take(&mut *lock(&self.0.suppressed));
             for (caller, suppressed) in summaries {
                 tracing::info!(target: AUDIT_TARGET, action = "suppressed denials", caller, suppressed);
             }
         }
-    }
-
-    fn suppressed(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.0.suppressed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds the counters of denied calls and failed handshakes to `registry`.
@@ -191,17 +204,15 @@ impl AuditLog {
         }
     }
 
-    /// Returns whether a denial of `source` gets a record, and otherwise counts it for `caller`. The source's own limit
-    /// is checked first, so that one source cannot use up the total rate.
+    /// Returns whether a denial of `source` gets a record, and otherwise counts it for `caller`.
     fn admits(&self, source: Source, caller: &Caller) -> bool {
-        let Limiter { by_source, total } = match source {
+        let limiter = match source {
             Source::Principal { .. } => &self.0.principals,
             Source::Other(..) => &self.0.others,
         };
-        let is_admitted =
-            (by_source.len() >= SOURCES_MAX || by_source.check_key(&source).is_ok()) && total.check().is_ok();
+        let is_admitted = lock(limiter).admits(source);
         if !is_admitted {
-            let (mut suppressed, name) = (self.suppressed(), caller.authentication.to_string());
+            let (mut suppressed, name) = (lock(&self.0.suppressed), caller.authentication.to_string());
             let has_room = suppressed.len() < SUMMARIES_MAX || suppressed.contains_key(&name);
             *suppressed.entry(if has_room { name } else { "(others)".to_owned() }).or_default() += 1;
         }
@@ -503,11 +514,11 @@ mod tests {
         for address in 0..10_000 {
             admits(&from_address(address, Caller::new(Authentication::Anonymous)), false);
         }
-        assert_eq!(log.0.others.by_source.len(), SOURCES_MAX);
+        assert_eq!(lock(&log.0.others).by_source.len(), SOURCES_MAX);
         let flood = (0..1_000).filter(|address| admits(&from_address(*address, principal("flooder")), false));
         let admitted = flood.count() as u64;
         assert!((50..150).contains(&admitted), "{admitted}");
-        assert_eq!(log.suppressed()["flooder"], 1_000 - admitted);
+        assert_eq!(lock(&log.0.suppressed)["flooder"], 1_000 - admitted);
         assert!(admits(&principal("flooder"), true) && admits(&principal("alice"), false));
     }
 
@@ -527,7 +538,7 @@ mod tests {
         for _ in 0..1_000 {
             CallRecord::new(log.clone(), "/kafka/DeleteTopics", true, principal("flooder")).finish(Ok(()));
         }
-        assert!(log.suppressed()["flooder"] > 500);
+        assert!(lock(&log.0.suppressed)["flooder"] > 500);
     }
 
     #[test]
@@ -560,7 +571,7 @@ mod tests {
                 [UNAUTHENTICATED, PERMISSION_DENIED].map(|labels| log.0.calls.get_or_create(&labels).get());
             let is_denied = error.code() == Code::Unauthenticated || error.message() == "no keys";
             assert_eq!(denials != [0, 0], is_denied, "{error}");
-            assert_eq!(!log.suppressed().is_empty(), is_limited, "{error}");
+            assert_eq!(!lock(&log.0.suppressed).is_empty(), is_limited, "{error}");
         }
     }
 }
