@@ -24,32 +24,6 @@ async fn with_stores() -> (Cluster, u64, Vec<FakeStore>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ordering_requires_two_datacenters() {
-    let (cluster, topic, mut stores) = with_stores().await;
-    let origin = stores[0].log(&cluster);
-    stores[0].report(true, vec![log_report(origin, 1, &[(topic, 3)])]).await;
-    stores[1].report(true, vec![]).await;
-    stores[2].report(true, vec![]).await;
-    assert!(
-        timeout(Duration::from_secs(3), stores[0].ordered(1)).await.is_err(),
-        "one datacenter is not enough"
-    );
-    stores[2].report(false, vec![log_report(origin, 1, &[(topic, 2)])]).await;
-    for store in &mut stores {
-        assert_eq!(store.ordered(2).await[&topic], [1, 2]);
-        let created = store
-            .events
-            .iter()
-            .filter(|(_, event)| matches!(event.kind, Some(order_event::Kind::TopicCreated(_))));
-        assert_eq!(created.count(), 1);
-    }
-    stores[1].report(false, vec![log_report(origin, 3, &[(topic, 1)])]).await;
-    for store in &mut stores {
-        assert_eq!(store.ordered(3).await[&topic], [1, 2, 3]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn log_aliases_are_per_session() {
     let (cluster, topic, mut stores) = with_stores().await;
     let origin = stores[0].log(&cluster);

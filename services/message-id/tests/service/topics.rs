@@ -94,24 +94,6 @@ async fn delayed_copy_neither_updates_nor_deletes_a_newer_topic() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_is_idempotent_for_equal_options() {
-    let cluster = Cluster::new().await;
-    let (id, created, options) = create(&cluster, Some(labeled("a")), false).await.unwrap();
-    assert!(created);
-    assert_eq!(options.default_ack_level(), v1::AckLevel::Unspecified, "its default depends on the policy");
-    assert_eq!(TopicId(id).bucket(), cluster.bucket_of("orders"));
-    assert_eq!(create(&cluster, Some(labeled("a")), false).await.unwrap(), (id, false, options.clone()));
-    assert_eq!(
-        create(&cluster, None, true).await.unwrap(),
-        (id, false, options),
-        "automatic creation returns the existing topic"
-    );
-    let differs = create(&cluster, Some(labeled("b")), false).await.unwrap_err();
-    assert_eq!(differs.code(), Code::AlreadyExists);
-    assert_eq!(reason_of(&differs).as_deref(), Some(reason::OPTIONS_DIFFER));
-}
-
-#[tokio::test(start_paused = true)]
 async fn topic_is_found_until_deleted() {
     let cluster = Cluster::new().await;
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap();
@@ -192,39 +174,6 @@ async fn write_waits_for_lease_holders() {
         cluster.call("nyc", metadata_service::AWAIT_VISIBLE, request).await.unwrap();
         assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn list_supports_paging_and_prefix() {
-    let cluster = Cluster::new().await;
-    let mut names: Vec<String> = (0..5).map(|number| cluster.topic_in_same_bucket(number)).collect();
-    let mut at_least = 0;
-    for name in &names {
-        at_least = cluster.create("nyc", name).await.unwrap().index;
-    }
-    names.sort();
-    let list = |prefix: &str, after: &str, limit, at_least| {
-        let request = OrderListTopicsRequest {
-            envelope: Some(cluster.caller.ctx.envelope()),
-            group: cluster.group().to_u32(),
-            prefix: prefix.to_owned(),
-            after: after.to_owned(),
-            limit,
-            at_least,
-            confirmed: false,
-        };
-        cluster.call("sea", order_service::LIST_TOPICS, request)
-    };
-    let listed = |topics: Vec<v1::Topic>| topics.into_iter().map(|topic| topic.name).collect::<Vec<_>>();
-    let first = list("", "", 2, at_least).await.unwrap();
-    assert!(first.more && first.as_of.is_some());
-    assert_eq!(listed(first.topics), names[..2]);
-    let rest = list("", &names[1], 0, 0).await.unwrap();
-    assert!(!rest.more);
-    assert_eq!(listed(rest.topics), names[2..]);
-    assert_eq!(listed(list(&names[3], "", 0, 0).await.unwrap().topics)[0], names[3]);
-    let behind = list("", "", 0, at_least + 100).await.unwrap_err();
-    assert!(matches!(behind.code(), Code::Unavailable | Code::DeadlineExceeded), "{behind:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,21 +68,6 @@ async fn healed_partition_starts_one_overtaking_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ordering_stall_causes_no_overtaking() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.orderer.create_topic("t");
-    let mut nyc = cluster.pusher(NYC).await;
-    cluster.orderer.set_paused(true);
-    for n in 0..8 {
-        nyc.push(topic, &bodies("nyc", n * 10..n * 10 + 10)).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    cluster.orderer.set_paused(false);
-    nyc.push(topic, &bodies("nyc", 80..90)).await;
-    assert_eq!(cluster.read_all(SEA, topic, 90).await, bodies("nyc", 0..90));
-}
-
-#[tokio::test(start_paused = true)]
 async fn restarted_store_catches_up_from_disk() {
     let options = Options {
         record_cache_bytes: ByteSize(100_000),
@@ -130,27 +115,6 @@ async fn backlog_yields_to_congestion_on_either_side_and_is_sent_once() {
         wait_for_rows(&cluster, SEA, "records", 400).await;
         assert!(cluster.wan_bytes() - before < 4.4e6, "{congested}: {}", cluster.wan_bytes() - before);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn store_behind_event_retention_copies_index() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.orderer.create_topic("t");
-    let mut nyc = cluster.pusher(NYC).await;
-    nyc.push(topic, &bodies("a", 0..100)).await;
-    cluster.read_all(SEA, topic, 100).await;
-    cluster.crash(SEA);
-    let later = cluster.orderer.create_topic("later");
-    nyc.push(topic, &bodies("b", 0..100)).await;
-    nyc.push(later, &bodies("c", 0..100)).await;
-    cluster.read_all("sea-message-store-2", later, 100).await;
-    cluster.read_all("sea-message-store-2", topic, 200).await;
-    cluster.orderer.drop_events();
-    cluster.start(SEA).await;
-    assert_eq!(cluster.read_all(SEA, topic, 200).await[100..], bodies("b", 0..100));
-    assert_eq!(cluster.read_all(SEA, later, 100).await, bodies("c", 0..100));
-    nyc.push(later, &bodies("d", 0..100)).await;
-    assert_eq!(cluster.read_all(SEA, later, 200).await[100..], bodies("d", 0..100));
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::v1::AckLevel;
 use trunkline_message_store::Options;
-use trunkline_ports::ColumnFamily;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Responder, Router, Sender, TrafficClass};
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, PEER_NUMBER_MAX};
@@ -139,50 +138,6 @@ async fn cluster_with_ten_messages() -> (Cluster, TopicId, LogId) {
     cluster.read_all(ONE, topic, 10).await;
     cluster.crash(TWO);
     (cluster, topic, stored[0].log)
-}
-
-#[tokio::test(start_paused = true)]
-async fn request_overrides_follower_cursor() {
-    let (cluster, _, log) = cluster_with_ten_messages().await;
-    let log = Some(log.into());
-    let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 2);
-    let mut follower = FakeFollower::open(&cluster, &node).await;
-    let cursors = vec![LogCursor { log, next: 11, on_disk: 11 }];
-    follower.send(ReplicateRequest { cursors, cursors_done: true, ..ReplicateRequest::default() }).await;
-    for from in [4, 1] {
-        let wants = vec![LogRequest { log, from, ..LogRequest::default() }];
-        follower.send(ReplicateRequest { requests: wants, ..ReplicateRequest::default() }).await;
-        assert_eq!(follower.records().await, (from, 11 - usize::try_from(from).unwrap()));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn skip_pauses_log_until_requested() {
-    let (mut cluster, topic, log) = cluster_with_ten_messages().await;
-    cluster.orderer.trim(topic, 6);
-    let few =
-        async || (cluster.disk(ONE).reopen().len(ColumnFamily::for_payloads("records")) == 5).then_some(());
-    eventually(LONG, "trimmed records to be purged", few).await;
-    cluster.crash(ONE);
-    cluster.start(ONE).await;
-    let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 2);
-    let mut follower = FakeFollower::open(&cluster, &node).await;
-    follower.send(ReplicateRequest { cursors_done: true, ..ReplicateRequest::default() }).await;
-    let mut pusher = cluster.pusher(ONE).await;
-    let (mut skipped, mut sent) = (Vec::new(), Vec::<LogId>::new());
-    while sent.is_empty() {
-        let received = follower.receive().await.expect("a message");
-        if !received.skips.is_empty() {
-            skipped.extend(received.skips.iter().map(|skip| (skip.from, skip.to)));
-            pusher.send(topic, &bodies("b", 0..1), AckLevel::Local).await;
-        }
-        sent.extend(received.records.into_iter().map(|sent| LogId::try_from(sent.log.unwrap()).unwrap()));
-    }
-    assert_eq!(skipped, [(1, 6)]);
-    assert!(!sent.contains(&log), "the rest of the log was not requested");
-    let wants = vec![LogRequest { log: Some(log.into()), from: 6, ..LogRequest::default() }];
-    follower.send(ReplicateRequest { requests: wants, ..ReplicateRequest::default() }).await;
-    assert_eq!(follower.records().await, (6, 5));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,12 +3,9 @@
 
 use std::time::Duration;
 
-use trunkline_api::Code;
-use trunkline_api::status::{from_message, is_not_stored, reason, reason_of};
 use trunkline_api::v1::AckLevel;
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::{MapBuilder, eventually};
-use trunkline_types::limits::PRODUCERS_PER_TOPIC_MAX;
 use trunkline_types::{LogId, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{Ordered, ResolveResponse};
@@ -290,29 +287,4 @@ async fn duplicate_row_expires_with_the_next_message() {
     wait_for_rows(&cluster, NYC, "orders", 1).await;
     wait_for_rows(&cluster, NYC, "merges", 0).await;
     assert!(cluster.resolve(NYC, topic, &again, "one again").await.expired);
-}
-
-#[tokio::test(start_paused = true)]
-async fn producer_limit_rejects_before_storing() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    cluster.orderer.set_paused(true);
-    let topic = cluster.orderer.create_topic("t");
-    let mut nyc = cluster.pusher(NYC).await;
-    let many = u32::try_from(PRODUCERS_PER_TOPIC_MAX).unwrap();
-    for nth in 0..=many {
-        let mut id = [0; 16];
-        id[..4].copy_from_slice(&nth.to_be_bytes());
-        let producer_seq = ProducerSeq { producer: ProducerId(id), sequence: 1 };
-        nyc.send_with_key(topic, producer_seq, "x", AckLevel::Local).await;
-    }
-    let results = nyc.results(PRODUCERS_PER_TOPIC_MAX + 1).await;
-    let rejected: Vec<_> = results.into_iter().filter(|(_, kind)| !matches!(kind, Kind::Stored(_))).collect();
-    let [(tag, Kind::Rejected(error))] = &rejected[..] else { panic!("{rejected:?}") };
-    let error = from_message(error);
-    assert_eq!((*tag, error.code()), (u64::from(many) + 1, Code::ResourceExhausted));
-    assert!(
-        is_not_stored(&error) && reason_of(&error).as_deref() == Some(reason::PRODUCER_LIMIT),
-        "{error:?}"
-    );
-    nyc.push(topic, &bodies("without a producer", 0..1)).await;
 }

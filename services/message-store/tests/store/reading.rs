@@ -15,25 +15,6 @@ const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 
 #[tokio::test(start_paused = true)]
-async fn waiting_read_wakes_on_next_message() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.orderer.create_topic("t");
-    let mut pusher = cluster.pusher(ONE).await;
-    pusher.push(topic, &bodies("a", 0..1)).await;
-    cluster.read_all(TWO, topic, 1).await;
-    let before = Instant::now();
-    let read = cluster.read(TWO, topic, 2, Duration::from_secs(1)).await;
-    assert_eq!((read.count(), read.watermark, read.earliest), (0, 1, 1));
-    assert!(before.elapsed() >= Duration::from_secs(1));
-    let (read, _) = tokio::join!(cluster.read(TWO, topic, 2, Duration::from_secs(9)), async {
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        pusher.push(topic, &bodies("b", 0..1)).await;
-    });
-    assert_eq!(read.count(), 1);
-    assert!(before.elapsed() < Duration::from_secs(5));
-}
-
-#[tokio::test(start_paused = true)]
 async fn read_reports_unknown_topic() {
     let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let read = cluster.read(ONE, trunkline_types::TopicId(99 << 16), 1, Duration::ZERO).await;

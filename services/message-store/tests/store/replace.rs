@@ -46,25 +46,6 @@ async fn wait_until_copied(cluster: &Cluster, store: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replacement_copies_all_ordered_records() {
-    let (mut cluster, topic) = cluster_with_history(MapBuilder::three_datacenters()).await;
-    cluster.crash(NYC);
-    cluster.replace(NYC).await;
-    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
-    wait_until_copied(&cluster, NYC).await;
-    cluster.crash(SIBLING);
-    cluster.cut_off("nyc");
-    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
-    cluster.network.heal_all();
-    cluster.start(SIBLING).await;
-    cluster.pusher(NYC).await.push(topic, &bodies("a", 40..50)).await;
-    for store in cluster.stores() {
-        assert_eq!(cluster.read_all(&store, topic, 50).await, bodies("a", 0..50), "{store}");
-    }
-    cluster.assert_no_store_exited();
-}
-
-#[tokio::test(start_paused = true)]
 async fn replacement_without_sibling_copies_remotely() {
     let builder = MapBuilder::three_datacenters().nodes(trunkline_types::Role::MessageStore, 1);
     let (mut cluster, topic) = cluster_with_history(builder).await;

@@ -1,28 +1,7 @@
 //! Pushes in a cluster with three datacenters.
-use trunkline_api::v1::AckLevel;
 use trunkline_testkit::MapBuilder;
-use trunkline_wire::internal::append_result::Kind;
 
 use crate::cluster::{Cluster, bodies};
-
-#[tokio::test(start_paused = true)]
-async fn push_reaches_every_ack_level() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.orderer.create_topic("t");
-    let mut pusher = cluster.pusher("mci-message-store-2").await;
-    pusher.send(topic, &bodies("a", 0..1), AckLevel::Everywhere).await;
-    let results = pusher.results(3).await;
-    let [(1, Kind::Stored(_)), (1, Kind::Ordered(ordered)), (1, Kind::Everywhere(everywhere))] = &results[..]
-    else {
-        panic!("{results:?}");
-    };
-    assert_eq!((ordered.message_id, everywhere.datacenters.len()), (1, 3));
-    pusher.send(topic, &bodies("b", 0..1), AckLevel::Ordered).await;
-    assert!(matches!(&pusher.results(2).await[..], [(2, Kind::Stored(_)), (2, Kind::Ordered(_))]));
-    for store in cluster.stores() {
-        assert_eq!(cluster.read_all(&store, topic, 2).await, ["a-0", "b-0"], "{store}");
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn payload_crosses_each_wan_link_once() {

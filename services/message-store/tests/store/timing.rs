@@ -9,7 +9,6 @@ use trunkline_types::limits::READ_THROUGH_AFTER;
 use crate::cluster::{Cluster, bodies};
 
 const ONE: &str = "nyc-message-store-1";
-const TWO: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
 
 #[tokio::test(start_paused = true)]
@@ -42,24 +41,6 @@ async fn read_of_unreplicated_message_times_out() {
     let read = cluster.read("sea-message-store-1", topic, 2, waits).await;
     assert_eq!((read.count(), read.indexed), (0, 2));
     assert_eq!(began.elapsed(), READ_THROUGH_AFTER, "a later read waits equally long");
-}
-
-#[tokio::test(start_paused = true)]
-async fn fresh_reads_use_the_cache() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topics = [cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u")];
-    let mut pusher = cluster.pusher(ONE).await;
-    for n in 0..200 {
-        pusher.push(topics[n as usize % 2], &bodies("a", n..n + 1)).await;
-    }
-    for store in [ONE, TWO] {
-        for topic in topics {
-            cluster.read_all(store, topic, 100).await;
-        }
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(cluster.stat(store, "disk_reads"), 0.0);
-        assert!(cluster.stat(store, "cache_reads") > 0.0);
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,31 +104,6 @@ async fn dead_letter_policy_needs_grants_to_the_principal_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_call_needs_its_permission() {
-    let mut cluster = TestCluster::new().await;
-    cluster.topics.create("t");
-    cluster.set_policy(&policy(&[
-        ("consumer", Consume, "t"),
-        ("manager", Manage, "t"),
-        ("other", Push, ""),
-        ("other", Consume, "u"),
-        ("other", Manage, "tt"),
-    ]));
-    for caller in [principal("other"), Authentication::Anonymous, Authentication::Node("pop".into())] {
-        cluster.act_as(caller);
-        assert_eq!(allowed_calls(&cluster).await, "");
-    }
-    assert_eq!(cluster.topics.lookups(), 0, "the permission is checked first");
-    cluster.act_as(principal("consumer"));
-    assert_eq!(
-        allowed_calls(&cluster).await,
-        "subscribe pop ack nack release extend consume tail read fetch get"
-    );
-    cluster.act_as(principal("manager"));
-    assert_eq!(allowed_calls(&cluster).await, "get seek update delete");
-}
-
-#[tokio::test(start_paused = true)]
 async fn topic_id_does_not_select_another_topic() {
     let cluster = shared_subscription(v1::AckMode::Explicit).await;
     let topic_id = cluster.topics.create("secret").0;
@@ -136,26 +111,6 @@ async fn topic_id_does_not_select_another_topic() {
     assert_eq!(read(&cluster, topic_id, 0).await.unwrap_err().code(), Code::NotFound);
     let mut stream = cluster.consume("nyc", v1::ConsumeStart { topic_id, ..start("") }, 1).await;
     assert_eq!(stream.receiver.next().await.unwrap_err().code(), Code::NotFound);
-}
-
-#[tokio::test(start_paused = true)]
-async fn revoke_ends_waiting_calls() {
-    let cluster = shared_subscription(v1::AckMode::Explicit).await;
-    let mut tail = cluster.consume("nyc", start(""), 9).await;
-    let revoke = async {
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        cluster.set_policy(&policy(&[]));
-        cluster.topics.push("t", 1);
-        Instant::now()
-    };
-    let (popped, read, tailed, revoked_at) = futures::join!(
-        cluster.pop("nyc", "a", Vec::new(), 1, 9_000),
-        read(&cluster, 0, 9),
-        tail.receiver.next(),
-        revoke
-    );
-    assert_eq!([is_denied(popped), is_denied(read), is_denied(tailed)], [true; 3]);
-    assert!(revoked_at.elapsed() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]

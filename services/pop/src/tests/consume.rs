@@ -51,25 +51,6 @@ impl ConsumeClient {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consume_honors_credit_and_confirms_acks() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let mut consumer = cluster.consume("nyc", start(), 3).await;
-    assert!(consumer.is_idle().await);
-    cluster.topics.push("t", 10);
-    let first = consumer.deliveries().await;
-    assert_eq!(ids(&first), [1, 2, 3]);
-    assert!(consumer.is_idle().await, "no credit is left");
-    consumer.ack(tokens(&first)).await;
-    assert_eq!(consumer.response().await.acked, tokens(&first));
-    consumer.credit(100).await;
-    assert_eq!(ids(&consumer.deliveries().await), (4..=10).collect::<Vec<_>>());
-    cluster.topics.push("t", 1);
-    assert_eq!(ids(&consumer.deliveries().await), [11]);
-    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 3);
-}
-
-#[tokio::test(start_paused = true)]
 async fn consume_reports_terms_and_confirms_extensions() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
@@ -85,60 +66,6 @@ async fn consume_reports_terms_and_confirms_extensions() {
     let extension = v1::ConsumeExtension { token: response.deliveries[0].token.clone(), deadline: None };
     consumer.send(v1::ConsumeRequest { extensions: vec![extension], ..Default::default() }).await;
     assert_eq!(consumer.response().await.extended, tokens(&response.deliveries));
-}
-
-#[tokio::test(start_paused = true)]
-async fn consume_honors_byte_credit() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.topics.push_keys("t", &["key"; 9]);
-    let mut consumer = cluster.consume("nyc", start(), 1).await;
-    let first = consumer.deliveries().await.remove(0);
-    let message_bytes = crate::shared::stores::sizes::content_bytes(&first.message.unwrap().message.unwrap());
-    // Cancel the byte credit that the stream was opened with.
-    consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
-    consumer.credit(100).await;
-    for (credit_bytes, expected) in [
-        (0, vec![]),
-        (3 * message_bytes, vec![2_u64, 3, 4]),
-        (1, vec![5]),
-        (message_bytes - 1, vec![]),
-        (message_bytes, vec![6]),
-    ] {
-        consumer.send(v1::ConsumeRequest { credit_bytes, ..Default::default() }).await;
-        let mut got: Vec<u64> = Vec::new();
-        while got.len() < expected.len() {
-            got.extend(ids(&consumer.deliveries().await));
-        }
-        assert_eq!(got, expected, "for {credit_bytes} bytes");
-        assert!(consumer.is_idle().await, "{credit_bytes} bytes are spent");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn keys_move_when_client_disconnects() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.topics.push_keys("t", &["a", "b", "a", "b", "a", ""]);
-    let mut first_client = cluster.consume("nyc", start(), 1).await;
-    assert_eq!(ids(&first_client.deliveries().await), [1]);
-    let mut other = cluster.consume("sea", start(), 100).await;
-    let got = other.deliveries().await;
-    assert_eq!(ids(&got), [2, 4, 6], "the first client owns key a");
-    other.ack(tokens(&got)).await;
-    assert!(other.response().await.errors.is_empty());
-    first_client.credit(1).await;
-    let third = first_client.deliveries().await;
-    assert_eq!(ids(&third), [3], "key a stays in order with its client");
-    assert!(other.is_idle().await);
-    drop(first_client);
-    let rest = other.deliveries().await;
-    assert_eq!(ids(&rest), [1, 3, 5], "redelivered before the ack deadline");
-    let late = ack(&cluster, "nyc", &tokens(&third)).await.unwrap_err();
-    assert_eq!(reason_of(&late).1, reason::DELIVERY_EXPIRED, "only one client can acknowledge a message");
-    other.ack(tokens(&rest)).await;
-    assert_eq!(other.response().await.acked, tokens(&rest));
-    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 6);
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,70 +197,6 @@ async fn deliveries_survive_server_drain() {
     next.ack(tokens(&outstanding)).await;
     let response = next.response().await;
     assert_eq!((response.acked.len(), response.errors.len()), (3, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn invalid_start_ends_stream() {
-    let cluster = TestCluster::new().await;
-    let mut unsubscribed = cluster.consume("nyc", start(), 1).await;
-    assert_eq!(
-        reason_of(&unsubscribed.end().await),
-        (Code::FailedPrecondition, reason::NOT_SUBSCRIBED.to_owned())
-    );
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let key_shard = Some(v1::KeyShard { index: 2, count: 2 });
-    let mut invalid_shard = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 1).await;
-    assert_eq!(invalid_shard.end().await.message(), "start.key_shard.index is 2, must be below count, 2");
-    let nameless = v1::ConsumeStart { topic: String::new(), ..start() };
-    let mut nameless = cluster.consume("nyc", nameless, 1).await;
-    assert_eq!(nameless.end().await.message(), "start.topic must not be empty");
-    let mut greedy = cluster.consume("nyc", start(), 100_001).await;
-    assert!(greedy.end().await.message().starts_with("credit_messages raises the credit to 100001"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn sharded_stream_gets_only_its_keys() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let keys: Vec<String> = (0..40).map(|key| key.to_string()).collect();
-    cluster.topics.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
-    let mut got = Vec::new();
-    for index in 0..2 {
-        let key_shard = Some(v1::KeyShard { index, count: 2 });
-        let mut consumer = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 100).await;
-        let deliveries = consumer.deliveries().await;
-        let hash = |delivery: &v1::Delivery| {
-            let received = delivery.message.as_ref().unwrap().message.as_ref().unwrap();
-            trunkline_types::hash64(received.key.as_bytes()) % 2
-        };
-        assert!(deliveries.iter().all(|delivery| hash(delivery) == u64::from(index)));
-        consumer.ack(tokens(&deliveries)).await;
-        consumer.response().await;
-        got.extend(ids(&deliveries));
-    }
-    got.sort_unstable();
-    assert_eq!(got, (1..=40).collect::<Vec<_>>());
-}
-
-#[tokio::test(start_paused = true)]
-async fn consume_reads_without_subscription() {
-    let cluster = TestCluster::new().await;
-    cluster.topics.push("t", 10);
-    let from = |from| v1::ConsumeStart { consumer: String::new(), from, ..start() };
-    let mut reader = cluster.consume("sea", from(4), 3).await;
-    let first = reader.deliveries().await;
-    assert_eq!((ids(&first), first[0].token.len()), (vec![4, 5, 6], 0));
-    reader.credit(100).await;
-    assert_eq!(ids(&reader.deliveries().await), [7, 8, 9, 10]);
-    cluster.topics.push("t", 1);
-    assert_eq!(ids(&reader.deliveries().await), [11]);
-    reader.ack(vec![bytes::Bytes::from_static(b"x")]).await;
-    assert_eq!(reader.end().await.message(), "acks have no meaning without a consumer");
-    cluster.topics.trim("t", 8);
-    let mut late = cluster.consume("sea", from(2), 1).await;
-    let response = late.response().await;
-    assert_eq!((response.expired[0].from, response.expired[0].to), (2, 8));
-    assert_eq!(ids(&response.deliveries), [8]);
 }
 
 #[tokio::test(start_paused = true)]

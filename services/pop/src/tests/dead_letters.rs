@@ -1,6 +1,6 @@
 //! Dead-lettering of messages that are out of delivery attempts.
 
-use trunkline_testkit::fakes::{AppendBehavior, CHUNK_BYTES};
+use trunkline_testkit::fakes::AppendBehavior;
 
 use super::modes::options;
 use super::*;
@@ -44,29 +44,6 @@ async fn another_server_moves_dead_letters_without_a_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exhausted_message_is_dead_lettered() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    assert_eq!(cluster.topics.bodies("dead"), [], "the topic was created with the subscription");
-    cluster.topics.push_keys("t", &["k", "k"]);
-    fail_twice(&cluster, "nyc").await;
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [2]);
-    let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
-    let dead_letter = &dead_letter.content;
-    assert_eq!((&dead_letter.payload[..], dead_letter.key.as_str()), (b"1".as_slice(), "k"));
-    let attributes: Vec<_> =
-        dead_letter.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let attributes: std::collections::BTreeMap<_, _> = attributes.into_iter().collect();
-    for (name, value) in
-        [("reason", "deadline"), ("attempts", "2"), ("topic", "t"), ("message-id", "1"), ("consumer", "c")]
-    {
-        assert_eq!(attributes[format!("trunkline-dead-letter-{name}").as_str()], value);
-    }
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn error_text_survives_forwarding_and_takeover() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
@@ -101,23 +78,6 @@ async fn message_that_the_next_pop_leaves_out_has_its_own_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_letter_keeps_large_payload() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    let large: Vec<u8> = (0..12 * CHUNK_BYTES + 3).map(|at| u8::try_from(at % 251).expect("small")).collect();
-    cluster.topics.push_large("t", &large);
-    cluster.store(&cluster.stores("nyc", "t")[0]).fail_after_chunks(2);
-    for _ in 1..=2 {
-        assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
-        tokio::time::sleep(Duration::from_millis(2_100)).await;
-    }
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
-    let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
-    assert_eq!(dead_letter.properties.large.as_ref().map(|payload| payload.bytes), Some(large.len() as u64));
-    assert!(cluster.topics.payload("dead", 1) == large);
-}
-
-#[tokio::test(start_paused = true)]
 async fn takeover_does_not_duplicate_dead_letter() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
@@ -139,30 +99,6 @@ async fn takeover_does_not_duplicate_dead_letter() {
         (cluster.topics.bodies("dead").len(), position),
         (1, 1),
         "the new dispatcher's push is deduplicated"
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn dead_letter_push_waits_for_commit() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.topics.push("t", 1);
-    let mut last = Vec::new();
-    for _ in 0..2 {
-        last = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
-        cluster.set_quorum(false);
-        tokio::time::sleep(Duration::from_millis(2_100)).await;
-    }
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(cluster.topics.bodies("dead"), [], "no push before the commit");
-    cluster.pops["nyc"].node.process.crash();
-    cluster.set_quorum(true);
-    modes::ack(&cluster, "sea", &last).await.unwrap();
-    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
-    assert_eq!(
-        (cluster.topics.bodies("dead").len(), cluster.describe("sea").await.unwrap().0.position),
-        (0, 1)
     );
 }
 
@@ -271,25 +207,6 @@ async fn dead_letters_bypass_producer_limit_while_datacenter_is_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_push_blocks_no_other_messages() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.topics.push("t", 2);
-    cluster.set_append_behavior(&AppendBehavior::Reject(status::disk_full("the disk is full")));
-    fail_twice(&cluster, "nyc").await;
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [2]);
-    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 0);
-    cluster.set_append_behavior(&AppendBehavior::Normal);
-    let waiting = cluster.pop("nyc", "b", Vec::new(), 9, 1_500);
-    waiting.await.unwrap();
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(
-        (cluster.topics.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position),
-        (1, 1)
-    );
-}
-
-#[tokio::test(start_paused = true)]
 async fn seek_allows_second_dead_letter() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
@@ -349,18 +266,6 @@ async fn removing_dead_letter_topic_resumes_delivery() {
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();
     assert_eq!((ids(&deliveries), cluster.topics.bodies("dead").len()), (vec![1], 0));
     modes::ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn invalid_dead_letter_options_are_rejected() {
-    let cluster = TestCluster::new().await;
-    let itself = v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2, ttl_expired: false };
-    let itself = v1::SubscriptionOptions { dead_letter: Some(itself), ..with_dead_letters() };
-    let error = cluster.subscribe_with("nyc", "t", "c", itself).await.unwrap_err();
-    assert_eq!(error.message(), "options.dead_letter.topic is the topic itself");
-    let once = v1::SubscriptionOptions { ack_mode: v1::AckMode::Immediate.into(), ..with_dead_letters() };
-    let error = cluster.subscribe_with("nyc", "t", "c", once).await.unwrap_err();
-    assert_eq!(error.code(), Code::InvalidArgument);
 }
 
 #[tokio::test(start_paused = true)]

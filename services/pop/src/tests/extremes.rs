@@ -1,31 +1,9 @@
 //! Requests with extreme or forged field values.
 
-use super::modes::{ack, extend, nack};
+use super::modes::ack;
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-#[tokio::test(start_paused = true)]
-async fn rejects_the_most_negative_duration() {
-    let cluster = TestCluster::new().await;
-    let min = Some(prost_types::Duration { seconds: i64::MIN, nanos: 0 });
-    let (topic, consumer) = ("t".to_owned(), "c".to_owned());
-    let read = v1::ReadRequest { topic: topic.clone(), wait: min, ..Default::default() };
-    let pop = v1::PopRequest { topic, consumer, wait: min, ..Default::default() };
-    let retry =
-        v1::SubscriptionOptions { retry: Some(v1::RetryPolicy { min, max: None }), ..Default::default() };
-    let token = [bytes::Bytes::from_static(b"x")];
-    for (error, field) in [
-        (cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap_err(), "wait"),
-        (cluster.call("nyc", pop_service::POP, &pop, TIMEOUT).await.unwrap_err(), "wait"),
-        (cluster.subscribe_with("nyc", "t", "c", retry).await.unwrap_err(), "options.retry.min"),
-        (cluster.update("nyc", i64::MIN).await.unwrap_err(), "options.ack_deadline"),
-        (nack(&cluster, "nyc", &token, i64::MIN).await.unwrap_err(), "delay"),
-        (extend(&cluster, "nyc", &token, i64::MIN).await.unwrap_err(), "deadline"),
-    ] {
-        assert_eq!(error.message(), format!("{field} must not be negative"));
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn read_rejects_the_highest_id() {

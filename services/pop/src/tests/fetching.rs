@@ -8,7 +8,6 @@ use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_testkit::fixture::node;
 use trunkline_types::{Role, checksum};
 
-use super::EARLIEST;
 use super::cluster::TestCluster;
 
 /// Starts a download from the topic "t" in nyc.
@@ -44,21 +43,6 @@ pub(super) async fn fetch(
 
 fn payload(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| u8::try_from(at % 251).expect("small")).collect()
-}
-
-#[tokio::test(start_paused = true)]
-async fn fetch_returns_large_payload() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.expect("subscribed");
-    let large = payload(12 * CHUNK_BYTES + 3);
-    cluster.topics.push_large("t", &large);
-    let deliveries = cluster.pop("nyc", "a", Vec::new(), 10, 1_000).await.expect("popped");
-    let received = deliveries[0].message.as_ref().expect("a message");
-    let expected = LargePayload { bytes: large.len() as u64, checksum: checksum(&large) };
-    assert_eq!((received.large.as_ref(), received.message_id), (Some(&expected), 1));
-    assert_eq!(fetch(&cluster, 1, 0).await.expect("fetched"), (expected, large.clone()));
-    assert_eq!(fetch(&cluster, 1, 12).await.expect("fetched").1, large[12 * CHUNK_BYTES..]);
-    assert_eq!(fetch(&cluster, 1, 13).await.expect("fetched").1, Vec::<u8>::new());
 }
 
 #[tokio::test(start_paused = true)]

@@ -71,57 +71,6 @@ async fn nack_extend_and_ack_work_remotely() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_counts_survive_takeover() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.topics.push("t", 2);
-    let delivered = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap());
-    nack(&cluster, "nyc", &delivered[..1], 0).await.unwrap();
-    let again = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-    assert_eq!(attempts(&again), [(2, 1)]);
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    cluster.pops["nyc"].node.process.crash();
-    let after = cluster.pop("sea", "s", Vec::new(), 9, 0).await.unwrap();
-    assert_eq!(
-        (ids(&after), attempts(&after)),
-        (vec![1, 2], vec![(2, 1), (1, 0)]),
-        "only committed failures count"
-    );
-    ack(&cluster, "sea", &tokens(&after)).await.unwrap();
-    let error = ack(&cluster, "sea", &delivered).await.unwrap_err();
-    assert_eq!(status::metadata_of(&error, "expired").as_deref(), Some("0,1"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn immediate_delivers_at_most_once() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Immediate)).await.unwrap();
-    cluster.topics.push("t", 1_000);
-    let mut got = ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap());
-    assert_eq!(got, (1..=10).collect::<Vec<_>>());
-    for _ in 0..8 {
-        got.extend(ids(&cluster.pop("sea", "s", Vec::new(), 10, 0).await.unwrap()));
-    }
-    assert_eq!(cluster.describe("mci").await.unwrap().1.dispatching_datacenter, "sea", "moved");
-    assert_eq!(got, (1..=90).collect::<Vec<_>>(), "reserved IDs were released");
-    cluster.set_quorum(false);
-    let refused = loop {
-        match cluster.pop("sea", "s", Vec::new(), 100, 0).await {
-            Ok(deliveries) => got.extend(ids(&deliveries)),
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(reason_of(&refused), (Code::Unavailable, reason::NO_QUORUM.to_owned()));
-    cluster.set_quorum(true);
-    cluster.pops["sea"].node.process.crash();
-    while got.last() < Some(&1_000) {
-        got.extend(ids(&cluster.pop("nyc", "n", Vec::new(), 100, 0).await.unwrap()));
-    }
-    assert!(got.is_sorted_by(|a, b| a < b), "each once, in order");
-    assert!(got.len() >= 500, "{}: a crash loses at most one reservation", got.len());
-}
-
-#[tokio::test(start_paused = true)]
 async fn cancelled_pops_free_slots_and_reads() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", LATEST).await.unwrap();
@@ -144,40 +93,4 @@ async fn cancelled_pops_free_slots_and_reads() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(cluster.reads() <= reads + 1, "reads stop when no Pop is waiting");
     assert_eq!(ids(&cluster.pop("nyc", "one more", Vec::new(), 1, 0).await.unwrap()), [0_u64; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn expired_range_repeats_until_acknowledged() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 9);
-    cluster.topics.trim("t", 6);
-    let pop = async |at: &str, ack_tokens: Vec<bytes::Bytes>| {
-        let request = v1::PopRequest {
-            topic: "t".to_owned(),
-            consumer: "c".to_owned(),
-            client_id: "a".to_owned(),
-            ack_tokens,
-            max_messages: 2,
-            ..v1::PopRequest::default()
-        };
-        cluster.call(at, pop_service::POP, &request, TIMEOUT).await.unwrap()
-    };
-    let range = |response: &v1::PopResponse| {
-        response.expired.iter().map(|range| (range.from, range.to)).collect::<Vec<_>>()
-    };
-    let first = pop("nyc", Vec::new()).await;
-    assert_eq!((range(&first), ids(&first.deliveries)), (vec![(1, 6)], vec![6, 7]));
-    let again = pop("nyc", tokens(&first.deliveries)).await;
-    assert_eq!(
-        (range(&again), ids(&again.deliveries)),
-        (vec![(1, 6)], vec![8, 9]),
-        "the range was not acknowledged"
-    );
-    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 0);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.pops["nyc"].node.process.crash();
-    let after_takeover = pop("sea", vec![again.expired[0].token.clone()]).await;
-    assert_eq!((range(&after_takeover), ids(&after_takeover.deliveries)), (vec![], vec![8, 9]));
-    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 7);
 }

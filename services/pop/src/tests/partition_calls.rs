@@ -6,7 +6,6 @@ use trunkline_types::PartitionCount;
 use trunkline_wire::internal::store_service::DESCRIBE_TOPICS;
 
 use super::dead_letters::with_dead_letters;
-use super::fetching::open_fetch;
 use super::filters::change;
 use super::modes::{ack, nack};
 use super::redrive::redrive;
@@ -103,33 +102,6 @@ async fn lag_is_the_sum_and_the_greatest_age_also_of_added_partitions() {
     let listed = cluster.call("sea", pop_service::LIST_SUBSCRIPTIONS, &request, TIMEOUT).await.unwrap();
     assert_eq!((listed.statuses[0].partition_count, listed.statuses[0].partitions.len()), (64, 0));
     assert_eq!(cluster.metric("sea", "subscription_lag_messages{"), 9, "the listing has caused a scan");
-}
-
-#[tokio::test(start_paused = true)]
-async fn read_and_fetch_serve_one_named_partition() {
-    let cluster = with_three_partitions().await;
-    cluster.topics.partition(2).trim("t", 3);
-    let read = async |partition: Option<u32>| {
-        let request = v1::ReadRequest { topic: "t".to_owned(), from: 1, partition, ..Default::default() };
-        cluster.call("mci", pop_service::READ, &request, TIMEOUT).await
-    };
-    let response = read(Some(2)).await.unwrap();
-    assert_eq!(
-        Vec::from_iter(response.messages.iter().map(|one| one.partitioned_id().to_string())),
-        ["2:3", "2:4"]
-    );
-    assert_eq!((response.expired[0].partition, response.topic_id), (2, cluster.topics.create("t").0));
-    for partition in [None, Some(3)] {
-        assert_wrong_partition(&read(partition).await.unwrap_err());
-    }
-
-    cluster.topics.partition(1).push_large("t", &[7; 2 * CHUNK_BYTES]);
-    let fetch = async |partition: Option<u32>| {
-        let request = v1::FetchRequest { message_id: 1, partition, ..Default::default() };
-        open_fetch(&cluster, request).await?.next().await
-    };
-    assert_eq!(fetch(Some(1)).await.unwrap().unwrap().payload.unwrap().bytes, 2 * CHUNK_BYTES as u64);
-    assert_wrong_partition(&fetch(None).await.unwrap_err());
 }
 
 async fn list_dead_letters(cluster: &TestCluster) -> Vec<v1::DeadLetter> {

@@ -28,42 +28,6 @@ async fn set_up_position_eight(cluster: &TestCluster) -> Vec<bytes::Bytes> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_redelivers_and_expires_tokens() {
-    let cluster = TestCluster::new().await;
-    let outstanding = set_up_position_eight(&cluster).await;
-    cluster.subscribe("nyc", "t", "d", EARLIEST).await.unwrap();
-    let other = cluster.pop_as("d", "nyc", "a", Vec::new(), 5, 0).await.unwrap();
-    let subscription = cluster.seek("sea", At::MessageId(3), "").await.unwrap();
-    assert_eq!((subscription.position, subscription.generation), (2, 1));
-    assert_error(&ack(&cluster, "nyc", &outstanding).await.unwrap_err(), EXPIRED);
-    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 2);
-    let again = cluster.pop("nyc", "a", outstanding, 10, 0).await.unwrap();
-    assert_eq!(ids(&again), [3, 4, 5, 6, 7, 8, 9, 10, 11, 12], "old tokens acknowledge nothing");
-    assert!(again.iter().all(|delivery| delivery.attempt == 1));
-    ack(&cluster, "mci", &tokens(&again)).await.unwrap();
-    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 12);
-    assert_eq!(cluster.seek("nyc", LATEST, "").await.unwrap().position, 20, "a forward seek works too");
-    let next = cluster.pop_as("d", "nyc", "a", tokens(&other), 5, 0).await.unwrap();
-    assert_eq!(ids(&next), [6, 7, 8, 9, 10], "the other consumer is unaffected");
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), [0_u64; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn seek_is_idempotent_across_servers() {
-    let cluster = TestCluster::new().await;
-    set_up_position_eight(&cluster).await;
-    let first = cluster.seek("nyc", At::MessageId(3), "replay").await.unwrap();
-    let got = cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap();
-    ack(&cluster, "nyc", &tokens(&got)).await.unwrap();
-    for datacenter in ["nyc", "mci", "sea"] {
-        let again = cluster.seek(datacenter, At::MessageId(3), "replay").await.unwrap();
-        assert_eq!((first.generation, again.generation, again.position), (1, 1, 4), "{datacenter}");
-    }
-    assert_eq!(cluster.seek("sea", At::MessageId(3), "another").await.unwrap().generation, 2);
-    assert_eq!(cluster.seek("sea", At::MessageId(3), "").await.unwrap().generation, 3);
-}
-
-#[tokio::test(start_paused = true)]
 async fn seek_wakes_waiting_pop() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

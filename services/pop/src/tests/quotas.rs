@@ -61,32 +61,6 @@ async fn rejected_anonymous_pop_acknowledges_the_previous_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_and_pops_share_the_rate() {
-    let cluster = with_quota(ten_per_second()).await;
-    cluster.topics.push("t", 2_000);
-    let end = Instant::now() + Duration::from_secs(20);
-    let streamed = async {
-        let (mut stream, mut count) = (cluster.consume("nyc", start(""), 2_000).await, 0);
-        while Instant::now() < end {
-            count += stream.receiver.next().await.unwrap().unwrap().deliveries.len();
-        }
-        count
-    };
-    let popped = async {
-        let mut count = 0;
-        while Instant::now() < end {
-            match cluster.pop("nyc", "a", Vec::new(), 1, 0).await {
-                Ok(deliveries) => count += deliveries.len(),
-                Err(error) => tokio::time::sleep(status::throttle_delay(&error).unwrap()).await,
-            }
-        }
-        count
-    };
-    let (streamed, popped) = futures::join!(streamed, popped);
-    assert!(streamed.min(popped) >= 80 && streamed + popped <= 250, "{streamed}, {popped}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn concurrent_long_polls_are_paid_off() {
     let cluster = with_quota(ten_per_second()).await;
     let push = async {

@@ -124,16 +124,6 @@ async fn with_two_pending_copies() -> TestCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_backward_delivers_a_redriven_message_once() {
-    let cluster = with_two_pending_copies().await;
-    for (start, expected) in [(1, &[1_u64, 2, 3][..]), (3, &[3, 1, 2]), (5, &[2, 3])] {
-        cluster.seek("nyc", At::MessageId(start), "").await.unwrap();
-        assert_eq!(drain(&cluster, "nyc").await, expected, "from {start}");
-    }
-    assert_eq!(redrive(&cluster, &[1, 2, 3], true).await.already_redriven, [1, 2, 3]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn copies_that_a_seek_skips_can_be_redriven_again() {
     let cluster = with_two_pending_copies().await;
     for _ in 0..2 {

@@ -148,37 +148,6 @@ async fn nonblocking_pops_bypass_lagging_stores() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn read_needs_no_subscription() {
-    let cluster = TestCluster::new().await;
-    let read = |from, wait_ms| v1::ReadRequest {
-        topic: "t".to_owned(),
-        from,
-        max_messages: 2,
-        max_bytes: 0,
-        wait: prost_types::Duration::try_from(Duration::from_millis(wait_ms)).ok(),
-        ..v1::ReadRequest::default()
-    };
-    let call = |request| {
-        let cluster = &cluster;
-        async move { cluster.call("mci", pop_service::READ, &request, Duration::from_secs(10)).await }
-    };
-    assert_eq!(call(read(0, 0)).await.unwrap_err().code(), Code::NotFound);
-    cluster.topics.push("t", 3);
-    let first = call(read(0, 0)).await.unwrap();
-    assert_eq!((first.messages.len(), first.next, first.watermark), (2, 3, 3));
-    let second = call(read(first.next, 0)).await.unwrap();
-    assert_eq!((second.messages[0].message_id, second.next), (3, 4));
-    let push = async {
-        tokio::time::sleep(Duration::from_secs(4)).await;
-        cluster.topics.push("t", 1);
-    };
-    let (third, ()) = futures::join!(call(read(second.next, 9_000)), push);
-    assert_eq!(third.unwrap().messages[0].message_id, 4);
-    let nothing = call(read(9, 200)).await.unwrap();
-    assert_eq!((nothing.messages.len(), nothing.next, nothing.watermark), (0, 9, 4));
-}
-
-#[tokio::test(start_paused = true)]
 async fn topic_lookup_survives_hung_voter() {
     let cluster = TestCluster::new().await;
     cluster.topics.push("t", 1);

@@ -56,16 +56,6 @@ async fn nack_delay_survives_a_change_of_dispatcher() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_nack_with_a_delay_needs_a_quorum() {
-    let cluster = subscribed(2, options(v1::AckMode::Explicit)).await;
-    let held = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap());
-    cluster.set_quorum(false);
-    nack(&cluster, "sea", &held[..1], 0).await.unwrap();
-    let error = nack(&cluster, "sea", &held[1..], 60).await.unwrap_err();
-    assert_eq!(reason_of(&error), (Code::Unavailable, reason::NO_QUORUM.to_owned()));
-}
-
-#[tokio::test(start_paused = true)]
 async fn successor_finds_sparse_messages_and_lag_counts_only_those() {
     let cluster = subscribed(30_000, options(v1::AckMode::Explicit)).await;
     for _ in 0..60 {

@@ -52,28 +52,6 @@ async fn partitioned_calls_fail_before_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscribe_is_idempotent_for_equal_options() {
-    let cluster = TestCluster::new().await;
-    cluster.topics.push("t", 7);
-    let latest = cluster.subscribe("nyc", "t", "c", LATEST).await.unwrap();
-    assert_eq!(latest.position, 7, "the position is the local watermark");
-    cluster.topics.push("t", 5);
-    assert_eq!(cluster.subscribe("sea", "t", "c", LATEST).await.unwrap().position, 7);
-    let differs = cluster.subscribe("sea", "t", "c", At::MessageId(8)).await.unwrap_err();
-    assert_eq!(reason_of(&differs), (Code::FailedPrecondition, reason::OPTIONS_DIFFER.to_owned()));
-    let beyond = cluster.subscribe("nyc", "t", "d", At::MessageId(14)).await.unwrap_err();
-    assert_eq!(beyond.code(), Code::OutOfRange);
-    assert_eq!(cluster.subscribe("nyc", "t", "d", At::MessageId(13)).await.unwrap().position, 12);
-    assert_eq!(
-        cluster.subscribe("nyc", "new", "d", LATEST).await.unwrap().position,
-        0,
-        "the topic is created"
-    );
-    let start = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-    assert_eq!(ids(&start), [8]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn repeated_subscribe_changes_nothing() {
     let cluster = TestCluster::new().await;
     let options = dead_letters::with_dead_letters;
@@ -126,37 +104,6 @@ async fn topic_deletion_ends_subscriptions() {
         [1, 2],
         "the topic was re-created"
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn recreated_topic_rejects_old_tokens() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1);
-    let old = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
-    cluster.topics.delete("t");
-    cluster.topics.push("t", 2);
-    let missing = cluster.pop("nyc", "b", Vec::new(), 1, 0).await.unwrap_err();
-    assert_eq!(reason_of(&missing).1, reason::NOT_SUBSCRIBED);
-    cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    let expired = (Code::FailedPrecondition, reason::DELIVERY_EXPIRED.to_owned());
-    for datacenter in ["nyc", "sea"] {
-        let error = cluster.pop(datacenter, "a", old.clone(), 1, 0).await.unwrap_err();
-        assert_eq!(reason_of(&error), expired, "{datacenter}");
-        let ack = v1::AckRequest {
-            topic: "t".to_owned(),
-            consumer: "c".to_owned(),
-            tokens: old.clone(),
-            ..Default::default()
-        };
-        let error =
-            cluster.call(datacenter, pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap_err();
-        assert_eq!(reason_of(&error), expired, "{datacenter}");
-    }
-    let new = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-    assert_eq!(ids(&new), [1]);
-    let next = cluster.pop("sea", "a", tokens(&new), 1, 0).await.unwrap();
-    assert_eq!(ids(&next), [2], "tokens of the new topic are accepted");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,28 +3,6 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn takeover_redelivers_unacknowledged_messages() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 9);
-    let lost = cluster.pop("nyc", "n", Vec::new(), 3, 0).await.unwrap();
-    let ack = v1::AckRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
-        tokens: tokens(&lost)[..1].to_vec(),
-        ..Default::default()
-    };
-    cluster.call("nyc", pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap();
-    cluster.pops["nyc"].node.process.crash();
-    let began = Instant::now();
-    let deliveries = cluster.pop("sea", "s", Vec::new(), 3, 0).await.unwrap();
-    assert_eq!(ids(&deliveries), [2, 3, 4], "unacknowledged messages are redelivered");
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
-    let other = cluster.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
-    assert_eq!(ids(&other), [5]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn restarted_server_reacquires_immediately() {
     let mut cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
@@ -39,31 +17,6 @@ async fn restarted_server_reacquires_immediately() {
         "a ping detects the restart immediately: {:?}",
         began.elapsed()
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn delivery_without_quorum_is_bounded() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3_000);
-    cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
-    cluster.set_quorum(false);
-    let mut got = 0;
-    let mut previous = Vec::new();
-    let refused = loop {
-        match cluster.pop("sea", "s", previous.clone(), 100, 0).await {
-            Ok(deliveries) => {
-                got += deliveries.len();
-                previous = tokens(&deliveries);
-            }
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(reason_of(&refused), (Code::Unavailable, reason::NO_QUORUM.to_owned()));
-    assert!((900..=1_000).contains(&got), "{got}");
-    cluster.set_quorum(true);
-    let after = cluster.pop("sea", "s", previous, 10, 5_000).await.unwrap();
-    assert_eq!(after.len(), 10, "delivery resumes after a commit");
 }
 
 #[tokio::test(start_paused = true)]

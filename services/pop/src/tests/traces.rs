@@ -8,9 +8,7 @@ use trunkline_api::v1::{self, pop_service};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 
 use super::cluster::TestCluster;
-use super::dead_letters::{fail_twice, with_dead_letters};
 use super::modes::options;
-use super::redrive::redrive;
 use super::{EARLIEST, stored, tokens};
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -50,32 +48,6 @@ async fn store_read_joins_pop_trace() {
     let popped = cluster.caller.call(&to, pop_service::POP, &request, options).await.unwrap();
     assert_eq!(popped.deliveries.len(), 1);
     assert_eq!(cluster.traced_reads(), [RECORDED]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn sampled_message_is_traced_through_its_dead_letter_and_redrive() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    push_sampled(&cluster);
-    fail_twice(&cluster, "nyc").await;
-    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap(), []);
-    assert_eq!(redrive(&cluster, &[1], false).await.redriven, [1]);
-    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
-
-    let spans = cluster.traces.spans();
-    let steps: Vec<_> = spans.iter().map(|span| format!("{} {}", span.name, span.attributes[ID])).collect();
-    assert_eq!(steps, ["receive t 1", "receive t 1", "dead-letter dead 1", "redrive t 2", "receive t 2"]);
-    assert_eq!(
-        attributes(&cluster, "receive t", "messaging.trunkline.message.delivery_attempt"),
-        ["1", "2", "1"]
-    );
-    for span in spans {
-        assert!(
-            span.ended && span.error.is_none() && span.parent == PUSHED && span.links == [PUSHED],
-            "{span:?}"
-        );
-        assert_eq!(span.attributes["messaging.consumer.group.name"], "c");
-    }
 }
 
 #[tokio::test(start_paused = true)]

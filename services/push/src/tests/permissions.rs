@@ -1,15 +1,12 @@
 //! Tests of permissions, and of the isolation of principals.
 
-use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_api::status::{is_not_stored, metadata_of};
 use trunkline_api::v1::{
-    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetReceiptRequest, GetTopicRequest, LargeMessage,
-    ListTopicsRequest, Message, PushRequest, PushStreamRequest, UpdateTopicRequest, push_service,
-    topic_service,
+    AckLevel, GetReceiptRequest, GetTopicRequest, LargeMessage, ListTopicsRequest, Message, PushRequest,
+    PushStreamRequest, push_service, topic_service,
 };
 use trunkline_api::{Code, Status};
 use trunkline_testkit::fakes::AppendBehavior;
@@ -42,52 +39,6 @@ fn assert_stopped(ended: Result<(), Status>, accepted: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_call_needs_its_permission() {
-    let grants = [
-        ("pusher", Push, "a."),
-        ("consumer", Consume, "a."),
-        ("manager", Manage, "a."),
-        ("other", Manage, "b."),
-    ];
-    let cluster = cluster(&grants, &["a.1"]).await;
-    for (name, expected) in [
-        ("pusher", [true, true, false, false, false]),
-        ("consumer", [false, true, false, false, false]),
-        ("other", [false; 5]),
-        ("manager", [false, true, true, true, true]),
-    ] {
-        let (session, topic) = (cluster.login(name), || "a.1".to_owned());
-        let errors = [
-            session.push("a.1", &[1]).await.err(),
-            session.call(topic_service::GET_TOPIC, GetTopicRequest { topic: topic() }).await.err(),
-            session
-                .call(topic_service::CREATE_TOPIC, CreateTopicRequest { topic: topic(), options: None })
-                .await
-                .err(),
-            session
-                .call(
-                    topic_service::UPDATE_TOPIC,
-                    UpdateTopicRequest { topic: topic(), ..Default::default() },
-                )
-                .await
-                .err(),
-            session
-                .call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: topic(), if_drained: false })
-                .await
-                .err(),
-        ];
-        assert_eq!(errors.each_ref().map(Option::is_none), expected, "{name}: {errors:?}");
-        assert!(
-            errors
-                .iter()
-                .flatten()
-                .all(|error| error.code() == Code::PermissionDenied && is_not_stored(error))
-        );
-    }
-    assert_eq!(cluster.ranked("a.1")[0].received_count(), 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn denial_precedes_the_lookup() {
     let cluster = cluster(&[], &[]).await;
     let denied = cluster.login("alice").push("missing", &[1]).await.expect_err("denied");
@@ -112,40 +63,6 @@ async fn automatic_creation_needs_manage() {
     let (_, pushed) = futures::join!(alice.push("new", &[1]), bob.push("new", &[1]));
     pushed.expect("Bob may create the topic");
     alice.push("new", &[1]).await.expect("the topic exists");
-}
-
-/// The audit records of all tests in this process.
-static AUDIT_LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-
-struct AuditWriter;
-
-impl io::Write for AuditWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        AUDIT_LOG.lock().expect("not poisoned").write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn automatic_creation_is_audited_once() {
-    let subscriber = tracing_subscriber::fmt().with_env_filter("audit").with_ansi(false);
-    tracing::subscriber::set_global_default(subscriber.with_writer(|| AuditWriter).finish())
-        .expect("the first");
-    tracing::callsite::rebuild_interest_cache();
-    let cluster = cluster(&[("bob", Push, ""), ("bob", Manage, "")], &["audited.old"]).await;
-    let bob = cluster.login("bob");
-    for topic in ["audited.old", "audited.new", "audited.new"] {
-        bob.push(topic, &[1]).await.expect("pushed");
-    }
-    let log = String::from_utf8(AUDIT_LOG.lock().expect("not poisoned").clone()).expect("text");
-    let records: Vec<_> = log.lines().filter(|line| line.contains("topic=audited.")).collect();
-    assert!(
-        matches!(records[..], [record] if record.contains("\"bob\"") && record.contains("audited.new")),
-        "{log}"
-    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
 use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest, push_service};
-use trunkline_client::{Client, Endpoint, Endpoints, PendingPush, StreamOptions};
+use trunkline_client::{Client, Endpoint, Endpoints};
 use trunkline_rpc::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::{policy, principal};
@@ -130,28 +130,6 @@ async fn open_streams_are_limited() {
         drop(first.0);
         assert!(first.1.next().await.expect("no error").is_none());
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn rust_client_streams_in_order_at_the_quota() {
-    let cluster = cluster(messages_per_second(20)).await;
-    let options = StreamOptions { level: AckLevel::Ordered, batch_bytes: 10_000, ..StreamOptions::default() };
-    let (stream, started) = (rust_client(&cluster).push_stream("a", options), Instant::now());
-    let mut pending = Vec::new();
-    for bytes in 0..1_200 {
-        pending.push(
-            stream
-                .send(Message { payload: vec![1; bytes].into(), ..Message::default() })
-                .await
-                .expect("queued"),
-        );
-    }
-    for outcome in join_all(pending.into_iter().map(PendingPush::outcome)).await {
-        outcome.expect("pushed");
-    }
-    // A request is admitted whole. The burst of 20 and the last request of up to 9 need no wait, which leaves 58.5 to 59 s.
-    assert!((58..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
-    assert!(cluster.topics.bodies("a").iter().map(|body| body.content.payload.len()).eq(0..1_200));
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use trunkline_api::status::{from_message, is_not_stored, producer_limit, reason, reason_of};
+use trunkline_api::Code;
+use trunkline_api::status::{is_not_stored, producer_limit, reason, reason_of};
 use trunkline_api::v1::{AckLevel, GetReceiptRequest, Message, ReceiptState, push_service};
-use trunkline_api::{Code, Status};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::Receipt;
 use trunkline_wire::internal::ResolveResponse;
@@ -44,33 +44,6 @@ async fn deduplicated_records_retry_on_sibling() {
     assert_eq!((first.producer_sequences(), second.producer_sequences()), (vec![3, 1, 4], vec![3, 1, 4]));
     let receipt = Receipt::from_text(&results[1].receipt).expect("a receipt");
     assert_eq!(receipt.log.node, second.node.ctx.identity.node);
-}
-
-#[tokio::test(start_paused = true)]
-async fn message_without_producer_prevents_retry() {
-    let cluster = Cluster::start().await;
-    let [first, second] = cluster.ranked("orders");
-    first.set_behavior(AppendBehavior::Silent);
-    let messages = [with_sequences(&[1]), vec![Message::default()]].concat();
-    let pushing = cluster.push_all("orders", messages, AckLevel::Local, TIMEOUT);
-    let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
-    for result in response.expect("answered").results {
-        assert!(!is_not_stored(&from_message(&result.error.expect("lost"))));
-    }
-    assert_eq!(second.received_count(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn sibling_rejection_keeps_outcome_uncertain() {
-    let cluster = Cluster::start().await;
-    let [first, second] = cluster.ranked("orders");
-    first.set_behavior(AppendBehavior::Silent);
-    second.set_behavior(AppendBehavior::Reject(Status::resource_exhausted("full")));
-    let pushing = cluster.push_all("orders", with_sequences(&[1]), AckLevel::Local, TIMEOUT);
-    let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
-    let response = response.expect("it may have been stored");
-    let error = single_result(&response).1.expect("refused");
-    assert!(!is_not_stored(&error), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]

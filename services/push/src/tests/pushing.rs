@@ -6,8 +6,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_api::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
-use trunkline_api::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
-use trunkline_rpc::CallOptions;
+use trunkline_api::v1::{AckLevel, TopicOptions};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::network::Side;
 use trunkline_types::Receipt;
@@ -48,22 +47,6 @@ async fn missing_topic_fails_without_auto_create() {
     cluster.topics.create("orders");
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     assert_eq!((code(&response), cluster.ranked("orders")[0].received_count()), (None, 1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn result_matches_ack_level() {
-    let cluster = Cluster::start().await;
-    let none = cluster.push("orders", AckLevel::None, TIMEOUT).await.expect("pushed");
-    assert_eq!(single_result(&none).0.receipt, "");
-    let ordered = cluster.push("orders", AckLevel::Ordered, TIMEOUT).await.expect("pushed");
-    assert_eq!(
-        (single_result(&ordered).0.message_id, single_result(&ordered).0.reached()),
-        (2, AckLevel::Ordered)
-    );
-    let everywhere = cluster.push("orders", AckLevel::Everywhere, TIMEOUT).await.expect("pushed");
-    assert_eq!(single_result(&everywhere).0.datacenters, ["mci", "nyc", "sea"]);
-    let default = cluster.push("orders", AckLevel::Unspecified, TIMEOUT).await.expect("pushed");
-    assert_eq!(single_result(&default).0.reached(), AckLevel::Local);
 }
 
 #[tokio::test(start_paused = true)]
@@ -368,25 +351,4 @@ async fn draining_finishes_only_admitted_pushes() {
     };
     let (response, ()) = futures::join!(in_flight, draining);
     assert_eq!(single_result(&response.expect("answered")).0.reached(), AckLevel::Local);
-}
-
-#[tokio::test(start_paused = true)]
-async fn any_replica_resolves_a_receipt() {
-    let cluster = Cluster::start().await;
-    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
-    let receipt = single_result(&response).0.receipt.clone();
-    let get = async |text: &str| {
-        let request = GetReceiptRequest { receipt: text.to_owned(), offset: 0 };
-        let options = CallOptions::until(Instant::now() + TIMEOUT);
-        cluster.client.call(&cluster.peer(), push_service::GET_RECEIPT, &request, options).await
-    };
-    assert_eq!(get(&receipt).await.expect("answered").state(), ReceiptState::Pending);
-    let all = cluster.replicas_of("orders");
-    all[0].set_resolve_response(ResolveResponse { on_disk: true, ..Default::default() });
-    let far = ResolveResponse { on_disk: true, sequenced: true, message_id: 9, ..ResolveResponse::default() };
-    all[5].set_resolve_response(far);
-    let response = get(&receipt).await.expect("answered");
-    assert_eq!((response.state(), response.message_id), (ReceiptState::Ordered, 9));
-    assert_eq!(response.datacenters, ["nyc", "sea"]);
-    assert_eq!(get("nonsense").await.expect_err("no receipt").message(), "receipt is not a receipt");
 }

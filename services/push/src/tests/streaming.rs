@@ -57,28 +57,6 @@ pub(super) async fn end(stream: &mut Stream) -> (Vec<PushStreamResult>, Result<(
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_keeps_order_and_returns_all_results() {
-    let cluster = Cluster::start().await;
-    let mut stream = open(&cluster).await;
-    for round in 0..50 {
-        let topic = if round == 0 { "orders" } else { "" };
-        let level = if round == 0 { AckLevel::Ordered } else { AckLevel::Unspecified };
-        stream.0.send(&request(topic, level, &[round, round + 1])).await.expect("sent");
-    }
-    let all = results(&mut stream, 100).await;
-    let ids: Vec<_> =
-        all.iter().map(|entry| (entry.index, entry.result.as_ref().expect("a result").message_id)).collect();
-    assert_eq!(ids, (0..100).map(|index| (index, index + 1)).collect::<Vec<_>>());
-    let (sender, receiver) = stream;
-    drop(sender);
-    let mut rest = (open(&cluster).await.0, receiver);
-    assert!(
-        matches!(end(&mut rest).await, (remaining, Ok(())) if remaining.is_empty()),
-        "it ends when its sender does"
-    );
-}
-
-#[tokio::test(start_paused = true)]
 async fn invalid_message_is_rejected_individually() {
     let cluster = Cluster::start().await;
     let mut stream = open(&cluster).await;

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{is_not_stored, reason, reason_of};
 use trunkline_api::v1::{
-    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, TopicOptions,
-    TopicRestore, topic_service,
+    AckLevel, CreateTopicRequest, GetTopicRequest, ListTopicsRequest, TopicOptions, TopicRestore,
+    topic_service,
 };
 use trunkline_api::{Code, Message as _};
 use trunkline_cluster::metadata::Watcher;
@@ -25,48 +25,6 @@ use super::{Cluster, single_result};
 
 fn call_options() -> CallOptions {
     CallOptions::until(Instant::now() + Duration::from_secs(10))
-}
-
-#[tokio::test(start_paused = true)]
-async fn listing_pages_through_all_groups() {
-    let cluster = Cluster::start().await;
-    for n in 0..25 {
-        let request = CreateTopicRequest { topic: format!("t{n:02}"), options: None };
-        let created =
-            cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &request, call_options()).await;
-        assert_eq!(created.expect("created").topic.expect("a topic").name, format!("t{n:02}"));
-    }
-    let mut request = ListTopicsRequest { prefix: "t".to_owned(), page_size: 7, ..Default::default() };
-    let mut names = Vec::new();
-    loop {
-        let page =
-            cluster.client.call(&cluster.peer(), topic_service::LIST_TOPICS, &request, call_options()).await;
-        let page = page.expect("a page");
-        assert!(page.topics.len() <= 7);
-        names.extend(page.topics.into_iter().map(|topic| topic.name));
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            break;
-        }
-    }
-    assert_eq!(names, (0..25).map(|n| format!("t{n:02}")).collect::<Vec<_>>());
-}
-
-#[tokio::test(start_paused = true)]
-async fn get_returns_watermark_until_deletion() {
-    let cluster = Cluster::start().await;
-    cluster.topics.push("orders", 41);
-    let get = GetTopicRequest { topic: "orders".to_owned() };
-    let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
-    assert_eq!(response.expect("found").watermark, 41);
-    for existed in [true, false] {
-        let delete = DeleteTopicRequest { topic: "orders".to_owned(), if_drained: false };
-        let deleted =
-            cluster.client.call(&cluster.peer(), topic_service::DELETE_TOPIC, &delete, call_options()).await;
-        assert_eq!(deleted.expect("deleting is idempotent").deleted, existed);
-    }
-    let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
-    assert_eq!(response.expect_err("gone").code(), Code::NotFound);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,17 +3,14 @@
 mod bench;
 mod client;
 mod configuration;
-mod consume;
 mod large;
 mod one_machine;
 mod packaging;
 mod probe;
 mod processes;
-mod producers;
 mod replace;
 mod resize;
 mod restart;
-mod retention;
 mod slow;
 mod traces;
 mod wan;

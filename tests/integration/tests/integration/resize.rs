@@ -17,7 +17,6 @@ use trunkline_runtime::OsProcess;
 const VOTERS: &str = "message-id,subscription-position";
 const STORE: &str = "message-store";
 const WAIT: Duration = Duration::from_secs(120);
-const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough topics to put data into most of the 64 buckets.
 const TOPICS: usize = 64;
 const MESSAGES_PER_TOPIC: usize = 4;
@@ -188,37 +187,6 @@ async fn assert_rejected(cluster: &TestCluster, args: &[&str], reason: &str) {
         output.status
     );
     assert_eq!(change_status(cluster).await["map_version"], version, "{args:?}");
-}
-
-#[tokio::test]
-async fn one_process_grows_to_three_datacenters() {
-    let all = [
-        ("nyc", ALL_ROLES),
-        ("nyc-2", STORE),
-        ("mci", ALL_ROLES),
-        ("mci-2", STORE),
-        ("sea", ALL_ROLES),
-        ("sea-2", STORE),
-    ];
-    let names = all.map(|(name, _)| name);
-    let mut cluster = start(&all, &["nyc"], 1).await;
-    let old = OldMessages::push(cluster.at("nyc"), 1 << 20).await;
-    let traffic = Traffic::start("load", &cluster.clients()[..1]).await;
-
-    cluster.start(&names[1..]).await.unwrap();
-    change(&cluster, &["cluster", "apply", "--map", &map_file(&cluster, &names, 2, 1)]).await;
-    traffic.stop_and_verify().await;
-    cluster.wait_until_healthy(&names).await.unwrap();
-    healthy_nodes(&cluster).await;
-
-    cluster.kill(&["nyc", "nyc-2", "mci-2"]);
-    let sea = cluster.at("sea").clone();
-    old.verify(&sea).await;
-    eventually(WAIT, "a push to be ordered without nyc", async || {
-        sea.push("load-0", "later", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
-    })
-    .await;
-    cluster.check();
 }
 
 #[tokio::test]

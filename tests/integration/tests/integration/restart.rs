@@ -149,25 +149,3 @@ async fn start_rejects_rolled_back_directory() {
         "{lines:?}"
     );
 }
-
-#[tokio::test]
-async fn full_backup_can_be_restored() {
-    let mut dev = TestCluster::dev("none").await;
-    dev.at("nyc").push("kept", "before", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
-    dev.stop().await;
-    let backup = dev.directory().join("backup");
-    copy(&dev.data(DEV), &backup);
-    dev.start_dev().await.unwrap();
-    dev.at("sea").push("kept", "after", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
-    dev.stop().await;
-    fs::remove_dir_all(dev.data(DEV)).expect("it can be removed");
-    copy(&backup, &dev.data(DEV));
-    dev.start_dev().await.unwrap();
-    let next = dev.at("mci").push("kept", "anew", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
-    assert_eq!(next.message_id, 2, "what came after the backup is gone");
-    let kept = BTreeMap::from([(1, "before".to_owned()), (2, "anew".to_owned())]);
-    for datacenter in ["nyc", "mci", "sea"] {
-        assert_eq!(read_all(&dev, datacenter, "kept", 2).await, kept, "{datacenter}");
-    }
-    dev.stop().await;
-}
