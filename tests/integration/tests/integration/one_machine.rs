@@ -165,16 +165,20 @@ async fn cluster_grows_under_load() {
     verify_without_nyc(cluster).await;
 }
 
-#[tokio::test]
-async fn datacenters_move_machines_under_load() {
-    let mut cluster = start(&DATACENTERS, "map.toml").await;
-    push_old(&cluster).await;
-    let load = load("moving", cluster.clients()).await;
-    load.wait_for_acks(100).await;
-    for datacenter in ["sea", "mci"] {
-        move_away(&mut cluster, datacenter).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn datacenters_move_machines_under_load() {
+        let mut cluster = start(&DATACENTERS, "map.toml").await;
+        push_old(&cluster).await;
+        let load = load("moving", cluster.clients()).await;
         load.wait_for_acks(100).await;
+        for datacenter in ["sea", "mci"] {
+            move_away(&mut cluster, datacenter).await;
+            load.wait_for_acks(100).await;
+        }
+        load.stop_and_verify().await;
+        verify_without_nyc(cluster).await;
     }
-    load.stop_and_verify().await;
-    verify_without_nyc(cluster).await;
 }

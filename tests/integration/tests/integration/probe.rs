@@ -44,59 +44,6 @@ fn metrics_used_by(file: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn partition_delays_only_affected_pairs() {
-    let mut dev = TestCluster::dev_with("none", &["--probe"]).await;
-    for (from, to) in DATACENTERS.iter().flat_map(|from| DATACENTERS.map(|to| (from, to))) {
-        eventually(TIMEOUT, &format!("messages from {from} to {to}"), async || {
-            (messages(&dev, from, to, "good") >= 5).then_some(())
-        })
-        .await;
-    }
-    kafka_check(&dev, "sea", "good").await;
-    // The alerts use the lag of consumer groups, and the probe creates none.
-    dev.cli(&["topics", "create", "orders"]);
-    dev.cli(&["consumer-groups", "reset", "billing", "orders", "--offset", "0", "--yes"]);
-    dev.cli(&["cut", "sea"]);
-    for (from, to) in [("nyc", "sea"), ("sea", "mci")] {
-        eventually(TIMEOUT, &format!("late messages from {from} to {to}"), async || {
-            (messages(&dev, from, to, "late") >= 3).then_some(())
-        })
-        .await;
-    }
-    kafka_check(&dev, "sea", "redirected").await;
-    let before = messages(&dev, "nyc", "mci", "good");
-    eventually(TIMEOUT, "timely messages from nyc to mci", async || {
-        (messages(&dev, "nyc", "mci", "good") >= before + 3).then_some(())
-    })
-    .await;
-    let slos = || String::from_utf8_lossy(&dev.run(&["slo"]).stdout).into_owned();
-    eventually(TIMEOUT, "`trunkline slo` to report it", async || {
-        slos().contains("nyc-probe: violated").then_some(())
-    })
-    .await;
-    for file in ["alerts/trunkline.yml", "dashboards/slo.json", "dashboards/system.json"] {
-        // These exist only with TLS. `slow::dashboards` checks them against a secured cluster.
-        let needs_tls =
-            |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
-        for name in metrics_used_by(file).into_iter().filter(|name| !needs_tls(name)) {
-            // The series of subscriptions appear only after the first scan for lag.
-            eventually(TIMEOUT, &format!("{name}, which {file} names"), async || {
-                dev.page("/metrics").lines().any(|line| line.starts_with(&name)).then_some(())
-            })
-            .await;
-        }
-    }
-    dev.cli(&["heal", "sea"]);
-    let before = messages(&dev, "sea", "nyc", "good");
-    eventually(TIMEOUT, "messages from sea again", async || {
-        (messages(&dev, "sea", "nyc", "good") > before + 5).then_some(())
-    })
-    .await;
-    assert_eq!(sum(&dev.page("/metrics"), "trunkline_probe_violations_total", &[]), 0, "{}", slos());
-    dev.stop().await;
-}
-
-#[tokio::test]
 async fn probe_covers_all_pairs_and_cleans_up() {
     let mut dev = TestCluster::dev("real").await;
     let output = dev.run(&["probe", "--duration", "20s", "--large", "--json"]);
@@ -123,4 +70,61 @@ async fn probe_covers_all_pairs_and_cleans_up() {
     let elsewhere = dev.run(&["probe", "--dc", "lax"]);
     assert_eq!(elsewhere.status.code(), Some(2));
     dev.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn partition_delays_only_affected_pairs() {
+        let mut dev = TestCluster::dev_with("none", &["--probe"]).await;
+        for (from, to) in DATACENTERS.iter().flat_map(|from| DATACENTERS.map(|to| (from, to))) {
+            eventually(TIMEOUT, &format!("messages from {from} to {to}"), async || {
+                (messages(&dev, from, to, "good") >= 5).then_some(())
+            })
+            .await;
+        }
+        kafka_check(&dev, "sea", "good").await;
+        // The alerts use the lag of consumer groups, and the probe creates none.
+        dev.cli(&["topics", "create", "orders"]);
+        dev.cli(&["consumer-groups", "reset", "billing", "orders", "--offset", "0", "--yes"]);
+        dev.cli(&["cut", "sea"]);
+        for (from, to) in [("nyc", "sea"), ("sea", "mci")] {
+            eventually(TIMEOUT, &format!("late messages from {from} to {to}"), async || {
+                (messages(&dev, from, to, "late") >= 3).then_some(())
+            })
+            .await;
+        }
+        kafka_check(&dev, "sea", "redirected").await;
+        let before = messages(&dev, "nyc", "mci", "good");
+        eventually(TIMEOUT, "timely messages from nyc to mci", async || {
+            (messages(&dev, "nyc", "mci", "good") >= before + 3).then_some(())
+        })
+        .await;
+        let slos = || String::from_utf8_lossy(&dev.run(&["slo"]).stdout).into_owned();
+        eventually(TIMEOUT, "`trunkline slo` to report it", async || {
+            slos().contains("nyc-probe: violated").then_some(())
+        })
+        .await;
+        for file in ["alerts/trunkline.yml", "dashboards/slo.json", "dashboards/system.json"] {
+            // These exist only with TLS. `slow::dashboards` checks them against a secured cluster.
+            let needs_tls =
+                |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
+            for name in metrics_used_by(file).into_iter().filter(|name| !needs_tls(name)) {
+                // The series of subscriptions appear only after the first scan for lag.
+                eventually(TIMEOUT, &format!("{name}, which {file} names"), async || {
+                    dev.page("/metrics").lines().any(|line| line.starts_with(&name)).then_some(())
+                })
+                .await;
+            }
+        }
+        dev.cli(&["heal", "sea"]);
+        let before = messages(&dev, "sea", "nyc", "good");
+        eventually(TIMEOUT, "messages from sea again", async || {
+            (messages(&dev, "sea", "nyc", "good") > before + 5).then_some(())
+        })
+        .await;
+        assert_eq!(sum(&dev.page("/metrics"), "trunkline_probe_violations_total", &[]), 0, "{}", slos());
+        dev.stop().await;
+    }
 }

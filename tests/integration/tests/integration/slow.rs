@@ -1,5 +1,8 @@
-//! Tests that need Prometheus or much CPU time. Only the nightly run includes modules named `slow`.
+//! Tests that need Prometheus or take long. Only the nightly run includes modules named `slow`.
 
 mod alerts;
 mod changelogs;
 mod dashboards;
+mod processes;
+mod replace;
+mod resize;
