@@ -15,7 +15,7 @@ use trunkline_transport::{
 use trunkline_types::Role;
 
 use crate::environment::Environment;
-use crate::kafka_listener::{KafkaListener, KafkaNodes};
+use crate::kafka_listener::{KafkaListener, KafkaNodes, ReadyCheck};
 use crate::options::Clients;
 use crate::startup_error::StartupError;
 use crate::traced::trace_public;
@@ -40,16 +40,6 @@ pub(crate) struct ClientRoutes {
     routers: Mutex<BTreeMap<Role, Router>>,
     ready: Mutex<BTreeMap<Role, ReadyCheck>>,
     kafka: Option<Arc<KafkaNodes>>,
-}
-
-/// Returns whether a node is ready to serve.
-#[derive(Clone)]
-pub(crate) struct ReadyCheck(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
-
-impl std::fmt::Debug for ReadyCheck {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ReadyCheck")
-    }
 }
 
 impl ClientListener {

@@ -14,7 +14,6 @@ use trunkline_transport::admission::Connection;
 use trunkline_transport::{BoundSocket, BoundSockets, ClientLimits, Listener, Protection, Socket};
 use trunkline_types::Role;
 
-use crate::client_listener::ReadyCheck;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -199,6 +198,16 @@ impl KafkaNodes {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether a node is ready to serve.
+#[derive(Clone)]
+pub(crate) struct ReadyCheck(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl std::fmt::Debug for ReadyCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ReadyCheck")
     }
 }
 

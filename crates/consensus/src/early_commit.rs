@@ -6,56 +6,19 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::Fuse;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use trunkline_types::NodeId;
 use trunkline_wire::internal::RaftDurable;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
 use crate::member::Member;
+use crate::notices::durable_on_both;
 use crate::raft::{AppendRequest, LogId};
-
-/// The durability notices that this voter has sent and received in one group.
-#[derive(Debug, Default)]
-pub(crate) struct DurabilityNotices {
-    sent: Mutex<SentNotice>,
-    /// The notice that arrived last. Keeping the highest one would let a single wrong notice hide all later ones.
-    received: watch::Sender<Option<LogId>>,
-}
-
-/// The latest notice that this voter has sent. Its entry is also the highest, because terms and indexes only grow.
-#[derive(Debug, Default)]
-struct SentNotice {
-    last: Option<LogId>,
-    recipients: Vec<NodeId>,
-}
-
-impl DurabilityNotices {
-    /// Records a notice that the leader of `last` has fsynced its log up to that entry.
-    pub(crate) fn record_received(&self, last: LogId) {
-        self.received.send_replace(Some(last));
-    }
-
-    /// Returns the highest entry that this voter has announced as leader. A follower may have applied it.
-    pub(crate) fn announced(&self) -> Option<LogId> {
-        self.sent().last
-    }
-
-    /// Returns whether the latest notice went to `follower`, and covers `entry` in the term of that entry.
-    pub(crate) fn has_announced(&self, follower: NodeId, entry: LogId) -> bool {
-        let sent = self.sent();
-        sent.recipients.contains(&follower)
-            && sent.last.and_then(|last| durable_on_both(last, entry)) == Some(entry)
-    }
-
-    fn sent(&self) -> MutexGuard<'_, SentNotice> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Sends notices while `member` leads, and commits early while it follows, until it stops.
 pub(crate) async fn run(member: Arc<Member>) {
@@ -77,7 +40,7 @@ async fn send_notices(member: &Member) {
             continue;
         }
         // Reads must cover the entry before any follower can apply it.
-        *member.notices().sent() = SentNotice { last: Some(last), recipients: recipients.clone() };
+        member.notices().record_sent(last, recipients.clone());
         for follower in recipients {
             let notice = RaftDurable { last: Some(convert::from_log_id(&last)) };
             member.peers().link(follower).notify(member.id(), Body::Durable(notice));
@@ -97,7 +60,7 @@ fn recipients(member: &Member) -> Vec<NodeId> {
 }
 
 async fn commit_early(member: &Member) {
-    let (mut notices, mut durable) = (member.notices().received.subscribe(), member.log().durable_changes());
+    let (mut notices, mut durable) = (member.notices().received(), member.log().durable_changes());
     let mut applied = member.applied();
     // openraft commits at once, but responds only after all pending fsyncs. A later append therefore replaces this one
     // without waiting for the response.
@@ -162,15 +125,10 @@ fn is_quorum(leader: NodeId, follower: NodeId, voter_sets: &[BTreeSet<NodeId>]) 
     leader != follower && voters.contains(&leader) && voters.contains(&follower) && voters.len() <= 3
 }
 
-/// Returns the last entry that two logs share, given the last durable entry of each. Returns `None` unless one leader
-/// appended both (condition 3).
-fn durable_on_both(a: LogId, b: LogId) -> Option<LogId> {
-    (a.committed_leader_id() == b.committed_leader_id()).then(|| a.min(b))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::notices::DurabilityNotices;
     use crate::raft::LeaderId;
 
     fn id(term: u64, node: u64, index: u64) -> LogId {
@@ -216,7 +174,7 @@ mod tests {
     #[test]
     fn notice_covers_only_its_recipients_and_its_term() {
         let notices = DurabilityNotices::default();
-        *notices.sent() = SentNotice { last: Some(id(2, 1, 5)), recipients: vec![NodeId(2)] };
+        notices.record_sent(id(2, 1, 5), vec![NodeId(2)]);
         for (follower, entry, expected) in [
             (2, id(2, 1, 4), true),
             (2, id(2, 1, 5), true),

@@ -45,6 +45,7 @@ mod membership;
 mod metrics;
 mod network;
 mod node;
+mod notices;
 mod options;
 mod peers;
 mod proposals;

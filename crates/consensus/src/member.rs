@@ -22,11 +22,11 @@ use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
 use crate::convert;
-use crate::early_commit::DurabilityNotices;
 use crate::hashes::AppliedHashes;
 use crate::log::RaftLog;
 use crate::machine::{MachineAdapter, MachineContext};
 use crate::network::NetworkFactory;
+use crate::notices::DurabilityNotices;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::proposals::ForwardedProposals;

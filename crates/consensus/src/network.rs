@@ -19,10 +19,10 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
-use crate::early_commit::DurabilityNotices;
 use crate::hashes::AppliedHashes;
 use crate::link::{Link, LinkError, LinkResult};
 use crate::log::RaftLog;
+use crate::notices::DurabilityNotices;
 use crate::peers::PeerLinks;
 use crate::raft::{
     AppendRequest, AppendResponse, Backoff, LogId, Metrics, NetworkError, OptionalSend, RPCError, RPCOption,

@@ -18,11 +18,12 @@ use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
 
 use super::hooks::ServiceHooks;
 use super::services::{MapCommitted, ServiceDeps, StartedService};
-use crate::client_listener::{ClientRoutes, ReadyCheck};
+use crate::client_listener::ClientRoutes;
 use crate::cpu_load::register_pressure;
 use crate::environment::{Environment, NodeSpec};
 use crate::events::log_retirement;
 use crate::features;
+use crate::kafka_listener::ReadyCheck;
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service::StatusGetter;

@@ -5,11 +5,11 @@ import pkgutil
 from ._client import AsyncClient, Client
 from ._connect import connect, connect_async
 from ._consumer import AsyncConsumer, Consumer
-from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError
+from ._errors import MaybeStoredError, NotStoredError, PushError, PushResult, TrunklineError
 from ._message import AsyncMessage, Message, StoredMessage
 from ._options import SubscriptionOptions, TopicOptions, Webhook
 from ._partitions import partition_for_key
-from ._producer import NewMessage, PushResult
+from ._producer import NewMessage
 from ._reading import AsyncTail, Page, Tail
 from ._results import (
     CancelResult,

@@ -19,7 +19,7 @@ from ._buffer import Buffer
 from ._connection import Connection
 from ._consumer import AsyncConsumer, Consumer, Receiver
 from ._download import Downloader
-from ._errors import reporting_progress
+from ._errors import PushResult, reporting_progress
 from ._message import AsyncMessage, M, Message, OnExpired, StoredMessage, content_of, fields_of
 from ._options import (
     SubscriptionOptions,
@@ -30,7 +30,7 @@ from ._options import (
 )
 from ._popping import Popper, Subscriber
 from ._process import PerProcess
-from ._producer import AckLevel, Headers, NewMessage, Payload, Producer, PushResult
+from ._producer import AckLevel, Headers, NewMessage, Payload, Producer
 from ._proto import Position, Seconds, decode, encode, get_field, to_count, to_seconds
 from ._reading import AsyncTail, Page, Reader, Tail, TailT
 from ._results import (

@@ -1,15 +1,13 @@
-"""Exceptions, and their classification according to docs/reference/errors.md."""
+"""Exceptions, classified according to docs/reference/errors.md, and the push result that one of them can hold."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import Any
 
 from grpc import StatusCode
 
 from ._proto import message_class
-
-if TYPE_CHECKING:
-    from ._producer import PushResult
 
 _CODES = {code.value[0]: code for code in StatusCode}
 _NO_RESPONSE = (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.UNKNOWN)
@@ -45,6 +43,21 @@ class TrunklineError(Exception):
     def retryable(self) -> bool:
         """Whether the same call may succeed later."""
         return should_fail_over(self) or self.retry_delay is not None
+
+
+@dataclass(frozen=True)
+class PushResult:
+    """The result of a successful push.
+
+    `message_id` is the ID in `partition`. It is None below the ack level "ordered", and for a delayed message.
+    `duplicate` is true if the server has recognized the producer ID and sequence number, which also happens when the
+    client retries.
+    """
+
+    message_id: int | None
+    receipt: str
+    duplicate: bool
+    partition: int = 0
 
 
 class PushError(TrunklineError):

@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from . import _tracing
 from ._connection import log
@@ -14,9 +14,6 @@ from ._errors import TrunklineError
 from ._partitions import id_text
 from ._proto import Seconds, to_seconds
 from ._waiting import blocking
-
-if TYPE_CHECKING:
-    from ._popping import Delivery
 
 NACK_DELAY_MAX = 3_600
 NACK_ERROR_BYTES_MAX = 1_024
@@ -30,6 +27,17 @@ Header = tuple[str, bytes | None]
 # Gets a range of IDs, and their `partition` if it has a parameter with that name.
 OnExpired = Callable[..., None]
 M = TypeVar("M", bound="Delivered")
+
+
+class _Delivery(Protocol):
+    """The calls through which a message is settled."""
+
+    topic: str
+    consumer: str
+
+    async def settle(self, outcome: str, **fields: Any) -> None: ...
+
+    async def send(self, method: str, **fields: Any) -> None: ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -143,7 +151,7 @@ class Delivered(StoredMessage):
     """The fields of `Message` and `AsyncMessage`."""
 
     attempt: int
-    _delivery: "Delivery" = field(repr=False)
+    _delivery: _Delivery = field(repr=False)
     # Holds the span of a `with` block.
     _block: ExitStack = field(repr=False, default_factory=ExitStack)
 

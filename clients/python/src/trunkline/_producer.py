@@ -20,7 +20,7 @@ import xxhash
 from . import _tracing
 from ._batch import Compression, Compressor
 from ._connection import SLOW_BYTES_PER_SECOND, Attempt, Connection, log
-from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError, from_status
+from ._errors import MaybeStoredError, NotStoredError, PushError, PushResult, TrunklineError, from_status
 from ._message import are_headers_allowed, headers_of, key_bytes_of
 from ._partitions import partition_for_key
 from ._proto import Seconds, encode, message_class, set_field
@@ -61,21 +61,6 @@ class NewMessage:
     deliver_at: datetime | None = None
     producer_id: str | UUID | bytes = b""
     sequence: int = 0
-
-
-@dataclass(frozen=True)
-class PushResult:
-    """The result of a successful push.
-
-    `message_id` is the ID in `partition`. It is None below the ack level "ordered", and for a delayed message.
-    `duplicate` is true if the server has recognized the producer ID and sequence number, which also happens when the
-    client retries.
-    """
-
-    message_id: int | None
-    receipt: str
-    duplicate: bool
-    partition: int = 0
 
 
 class _Push:

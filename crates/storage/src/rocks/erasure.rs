@@ -1,12 +1,10 @@
-//! Tracks the oldest deleted data that is still in a database's files, and erases deleted rows (ADR 45). The cleaner
-//! erases deleted payloads.
+//! Erases deleted rows from a database's files (ADR 45). The cleaner erases deleted payloads.
 //!
 //! Times are wall-clock milliseconds since the Unix epoch, so that they outlast a restart. They only decide when files
 //! are rewritten, so a wrong clock cannot destroy data.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rocksdb::properties::TOTAL_SST_FILES_SIZE;
@@ -24,35 +22,6 @@ const ERASED_UNTIL_KEY: &[u8] = b"erased-until";
 /// How often rows are erased within one deadline. The next time covers a row that was still in use, such as a snapshot
 /// that was being sent.
 const ROW_ERASURES_PER_DEADLINE: u32 = 4;
-
-/// A database's erasure deadline, and the time of its oldest deletion that may not be erased yet.
-#[derive(Debug)]
-pub(super) struct Erasure {
-    pub(super) deadline: Duration,
-    /// `u64::MAX` if there is no such deletion.
-    oldest_ms: AtomicU64,
-}
-
-impl Erasure {
-    pub(super) fn new(deadline: Duration) -> Self {
-        Self { deadline, oldest_ms: AtomicU64::new(u64::MAX) }
-    }
-
-    /// Records a new deletion.
-    pub(super) fn add(&self, at_ms: u64) {
-        self.oldest_ms.fetch_min(at_ms, Ordering::Relaxed);
-    }
-
-    /// Replaces the time of the oldest deletion.
-    pub(super) fn set_oldest(&self, at_ms: Option<u64>) {
-        self.oldest_ms.store(at_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
-    /// Returns the age of the oldest deletion, or zero if there is none.
-    pub(super) fn age(&self, now_ms: u64) -> Duration {
-        Duration::from_millis(now_ms.saturating_sub(self.oldest_ms.load(Ordering::Relaxed)))
-    }
-}
 
 /// Returns whether `wait` has passed since `since_ms`. Also returns `true` if that time is in the future, because the
 /// clock has then been set back, and the true age is unknown.

@@ -13,7 +13,6 @@ use trunkline_rpc::Process;
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use super::disk_space::{CHECK_INTERVAL, DiskSpace, DiskUsage};
-use super::erasure::Erasure;
 use super::integrity::Integrity;
 use super::log::{Log, WriteError};
 use super::metrics::Metrics;
@@ -340,5 +339,34 @@ impl Drop for FailOnPanic<'_> {
         if std::thread::panicking() {
             self.0.fail("a storage thread panicked");
         }
+    }
+}
+
+/// A database's erasure deadline, and the time of its oldest deletion that may not be erased yet.
+#[derive(Debug)]
+pub(super) struct Erasure {
+    pub(super) deadline: Duration,
+    /// `u64::MAX` if there is no such deletion.
+    oldest_ms: AtomicU64,
+}
+
+impl Erasure {
+    pub(super) fn new(deadline: Duration) -> Self {
+        Self { deadline, oldest_ms: AtomicU64::new(u64::MAX) }
+    }
+
+    /// Records a new deletion.
+    pub(super) fn add(&self, at_ms: u64) {
+        self.oldest_ms.fetch_min(at_ms, Ordering::Relaxed);
+    }
+
+    /// Replaces the time of the oldest deletion.
+    pub(super) fn set_oldest(&self, at_ms: Option<u64>) {
+        self.oldest_ms.store(at_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Returns the age of the oldest deletion, or zero if there is none.
+    pub(super) fn age(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms.saturating_sub(self.oldest_ms.load(Ordering::Relaxed)))
     }
 }

@@ -17,8 +17,8 @@ use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
 use trunkline_types::RateLimiter;
 use trunkline_types::access::{CredentialId, IssuedCredential, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
-use super::credential::REVOKED_CREDENTIAL;
-
+/// The key in the `ErrorInfo` metadata of the error for a revoked credential. Its value is the credential's ID.
+pub(super) const REVOKED_CREDENTIAL: &str = "revoked_credential";
 /// The rate of denial records of one [`Source`].
 const SOURCE_PER_SECOND: u64 = 5;
 /// The time whose records a source may save up.

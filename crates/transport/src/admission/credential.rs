@@ -13,6 +13,7 @@ use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
 use trunkline_types::access::{IssuedCredential, Principal, TicketScope};
 
+use super::audit::REVOKED_CREDENTIAL;
 use super::protection::Security;
 
 /// How often the credential of a call in flight is checked. A check verifies no signature.
@@ -21,8 +22,6 @@ const CALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The time between two verifications of a chain that is valid although it contains an expired, unused certificate.
 const VERIFY_INTERVAL_AFTER_EXPIRY: Duration = Duration::from_secs(5);
-/// The key in the `ErrorInfo` metadata of the error for a revoked credential. Its value is the credential's ID.
-pub(super) const REVOKED_CREDENTIAL: &str = "revoked_credential";
 
 /// The proof of identity with which a caller makes its calls.
 #[derive(Clone, Debug)]
