@@ -151,13 +151,6 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets whether the client gives each message a producer ID and a sequence number. The cluster deduplicates by
-    /// these, which makes every push safe to retry. Enabled by default. See [`Options::producers`].
-    pub fn assign_producer_ids(mut self, enabled: bool) -> Self {
-        self.options.producers = enabled;
-        self
-    }
-
     /// Makes the client compress its pushes. See [`Options::compression`].
     pub fn compression(mut self, compression: Compression) -> Self {
         self.options.compression = compression;

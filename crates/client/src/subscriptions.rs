@@ -48,27 +48,13 @@ impl Client {
 
     /// Moves a subscription backward or forward in its topic, and returns the updated subscription. The seek is
     /// applied only once, even if the client retries the call internally. All partitions move at once, so a message ID needs
-    /// [`Client::seek_partition`] if there are several.
+    /// [`Client::in_partition`] if there are several. The others then keep their acknowledgements, but the deliveries of
+    /// all partitions end.
     ///
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn seek(&self, topic: &str, consumer: &str, to: StartPosition) -> Result<Subscription, Status> {
         Ok(self.seek_and_count_delayed(topic, consumer, to).await?.0)
-    }
-
-    /// Like [`Client::seek`], but moves only one partition. The others keep their acknowledgements, but the deliveries of
-    /// all partitions end.
-    ///
-    /// # Errors
-    /// Returns the status of the failed call.
-    pub async fn seek_partition(
-        &self,
-        topic: &str,
-        consumer: &str,
-        partition: Partition,
-        to: StartPosition,
-    ) -> Result<Subscription, Status> {
-        self.in_partition(partition).seek(topic, consumer, to).await
     }
 
     /// Like [`Client::seek`], and also returns the number of the topic's delayed messages that are still scheduled. No

@@ -395,12 +395,6 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// The name that a consumer process chooses for itself, to distinguish it from other processes that share the
-/// subscription. It is empty if the client gave no name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ClientId(pub String);
-
 /// A 128-bit ID that a producer chooses for itself. Together with a sequence number, it deduplicates pushes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
