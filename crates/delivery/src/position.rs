@@ -49,7 +49,7 @@ pub use options::Options;
 pub use progress::{AckSummary, Progress};
 pub use redrives::Redrives;
 pub use subscription::{
-    AttemptCounts, DeadLetterDedupKeys, DispatcherNode, PartitionCommit, RetryDelay, Subscription,
+    AttemptCounts, DeadLetterDedupKeys, PartitionCommit, PopNode, RetryDelay, Subscription,
 };
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_api::{Message as _, v1};
 use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::guard::ClientGuard;
-use trunkline_ports::services::ConsumerGroupService;
+use trunkline_ports::services::{ConsumerGroupService, MembershipService as _};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{
     Audit, Budget, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs, Router,
@@ -28,20 +28,25 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::ConsumerGroupName;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::COORDINATED_BYTES_MAX;
+use trunkline_wire::internal::forward_member_call_request::Call;
+use trunkline_wire::internal::forward_member_call_response::Result as Response;
 
-use self::listing::ListingHandler;
-use self::offsets::OffsetHandler;
-use crate::consumer_groups::coordinators::Coordinators;
 use crate::error::PopError;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::validate::{self, deadline};
 use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::SubscriptionHandler;
+use coordinators::Coordinators;
+use coordinators::task::TaskContext;
+use listing::ListingHandler;
+use offsets::OffsetHandler;
 
 /// Maximum number of topics that an audit record names.
 const AUDITED_TOPICS_MAX: usize = 10;
 /// A heartbeat or a leave up to this size counts toward no quota.
 const FREE_REQUEST_BYTES_MAX: usize = 4_096;
+/// The response of the group coordinator does not match the call.
+const WRONG_RESPONSE: PopError = PopError::MalformedResponse("result");
 
 /// Serves the calls of `ConsumerGroupService`.
 pub(crate) struct ConsumerGroupServer {
@@ -69,7 +74,7 @@ impl ConsumerGroupServer {
             access: access.clone(),
             guard: guard.clone(),
             syncs: QuotaTracker::new(ctx.map.clone()).for_streams(),
-            coordinators: Coordinators::start(
+            coordinators: Coordinators::start(TaskContext::new(
                 ctx.clone(),
                 client.clone(),
                 topics.clone(),
@@ -77,7 +82,7 @@ impl ConsumerGroupServer {
                 guard.clone(),
                 shutdown.clone(),
                 registry,
-            ),
+            )),
             offsets: OffsetHandler {
                 ctx: ctx.clone(),
                 access: access.clone(),
@@ -98,7 +103,7 @@ impl ConsumerGroupServer {
 
     /// Returns the router for the calls that other pop servers forward.
     pub(crate) fn internal_router(&self) -> Router {
-        self.coordinators.internal_router()
+        self.coordinators.clone().into_router()
     }
 
     /// Validates the name of a consumer group, and checks that `caller` has the permission on it.
@@ -189,7 +194,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
             properties.has_denied_topics = has_denied_topics;
         }
         self.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
-        let response = self.coordinators.join(&name, request, caller, deadline).await?;
+        let response = self.coordinators.run(&name, Call::Join(request), caller, deadline).await?;
+        let Response::Join(response) = response else { return Err(WRONG_RESPONSE) };
         self.guard.charge(caller, Cost::Change, response.encoded_len() as u64);
         // The permission may have been revoked during the wait.
         self.access.check_consumer_group(caller, &name)?;
@@ -209,7 +215,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
             return Ok(v1::SyncConsumerGroupResponse { pending: true, ..Default::default() });
         }
         self.syncs.charge_bytes(caller, request.encoded_len() as u64);
-        let response = self.coordinators.sync(&name, request, caller, deadline).await?;
+        let response = self.coordinators.run(&name, Call::Sync(request), caller, deadline).await?;
+        let Response::Sync(response) = response else { return Err(WRONG_RESPONSE) };
         self.syncs.charge_bytes(caller, response.encoded_len() as u64);
         self.access.check_consumer_group(caller, &name)?;
         Ok(response)
@@ -224,7 +231,9 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::member(request.member.as_ref())?;
         self.admit_if_large(caller, request.encoded_len(), deadline).await?;
-        Ok(self.coordinators.heartbeat(&name, request, caller, deadline).await?)
+        let response = self.coordinators.run(&name, Call::Heartbeat(request), caller, deadline).await?;
+        let Response::Heartbeat(response) = response else { return Err(WRONG_RESPONSE) };
+        Ok(response)
     }
 
     async fn leave_consumer_group(
@@ -236,7 +245,9 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::leave(&request)?;
         self.admit_if_large(caller, request.encoded_len(), deadline).await?;
-        Ok(self.coordinators.leave(&name, request, caller, deadline).await?)
+        let response = self.coordinators.run(&name, Call::Leave(request), caller, deadline).await?;
+        let Response::Leave(response) = response else { return Err(WRONG_RESPONSE) };
+        Ok(response)
     }
 
     async fn commit_offsets(

@@ -146,11 +146,11 @@ pub(crate) enum PopError {
     StoresUnreachable,
     #[error("no store could be read within the deadline")]
     StoresUnreadable,
-    #[error("the subscription's dispatcher could not be reached or replaced within the deadline")]
-    DispatcherUnreachable,
+    #[error("{0} could not be reached or replaced within the deadline")]
+    OwnerUnreachable(&'static str),
     /// The call may have been executed.
-    #[error("the subscription's dispatcher did not respond within the deadline")]
-    DispatcherTimedOut,
+    #[error("{0} did not respond within the deadline")]
+    OwnerTimedOut(&'static str),
     /// Holds the ID, which may be packed.
     #[error("message {} has no intact copy on any replica", unpack(*.0))]
     Corrupt(MessageId),
@@ -266,8 +266,8 @@ impl PopError {
             Self::NoReplicaReachable
             | Self::StoresUnreachable
             | Self::StoresUnreadable
-            | Self::DispatcherUnreachable
-            | Self::DispatcherTimedOut => status::unavailable(reason::UNREACHABLE, message),
+            | Self::OwnerUnreachable(_)
+            | Self::OwnerTimedOut(_) => status::unavailable(reason::UNREACHABLE, message),
             Self::Corrupt(_) => Status::data_loss(message),
             Self::ClientDisconnected | Self::ClientStalled => Status::cancelled(message),
             Self::MalformedRequest(malformed) => (*malformed).into(),

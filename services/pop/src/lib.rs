@@ -64,9 +64,6 @@ use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
-pub use error::StartError;
-pub use options::Options;
-
 use backup::BackupServer;
 use consumer_groups::ConsumerGroupServer;
 use log::LogServer;
@@ -89,11 +86,13 @@ use subscriptions::consuming::stream::ConsumeHandler;
 use subscriptions::dead_letters::{DeadLetterPublisher, RedriveHandler};
 use subscriptions::lag_scan::{LagScanner, LagScans};
 use subscriptions::routing::DispatchRouter;
-use subscriptions::routing::orphan_scan::OrphanScanner;
 use subscriptions::webhooks::Webhooks;
+use subscriptions::worker::commands::WorkerRegistry;
 use subscriptions::worker::context::WorkerContext;
-use subscriptions::worker::registry::WorkerRegistry;
 use subscriptions::worker::subscription_metrics::SubscriptionMetrics;
+
+pub use error::StartError;
+pub use options::Options;
 
 /// Maximum number of topics whose ID is cached.
 const TOPICS_CACHED_MAX: usize = 131_072;
@@ -242,7 +241,7 @@ fn into_service(
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
-    OrphanScanner::start(&dispatch);
+    ctx.process.spawn("orphan-scan", subscriptions::orphan_scan::run(dispatch.clone()));
     let log = LogServer::new(&public.access, &public.reader, &public.fetcher.peers, &public.pacer)
         .into_router(guard.clone());
     Service {

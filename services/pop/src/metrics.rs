@@ -44,7 +44,7 @@ pub(crate) struct Metrics {
     pub(crate) corrupt_records: Counter,
     pub(crate) remote_reads: Counter,
     pub(crate) paced_polls: Family<Outcome, Counter>,
-    forwards: Family<Outcome, Counter>,
+    pub(crate) forwards: Family<Outcome, Counter>,
     acquires: Family<Outcome, Counter>,
     commits: Family<Outcome, Counter>,
     dead_letters: Family<Outcome, Counter>,
@@ -152,10 +152,6 @@ impl Metrics {
             self.commits.clone(),
         );
         to.register("commit_seconds", "Latency of acknowledgement commits", self.commit_seconds.clone());
-    }
-
-    pub(crate) fn record_forward(&self, outcome: &'static str) {
-        self.forwards.get_or_create(&Outcome { outcome }).inc();
     }
 
     pub(crate) fn record_acquire(&self, outcome: &'static str) {

@@ -5,11 +5,9 @@
 
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use trunkline_api::v1;
+use trunkline_api::{status, v1};
 use trunkline_delivery::dispatcher::{ClientReport, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
@@ -19,14 +17,14 @@ use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
 };
 use trunkline_types::access::Permission;
-use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::forward_ack_response::Outcome as AckOutcome;
+use trunkline_wire::internal::forward_pop_response::Outcome as PopOutcome;
 use trunkline_wire::internal::{
     DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, FindStallsRequest, FindStallsResponse,
     ForwardAckRequest, ForwardAckResponse, ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse,
     SubscriptionChangedRequest, SubscriptionChangedResponse, describe_dispatch_response,
-    forward_ack_response, forward_pop_response,
 };
 
 use crate::error::{AccessError, PopError};
@@ -38,6 +36,7 @@ use crate::shared::calls::access::{AccessControl, delivered_bytes, received_amou
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::shared::calls::pacing::{Pacer, Poller};
 use crate::shared::calls::validate;
+use crate::shared::ownership::{Unanswered, forwarded_deadline};
 use crate::shared::positions::SubscriptionKey;
 use crate::shared::positions::change::SubscriptionChange;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
@@ -48,8 +47,7 @@ use crate::subscriptions::dead_letters::RedriveHandler;
 use crate::subscriptions::lag_scan::HistoryQuery;
 use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::requested_options::RequestedOptions;
-use crate::subscriptions::routing::DispatchRouter;
-use crate::subscriptions::routing::forwarding;
+use crate::subscriptions::routing::{DispatchRouter, forwarding};
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 
@@ -493,13 +491,19 @@ impl PopPeerService for PeerServer {
         let (key, pop) = (key(&target)?, request.pop.ok_or(Malformed("pop"))?);
         let is_local = request.datacenter == self.ctx.identity.datacenter.0;
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
-            Err(newer) => forward_pop_response::Outcome::NotDispatcher(newer),
+            Err(newer) => PopOutcome::NotDispatcher(newer),
             Ok(handle) => {
                 let principal = PrincipalTag::new(request.principal_tag);
                 let call = validate::pop_call(&pop, principal, request.round, &key, deadline)?;
                 let report = decode_report(request.origin, request.credit);
                 let messages_max = if request.is_throttled { 0 } else { call.messages_max };
-                handle.pop(PopCall { report, messages_max, ..call }, is_local).await.into()
+                match handle.pop(PopCall { report, messages_max, ..call }, is_local).await {
+                    Ok(response) => PopOutcome::Response(response),
+                    Err(Unanswered::Failed(error)) => {
+                        PopOutcome::Rejected(status::to_message(&error.to_status()))
+                    }
+                    Err(Unanswered::Retry(newer)) => PopOutcome::NotDispatcher(newer.unwrap_or_default()),
+                }
             }
         };
         Ok(ForwardPopResponse { outcome: Some(outcome) })
@@ -514,12 +518,16 @@ impl PopPeerService for PeerServer {
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
         let (key, op) = (key(&target)?, forwarding::decode_ack_op(request.kind, &request.last_acks)?);
+        let principal = PrincipalTag::new(request.principal_tag);
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
-            Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
-            Ok(handle) => handle
-                .ack(AckCall { op, principal: PrincipalTag::new(request.principal_tag), deadline })
-                .await
-                .into(),
+            Err(newer) => AckOutcome::NotDispatcher(newer),
+            Ok(handle) => match handle.ack(AckCall { op, principal, deadline }).await {
+                Ok(response) => AckOutcome::Response(response),
+                Err(Unanswered::Failed(error)) => {
+                    AckOutcome::Rejected(status::to_message(&error.to_status()))
+                }
+                Err(Unanswered::Retry(newer)) => AckOutcome::NotDispatcher(newer.unwrap_or_default()),
+            },
         };
         Ok(ForwardAckResponse { outcome: Some(outcome) })
     }
@@ -570,11 +578,6 @@ impl PopPeerService for PeerServer {
         self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(PingResponse { node: self.ctx.identity.node.0 })
     }
-}
-
-/// Returns the deadline of a forwarded call: `timeout_ms` from now, but no later than the RPC's deadline.
-fn forwarded_deadline(context: &CallContext, timeout_ms: u32) -> Instant {
-    context.deadline.min(Instant::now() + Duration::from_millis(timeout_ms.into()).min(DEADLINE_MAX))
 }
 
 fn key(target: &DispatchTarget) -> Result<SubscriptionKey, PopError> {

@@ -6,6 +6,7 @@ pub(crate) mod consuming;
 pub(crate) mod dead_letters;
 pub(crate) mod lag_scan;
 pub(crate) mod options_update;
+pub(crate) mod orphan_scan;
 pub(crate) mod requested_options;
 pub(crate) mod routing;
 mod severity;

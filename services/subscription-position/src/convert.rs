@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_delivery::position::{
-    AttemptCounts, DispatcherNode, History, HistoryLimits, Options, PartitionCommit, Progress, RetryDelay,
+    AttemptCounts, History, HistoryLimits, Options, PartitionCommit, PopNode, Progress, RetryDelay,
     StoredErrors, Subscription,
 };
 use trunkline_types::access::Authority;
@@ -53,14 +53,14 @@ pub(crate) fn options(
     })
 }
 
-pub(crate) fn dispatcher(dispatcher: Option<internal::Dispatcher>) -> Result<DispatcherNode, Malformed> {
+pub(crate) fn pop_node(dispatcher: Option<internal::PopNode>) -> Result<PopNode, Malformed> {
     let dispatcher = dispatcher.ok_or(Malformed("dispatcher"))?;
     let fits = dispatcher.datacenter.len() <= NAME_BYTES_MAX && dispatcher.address.len() <= ADDRESS_BYTES_MAX;
     if dispatcher.node == 0 || dispatcher.address.is_empty() || !fits {
         return Err(Malformed("dispatcher"));
     }
-    let internal::Dispatcher { node, datacenter, address } = dispatcher;
-    Ok(DispatcherNode { node: NodeId(node), datacenter, address })
+    let internal::PopNode { node, datacenter, address } = dispatcher;
+    Ok(PopNode { node: NodeId(node), datacenter, address })
 }
 
 pub(crate) fn partition(number: u32) -> Result<Partition, Malformed> {
@@ -209,7 +209,7 @@ fn with_partitions(
     subscription: &Subscription,
     partitions: Vec<internal::PartitionProgress>,
 ) -> internal::StoredSubscription {
-    let dispatcher = subscription.dispatcher.as_ref().map(to_dispatcher);
+    let dispatcher = subscription.dispatcher.as_ref().map(to_pop_node);
     let Options { values, dead_letter_owner, webhook_owner } = subscription.options.clone();
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
@@ -234,8 +234,8 @@ fn with_partitions(
     }
 }
 
-pub(crate) fn to_dispatcher(dispatcher: &DispatcherNode) -> internal::Dispatcher {
-    internal::Dispatcher {
+pub(crate) fn to_pop_node(dispatcher: &PopNode) -> internal::PopNode {
+    internal::PopNode {
         node: dispatcher.node.0,
         datacenter: dispatcher.datacenter.clone(),
         address: dispatcher.address.clone(),
@@ -273,6 +273,6 @@ mod tests {
             seeks(&[internal::PartitionSeek { partition: PARTITIONS_MAX, start_id: 1, end_id: 1 }]).is_err()
         );
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());
-        assert!(dispatcher(None).is_err());
+        assert!(pop_node(None).is_err());
     }
 }

@@ -123,7 +123,7 @@ impl PositionService for PositionServer {
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let token_seen = FencingToken(request.fencing_token_seen);
-        let dispatcher = convert::dispatcher(request.dispatcher)?;
+        let dispatcher = convert::pop_node(request.dispatcher)?;
         let entry = Entry::Acquire(Acquire { topic_id, consumer, token_seen, dispatcher });
         let (subscription, acquired) = match self.groups.propose(member, "acquire", &entry, until).await? {
             ApplyResult::Acquired(subscription) => (subscription, true),
@@ -178,7 +178,7 @@ impl PositionService for PositionServer {
             applied,
             index,
             subscription: Some(convert::encode_full(&subscription)),
-            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
+            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_pop_node),
         })
     }
 
@@ -236,7 +236,7 @@ impl PositionService for PositionServer {
         self.groups.metrics.record_proposal("delete", "applied");
         Ok(DeleteSubscriptionResponse {
             index,
-            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
+            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_pop_node),
         })
     }
 

@@ -22,8 +22,8 @@ use trunkline_wire::internal::position_service::{
 };
 use trunkline_wire::internal::{
     AcquireRequest, CommitAllRequest, CommitRequest, CommitResponse, CreateSubscriptionRequest,
-    DeleteSubscriptionRequest, DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest, PartitionSeek,
-    PartitionStart, PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
+    DeleteSubscriptionRequest, DeliveryCount, Envelope, FindSubscriptionRequest, PartitionSeek,
+    PartitionStart, PopNode, PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
 };
 
 const TOPIC: u64 = 3 << 16;
@@ -132,7 +132,7 @@ impl Cluster {
             topic_id: TOPIC,
             consumer: "c".to_owned(),
             fencing_token_seen: seen,
-            dispatcher: Some(Dispatcher { node, datacenter: "nyc".to_owned(), address: "pop:1".to_owned() }),
+            dispatcher: Some(PopNode { node, datacenter: "nyc".to_owned(), address: "pop:1".to_owned() }),
         }
     }
 

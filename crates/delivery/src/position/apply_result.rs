@@ -5,7 +5,7 @@ use trunkline_types::TopicId;
 
 use super::consumer_groups::Outcome;
 use super::format::{self, DecodeError};
-use super::subscription::{DispatcherNode, Subscription};
+use super::subscription::{PopNode, Subscription};
 
 /// The result of applying a position group's Raft [`Entry`](super::Entry). It is returned to the proposer. If a
 /// variant contains a subscription, that is the subscription's state after the entry was applied.
@@ -37,7 +37,7 @@ pub enum ApplyResult {
         /// The subscription after the seek.
         subscription: Box<Subscription>,
         /// The dispatcher that this entry has replaced, if any.
-        previous_dispatcher: Option<DispatcherNode>,
+        previous_dispatcher: Option<PopNode>,
     },
     /// The subscription has the requested options.
     Updated(Box<Subscription>),
@@ -46,7 +46,7 @@ pub enum ApplyResult {
     /// The subscription was deleted.
     Deleted {
         /// Its last dispatcher, if any.
-        previous_dispatcher: Option<DispatcherNode>,
+        previous_dispatcher: Option<PopNode>,
     },
     /// This many subscriptions were deleted with their topic.
     TopicDeleted(usize),

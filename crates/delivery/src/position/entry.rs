@@ -15,7 +15,7 @@ use super::history::History;
 use super::options::Options;
 use super::progress::Progress;
 use super::redrives::Redrives;
-use super::subscription::{DeadLetterDedupKeys, DispatcherNode, PartitionCommit, Subscription};
+use super::subscription::{DeadLetterDedupKeys, PartitionCommit, PopNode, Subscription};
 use crate::token::TokenKey;
 
 /// One command in the Raft log of a position group. New variants must be added at the end, because the encoding
@@ -109,7 +109,7 @@ pub struct Acquire {
     /// The fencing token that the proposer read.
     pub token_seen: FencingToken,
     /// The new dispatcher.
-    pub dispatcher: DispatcherNode,
+    pub dispatcher: PopNode,
 }
 
 /// A Raft command with which a dispatcher adds acknowledged IDs to a subscription. Idempotent.

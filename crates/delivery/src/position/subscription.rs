@@ -90,9 +90,9 @@ pub struct PartitionCommit {
     pub expired_end: MessageId,
 }
 
-/// The pop server that is a subscription's dispatcher.
+/// The pop server that is a subscription's dispatcher, or a consumer group's coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DispatcherNode {
+pub struct PopNode {
     /// The server's node ID. A pop server gets a new one at each start.
     pub node: NodeId,
     /// The name of the server's datacenter.
@@ -123,7 +123,7 @@ pub struct Subscription {
     /// partitions without a change to its subscriptions.
     pub partitions: Vec<Progress>,
     /// The current dispatcher. `None` before the first acquisition and after a seek.
-    pub dispatcher: Option<DispatcherNode>,
+    pub dispatcher: Option<PopNode>,
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
     pub fencing_token: FencingToken,
     /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
@@ -184,7 +184,7 @@ impl Subscription {
     }
 
     /// Replaces the dispatcher, and returns the previous one.
-    pub(super) fn fence(&mut self, successor: Option<DispatcherNode>) -> Option<DispatcherNode> {
+    pub(super) fn fence(&mut self, successor: Option<PopNode>) -> Option<PopNode> {
         self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
         self.dispatched_filter = None;
         for progress in &mut self.partitions {
@@ -199,7 +199,7 @@ impl Subscription {
         &mut self,
         moved: BTreeMap<Partition, Range<MessageId>>,
         seek: u64,
-    ) -> Option<DispatcherNode> {
+    ) -> Option<PopNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
         self.holds_messages = false;
         self.recent_seeks.truncate(RECENT_SEEKS_MAX - 1);

@@ -46,8 +46,8 @@ fn create(name: &str, start: At, start_id: u64) -> Entry {
     })
 }
 
-fn node(id: u64) -> DispatcherNode {
-    DispatcherNode { node: NodeId(id), datacenter: "nyc".to_owned(), address: "127.0.0.1:7103".to_owned() }
+fn node(id: u64) -> PopNode {
+    PopNode { node: NodeId(id), datacenter: "nyc".to_owned(), address: "127.0.0.1:7103".to_owned() }
 }
 
 fn acquire(seen: u64, id: u64) -> Entry {

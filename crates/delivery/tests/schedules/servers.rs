@@ -1,7 +1,7 @@
 //! The model's pop servers, which carry out the effects of their dispatchers.
 
 use trunkline_delivery::dispatcher::{AckMode, Dispatcher, Effect, Event, Ownership, Policy, StoreRead};
-use trunkline_delivery::position::{Acquire, ApplyResult, Commit, DispatcherNode, Entry, PartitionCommit};
+use trunkline_delivery::position::{Acquire, ApplyResult, Commit, Entry, PartitionCommit, PopNode};
 use trunkline_delivery::token::subscription_check;
 use trunkline_types::{MessageId, NodeId, Partition};
 
@@ -20,8 +20,7 @@ impl World {
     }
 
     pub(super) fn take_over(&mut self, server: usize) {
-        let dispatcher =
-            DispatcherNode { node: NodeId(1), datacenter: String::new(), address: String::new() };
+        let dispatcher = PopNode { node: NodeId(1), datacenter: String::new(), address: String::new() };
         let token_seen = self.found().fencing_token;
         let entry = Entry::Acquire(Acquire { topic_id: TOPIC, consumer: consumer(), token_seen, dispatcher });
         let ApplyResult::Acquired(subscription) = self.apply(entry) else { panic!("not acquired") };

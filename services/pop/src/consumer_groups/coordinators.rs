@@ -1,254 +1,185 @@
 //! Routes the joins, syncs, heartbeats and leaves of a consumer group to its group coordinator.
-//!
-//! A call runs locally if this server is the group coordinator, and is forwarded if another live server is. Otherwise this
-//! server acquires the consumer group.
 
 mod calls;
 mod ownership;
-mod registry;
-mod scan;
-mod task;
+pub(super) mod task;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::registry::Registry;
-use tokio::time::{Instant, timeout_at};
-use trunkline_api::status::{self, reason};
-use trunkline_api::{Status, retry, v1};
+use prometheus_client::metrics::family::Family;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use trunkline_api::{Status, status, v1};
 use trunkline_cluster::datacenter::is_in_service;
-use trunkline_cluster::guard::ClientGuard;
-use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::NodeContext;
 use trunkline_ports::services::MembershipService;
-use trunkline_rpc::{Authentication, Backoff, Budget, CallContext, Caller, Cost, Guard as _, Router, trace};
-use trunkline_runtime::Shutdown;
+use trunkline_rpc::{Authentication, CallContext, Caller, Cost, Guard as _};
 use trunkline_types::access::{Principal, PrincipalName};
-use trunkline_types::{ConsumerGroupName, hash64};
+use trunkline_types::{ConsumerGroupName, GroupId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
-use trunkline_wire::internal::membership_service::FORWARD_MEMBER_CALL;
 use trunkline_wire::internal::{
-    Dispatcher, FindConsumerGroupRequest, ForwardMemberCallRequest, ForwardMemberCallResponse,
+    FindConsumerGroupRequest, ForwardMemberCallRequest, ForwardMemberCallResponse, Route,
+    ScanConsumerGroupsRequest,
 };
 
 use crate::error::PopError;
-use crate::shared::positions::offsets::OffsetClient;
-use crate::shared::positions::route::Route;
-use crate::subscriptions::routing::liveness::{Liveness, LivenessWatch, PeerMonitor};
-use crate::subscriptions::routing::route_cache::RouteCache;
-
-use calls::{MemberCall, Reply, Unanswered};
+use crate::shared::ownership::orphans::{Listed, OrphanFinder, SCAN_STEP_TIMEOUT};
+use crate::shared::ownership::registry::{OwnerRegistry, Slot};
+use crate::shared::ownership::{OwnerCall as _, OwnerRouter, Reply, Unanswered, forwarded_deadline, hash_of};
+use crate::shared::positions::offsets::name_of;
+use calls::{MemberCall, TaskHandle};
 use ownership::{Acquisition, route_of};
-use registry::TaskRegistry;
-use scan::Scanner;
 use task::TaskContext;
 
-const RETRY_FIRST: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Time reserved, in addition to the round trip, so that a forwarded call's response arrives before the deadline.
-const PEER_MARGIN: Duration = Duration::from_millis(20);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+const SCAN_PAGE_SIZE: u32 = 1_000;
 
 /// The group coordinators of this server, and the routes to those of other servers.
 pub(crate) struct Coordinators {
-    ctx: NodeContext,
-    offsets: OffsetClient,
-    shutdown: Shutdown,
-    tasks: Arc<TaskRegistry>,
-    peers: PeerMonitor,
-    /// Keyed by the hash of the name, because names can be long. A collision acts like a stale route.
-    routes: RouteCache<u64>,
+    context: Arc<TaskContext>,
+    owners: OwnerRouter<ConsumerGroupName, TaskHandle>,
 }
 
 impl Coordinators {
-    /// Also starts the scan for consumer groups without a group coordinator. Memberships and waiting calls count toward `memory`.
-    pub(crate) fn start(
-        ctx: NodeContext,
-        offsets: OffsetClient,
-        topics: Arc<TopicResolver>,
-        memory: Budget,
-        guard: Arc<ClientGuard>,
-        shutdown: Shutdown,
-        registry: &mut Registry,
-    ) -> Arc<Self> {
-        let context =
-            TaskContext::new(ctx.clone(), offsets.clone(), topics, memory, guard, shutdown.clone(), registry);
-        let (tasks, peers) = (TaskRegistry::new(context), PeerMonitor::new(ctx.clone()));
-        ctx.process.spawn("consumer-group-scan", Scanner::new(tasks.clone(), peers.clone()).run());
-        Arc::new(Self { ctx, offsets, shutdown, tasks, peers, routes: RouteCache::default() })
+    /// Also starts the scan for consumer groups without a group coordinator.
+    pub(super) fn start(context: TaskContext) -> Arc<Self> {
+        // The memory budget bounds the number of tasks.
+        let tasks = OwnerRegistry::new(usize::MAX, context.running.clone());
+        let (ctx, shutdown) = (context.ctx.clone(), context.shutdown.clone());
+        let owners = OwnerRouter::new(ctx, shutdown, "the group coordinator", tasks, Family::default());
+        let coordinators = Arc::new(Self { context: Arc::new(context), owners });
+        coordinators.context.ctx.process.spawn("consumer-group-scan", coordinators.clone().scan());
+        coordinators
     }
 
-    /// Returns the router of `MembershipService`.
-    pub(crate) fn internal_router(self: &Arc<Self>) -> Router {
-        self.clone().into_router()
-    }
-
-    pub(crate) async fn join(
+    /// Runs `request` at the group coordinator.
+    pub(super) async fn run(
         &self,
         name: &ConsumerGroupName,
-        request: v1::JoinConsumerGroupRequest,
+        request: Call,
         caller: &Caller,
         deadline: Instant,
-    ) -> Result<v1::JoinConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall::new(Call::Join(request), caller, deadline)).await? {
-            Response::Join(response) => Ok(response),
-            _ => Err(wrong_response()),
-        }
+    ) -> Result<Response, PopError> {
+        let call = MemberCall::new(request, caller, deadline);
+        let acquire = |token_seen: u64| self.acquire_if_needed(name, token_seen, &call);
+        self.owners.run(name, &call, || self.find_route(name, deadline), acquire).await
     }
 
-    pub(crate) async fn sync(
-        &self,
-        name: &ConsumerGroupName,
-        request: v1::SyncConsumerGroupRequest,
-        caller: &Caller,
-        deadline: Instant,
-    ) -> Result<v1::SyncConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall::new(Call::Sync(request), caller, deadline)).await? {
-            Response::Sync(response) => Ok(response),
-            _ => Err(wrong_response()),
-        }
-    }
-
-    pub(crate) async fn heartbeat(
-        &self,
-        name: &ConsumerGroupName,
-        request: v1::HeartbeatConsumerGroupRequest,
-        caller: &Caller,
-        deadline: Instant,
-    ) -> Result<v1::HeartbeatConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall::new(Call::Heartbeat(request), caller, deadline)).await? {
-            Response::Heartbeat(response) => Ok(response),
-            _ => Err(wrong_response()),
-        }
-    }
-
-    pub(crate) async fn leave(
-        &self,
-        name: &ConsumerGroupName,
-        request: v1::LeaveConsumerGroupRequest,
-        caller: &Caller,
-        deadline: Instant,
-    ) -> Result<v1::LeaveConsumerGroupResponse, Status> {
-        match self.run(name, MemberCall::new(Call::Leave(request), caller, deadline)).await? {
-            Response::Leave(response) => Ok(response),
-            _ => Err(wrong_response()),
-        }
-    }
-
-    /// Runs `call` at the group coordinator. Routes it again until there is a response, an error or the deadline has passed.
-    async fn run(&self, name: &ConsumerGroupName, call: MemberCall) -> Result<Response, Status> {
-        let (mut backoff, mut known_route) = (Backoff::new(RETRY_FIRST, RETRY_MAX), None);
-        loop {
-            let reply = if self.tasks.is_running(name) {
-                self.tasks.call(name, call.clone(), None).await
-            } else {
-                self.forward_or_acquire(name, known_route, &call).await
-            };
-            known_route = match reply {
-                Ok(response) => return Ok(response),
-                Err(Unanswered::Failed(error)) => return Err(error),
-                Err(Unanswered::Retry(route)) => route,
-            };
-            if timeout_at(call.deadline, backoff.wait(&self.ctx.process)).await.is_err() {
-                let message = "the group coordinator did not respond within the deadline";
-                return Err(status::unavailable(reason::UNREACHABLE, message));
-            }
-        }
+    async fn find_route(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<Route, PopError> {
+        let stored = self.context.offsets.find(name, FindConsumerGroupRequest::default(), deadline).await?;
+        Ok(route_of(stored.unwrap_or_default()))
     }
 
     /// Runs a call from another server. A join waits for the rate quota here too, because this server counts the saves.
-    async fn run_forwarded(&self, name: &ConsumerGroupName, call: MemberCall) -> Reply {
+    async fn run_forwarded(&self, task: &TaskHandle, call: &MemberCall) -> Reply<Response> {
         if let (Call::Join(_), Some(payer)) = (&call.request, &call.payer) {
             let caller = Caller::new(Authentication::Principal(payer.clone()));
-            self.tasks.context().guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
+            self.context.guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
         }
-        self.tasks.call(name, call, None).await
+        call.run_local(task).await
     }
 
-    async fn forward_or_acquire(
+    /// Like [`Self::acquire`], unless `call` needs a member and there is none.
+    async fn acquire_if_needed(
         &self,
         name: &ConsumerGroupName,
-        known: Option<Route>,
+        token_seen: u64,
         call: &MemberCall,
-    ) -> Reply {
-        if self.shutdown.is_draining() || !is_in_service(&self.ctx) {
-            return Err(Unanswered::Failed(PopError::Draining.into()));
-        }
-        let key = hash64(name.as_str().as_bytes());
-        let route = match known.or_else(|| self.routes.get(&key)) {
-            Some(route) => route,
-            None => {
-                let stored =
-                    self.offsets.find(name, FindConsumerGroupRequest::default(), call.deadline).await?;
-                route_of(stored.unwrap_or_default())
-            }
-        };
-        if let Some(to) = route.dispatcher.as_ref().filter(|to| to.node != self.ctx.identity.node.0)
-            && let Some(reply) = self.forward(to, &route, call).await
-        {
-            if reply.is_ok() {
-                self.routes.put(&key, &route);
-            }
-            return reply;
-        }
-        self.routes.remove(&key);
+    ) -> Reply<Response> {
         let create = matches!(&call.request, Call::Join(join) if join.member_id.is_empty());
         if !create {
             // The calls of former members must not cost a Raft entry each.
             let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
-            let Some(stored) = self.offsets.find(name, query, call.deadline).await? else {
+            let Some(stored) = self.context.offsets.find(name, query, call.deadline).await? else {
                 return Ok(calls::unknown_member(&call.request));
             };
-            if stored.fencing_token != route.token {
+            if stored.fencing_token != token_seen {
                 return Err(Unanswered::Retry(Some(route_of(stored))));
             }
             if stored.summary.is_none_or(|summary| summary.members == 0) {
                 return Ok(calls::unknown_member(&call.request));
             }
         }
-        let acquisition = Acquisition { token_seen: route.token, create, owner: call.principal_tag };
-        self.tasks.call(name, call.clone(), Some(acquisition)).await
+        self.acquire(name, Acquisition { token_seen, create, owner: call.principal_tag }, call).await
     }
 
-    /// Returns `None` if `to` is considered dead, or is not the group coordinator and knows no newer one.
-    async fn forward(&self, to: &Dispatcher, route: &Route, call: &MemberCall) -> Option<Reply> {
-        let link = self.peers.watch_peer(to);
-        if link.liveness() == Liveness::Dead {
-            return None;
+    /// Starts the task that acquires the consumer group, and passes `call` to it.
+    async fn acquire(
+        &self,
+        name: &ConsumerGroupName,
+        acquisition: Acquisition,
+        call: &MemberCall,
+    ) -> Reply<Response> {
+        let memory = call.reserve(&self.context.memory)?;
+        if let Ok(claim) = self.owners.claim(name, None) {
+            let (inbox, commands) = mpsc::channel(task::INBOX_MAX);
+            let registration = claim.register(TaskHandle { inbox, memory: self.context.memory.clone() });
+            let task = task::run(self.context.clone(), name.clone(), acquisition, commands, registration);
+            self.context.ctx.process.spawn("group-coordinator", task);
         }
-        let round_trip =
-            self.ctx.map().round_trip(&self.ctx.identity.datacenter, &to.datacenter.as_str().into());
-        let remaining = call.deadline.saturating_duration_since(Instant::now());
-        let timeout = remaining.saturating_sub(round_trip + PEER_MARGIN);
-        let request = ForwardMemberCallRequest {
-            envelope: Some(self.ctx.envelope()),
-            node: to.node,
-            fencing_token: route.token,
-            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
-            principal_tag: call.principal_tag,
-            principal: call.payer.as_ref().map(|payer| payer.name().to_string()).unwrap_or_default(),
-            is_superuser: call.payer.as_ref().is_some_and(|payer| payer.is_superuser()),
-            call: Some(call.request.clone()),
-        };
-        let (peer, options) = (LivenessWatch::peer(to), trace::call_options(call.deadline));
-        let response = tokio::select! {
-            biased;
-            response = self.ctx.network.call(&peer, FORWARD_MEMBER_CALL, &request, options) => response,
-            () = link.wait_dead() => return None,
-        };
-        Some(match response.map(|response| response.result) {
-            Ok(Some(Response::NotCoordinator(newer))) => {
-                Err(Unanswered::Retry(Some(Route::from_message(newer)?)))
+        match self.owners.local().find(name) {
+            Some(Slot::Owned(task)) => call.send(&task, memory).await,
+            _ => Err(Unanswered::Retry(None)),
+        }
+    }
+
+    /// Acquires the consumer groups that have members and no live group coordinator, so that dead members expire without any
+    /// call. Also acquires the contested ones. Runs until the server drains.
+    async fn scan(self: Arc<Self>) {
+        let ctx = &self.context.ctx;
+        let mut finder = OrphanFinder::new(ctx.clone(), true);
+        while !self.context.shutdown.is_draining() {
+            sleep(SCAN_INTERVAL).await;
+            finder.begin_scan();
+            let count = if is_in_service(ctx) { ctx.map().position_groups } else { 0 };
+            for group in (0..count).map(GroupId::position) {
+                if let Err(error) = self.scan_group(&mut finder, group).await {
+                    tracing::debug!(%group, %error, "cannot scan the consumer groups");
+                }
             }
-            Ok(Some(Response::Rejected(error))) => Err(status::from_message(&error).into()),
-            Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(wrong_response().into()),
-            Err(error) if retry::is_retryable_elsewhere(&error) => {
-                Err(Unanswered::Retry(Some(route.clone())))
+        }
+    }
+
+    async fn scan_group(&self, finder: &mut OrphanFinder, group: GroupId) -> Result<(), Status> {
+        let mut query = ScanConsumerGroupsRequest {
+            limit: SCAN_PAGE_SIZE,
+            with_members_only: true,
+            ..Default::default()
+        };
+        loop {
+            let page =
+                self.context.offsets.scan(group, query.clone(), Instant::now() + SCAN_STEP_TIMEOUT).await?;
+            let mut listed = Vec::new();
+            for stored in page.consumer_groups {
+                let Ok(name) = ConsumerGroupName::new(name_of(&stored)) else { continue };
+                if stored.coordinator.is_some() && self.owners.local().find(&name).is_none() {
+                    listed.push(Listed {
+                        hash: hash_of(&name),
+                        item: (name, stored.owner),
+                        route: route_of(stored),
+                    });
+                }
             }
-            Err(error) => Err(error.into()),
-        })
+            let orphans = finder.select(listed).await;
+            finder
+                .acquire_all(orphans, |(name, owner), token, until| self.adopt(name, owner, token, until))
+                .await;
+            if page.next_after.is_empty() {
+                return Ok(());
+            }
+            query.after = page.next_after;
+        }
+    }
+
+    /// Tries to make this server the group coordinator without a member's call, and returns whether it is.
+    async fn adopt(&self, name: ConsumerGroupName, owner: u64, token_seen: u64, deadline: Instant) -> bool {
+        // A heartbeat without a member changes nothing, and is answered when the acquisition has succeeded.
+        let request = Call::Heartbeat(v1::HeartbeatConsumerGroupRequest::default());
+        let call = MemberCall { request, principal_tag: owner, payer: None, deadline };
+        let acquisition = Acquisition { token_seen, create: false, owner };
+        Instant::now() < deadline && self.acquire(&name, acquisition, &call).await.is_ok()
     }
 }
 
@@ -260,32 +191,23 @@ impl MembershipService for Coordinators {
         context: CallContext,
         forwarded: ForwardMemberCallRequest,
     ) -> Result<ForwardMemberCallResponse, Status> {
-        self.ctx.check_sender(forwarded.envelope.as_ref())?;
+        self.context.ctx.check_sender(forwarded.envelope.as_ref())?;
         let request = forwarded.call.ok_or(Malformed("call"))?;
         let name = ConsumerGroupName::new(calls::consumer_group(&request))
             .map_err(|_| Malformed("consumer_group"))?;
-        let deadline =
-            context.deadline.min(Instant::now() + Duration::from_millis(forwarded.timeout_ms.into()));
-        let reply = if forwarded.node == self.ctx.identity.node.0 {
-            let payer = PrincipalName::new(forwarded.principal).ok();
-            let payer = payer.map(|name| Arc::new(Principal::new(name, forwarded.is_superuser)));
-            let call = MemberCall { request, principal_tag: forwarded.principal_tag, payer, deadline };
-            self.run_forwarded(&name, call).await
-        } else {
-            Err(Unanswered::Retry(None))
-        };
-        let result = match reply {
-            Ok(response) => response,
-            Err(Unanswered::Failed(error)) => Response::Rejected(status::to_message(&error)),
-            Err(Unanswered::Retry(route)) => {
-                let newer = route.filter(|route| route.token > forwarded.fencing_token);
-                Response::NotCoordinator(newer.map(|route| route.to_message()).unwrap_or_default())
-            }
+        let deadline = forwarded_deadline(&context, forwarded.timeout_ms);
+        let payer = PrincipalName::new(forwarded.principal).ok();
+        let payer = payer.map(|name| Arc::new(Principal::new(name, forwarded.is_superuser)));
+        let call = MemberCall { request, principal_tag: forwarded.principal_tag, payer, deadline };
+        let found = self.owners.find_local(&name, forwarded.node, forwarded.fencing_token, deadline).await;
+        let result = match found {
+            Err(newer) => Response::NotCoordinator(newer),
+            Ok(task) => match self.run_forwarded(&task, &call).await {
+                Ok(response) => response,
+                Err(Unanswered::Failed(error)) => Response::Rejected(status::to_message(&error.to_status())),
+                Err(Unanswered::Retry(newer)) => Response::NotCoordinator(newer.unwrap_or_default()),
+            },
         };
         Ok(ForwardMemberCallResponse { result: Some(result) })
     }
-}
-
-fn wrong_response() -> Status {
-    Status::internal("the response of the group coordinator does not match the call")
 }

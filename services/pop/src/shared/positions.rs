@@ -7,7 +7,6 @@ pub(crate) mod change;
 mod commits;
 pub(crate) mod offsets;
 pub(crate) mod ownership;
-pub(crate) mod route;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,13 +28,13 @@ use trunkline_wire::internal::position_service::{
     RECORD_REDRIVES, SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
 };
 use trunkline_wire::internal::{
-    self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest, Dispatcher,
-    FindSubscriptionRequest, PartitionProgress, PartitionSeek, PartitionStart, PositionListRequest,
-    RecordRedrivesRequest, SeekSubscriptionRequest, StoredSubscription, UpdateSubscriptionRequest,
+    self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest,
+    FindSubscriptionRequest, PartitionProgress, PartitionSeek, PartitionStart, PopNode, PositionListRequest,
+    RecordRedrivesRequest, Route, SeekSubscriptionRequest, StoredSubscription, UpdateSubscriptionRequest,
 };
 
+use super::ownership::this_node;
 use crate::error::PopError;
-
 use commits::CommitBatcher;
 
 /// How long [`PositionClient::find_latest`] waits for a linearizable read before it falls back to the nearest
@@ -302,7 +301,7 @@ impl PositionClient {
         seek_id: u64,
         moved: &[(Partition, Range<MessageId>)],
         deadline: Instant,
-    ) -> Result<ChangeOutcome<(StoredSubscription, Option<Dispatcher>)>, PopError> {
+    ) -> Result<ChangeOutcome<(StoredSubscription, Option<PopNode>)>, PopError> {
         let partitions = Vec::from_iter(moved.iter().map(|(partition, replayed)| PartitionSeek {
             partition: partition.get(),
             start_id: replayed.start.0,
@@ -380,7 +379,7 @@ impl PositionClient {
         key: &SubscriptionKey,
         instance: u64,
         deadline: Instant,
-    ) -> Result<ChangeOutcome<Option<Dispatcher>>, PopError> {
+    ) -> Result<ChangeOutcome<Option<PopNode>>, PopError> {
         let request = DeleteSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -427,17 +426,12 @@ impl PositionClient {
         token_seen: u64,
         deadline: Instant,
     ) -> Result<AcquireResult, PopError> {
-        let identity = &self.peers.ctx().identity;
         let request = AcquireRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             fencing_token_seen: token_seen,
-            dispatcher: Some(Dispatcher {
-                node: identity.node.0,
-                datacenter: identity.datacenter.0.clone(),
-                address: identity.address.clone(),
-            }),
+            dispatcher: Some(this_node(self.peers.ctx())),
         };
         let response = self.peers.call(&self.voters(key), ACQUIRE, &request, deadline).await?;
         let subscription = response.subscription.ok_or(PopError::MalformedResponse("subscription"))?;
@@ -532,4 +526,9 @@ impl PositionClient {
     fn voters(&self, key: &SubscriptionKey) -> Arc<[Candidate]> {
         self.peers.voters(self.group(key))
     }
+}
+
+/// Returns the subscription's dispatcher and its fencing token.
+pub(crate) fn dispatcher_route(stored: &StoredSubscription) -> Route {
+    Route { owner: stored.dispatcher.clone(), fencing_token: stored.fencing_token }
 }

@@ -14,10 +14,12 @@ use trunkline_delivery::position::HistoryLimits;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::{dead_letter_target, webhook_target};
 use trunkline_types::access::Permission;
-use trunkline_types::hash64;
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
-use trunkline_wire::internal::{Dispatcher, StoredSubscription};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, hash64};
+use trunkline_wire::internal::{PopNode, StoredSubscription};
 
+use super::options_update::OptionsUpdate;
+use super::routing::DispatchRouter;
+use super::to_public;
 use crate::error::{AccessError, PopError};
 use crate::log::reading::keys::reject_compacted;
 use crate::log::reading::starts::StartResolver;
@@ -26,9 +28,6 @@ use crate::shared::calls::access::owners::{owned_by, with_destination_by};
 use crate::shared::positions::change::SubscriptionChange;
 use crate::shared::positions::ownership::history;
 use crate::shared::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
-use crate::subscriptions::options_update::OptionsUpdate;
-use crate::subscriptions::routing::DispatchRouter;
-use crate::subscriptions::to_public;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
@@ -249,7 +248,7 @@ impl SubscriptionAdmin {
     async fn notify_dispatcher(
         &self,
         key: &SubscriptionKey,
-        to: Option<Dispatcher>,
+        to: Option<PopNode>,
         change: SubscriptionChange,
         deadline: Instant,
     ) {

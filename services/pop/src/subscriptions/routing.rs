@@ -1,52 +1,40 @@
 //! Routes a call to the dispatcher of its subscription.
-//!
-//! The call runs locally if this server is the dispatcher, and is forwarded if another live server is.
-//! Otherwise this server acquires the subscription.
 
 pub(crate) mod forwarding;
-pub(crate) mod liveness;
-pub(crate) mod orphan_scan;
-pub(crate) mod route_cache;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::Code;
 use trunkline_api::v1::StallReason;
-use trunkline_api::{Code, retry};
-use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
+use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_delivery::dispatcher::unpack;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
+use trunkline_rpc::{Peer, TrafficClass, trace};
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::pop_peer_service::{FIND_STALLS, SUBSCRIPTION_CHANGED};
 use trunkline_wire::internal::{
-    DispatchTarget, Dispatcher, FindStallsRequest, NotDispatcher, StallQuery, StoredSubscription,
+    DispatchTarget, FindStallsRequest, PopNode, Route, StallQuery, StoredSubscription,
     SubscriptionChangedRequest,
 };
 
+use super::webhooks::Webhooks;
+use super::worker::Worker;
+use super::worker::commands::WorkerHandle;
+use super::worker::context::WorkerContext;
+use super::worker::diagnosis::{DescribeQuery, Described};
+use super::worker::growth::KnownPartitions;
 use crate::error::PopError;
+use crate::shared::ownership::liveness::peer_of;
+use crate::shared::ownership::registry::{ClaimError, Slot};
+use crate::shared::ownership::{OwnerRouter, Unanswered};
 use crate::shared::positions::change::SubscriptionChange;
-use crate::shared::positions::route::Route;
-use crate::shared::positions::{AcquireResult, SubscriptionKey};
-use crate::subscriptions::routing::forwarding::{DispatcherCall, describe_remote};
-use crate::subscriptions::routing::liveness::{Liveness, LivenessWatch, PeerMonitor};
-use crate::subscriptions::routing::route_cache::RouteCache;
-use crate::subscriptions::webhooks::Webhooks;
-use crate::subscriptions::worker::Worker;
-use crate::subscriptions::worker::commands::WorkerHandle;
-use crate::subscriptions::worker::context::WorkerContext;
-use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
-use crate::subscriptions::worker::growth::KnownPartitions;
-use crate::subscriptions::worker::registry::{ClaimError, Lookup};
-use crate::subscriptions::worker::reply::Reply;
+use crate::shared::positions::{AcquireResult, SubscriptionKey, dispatcher_route};
+use forwarding::{DispatcherCall, describe_remote, target};
 
-const RETRY_FIRST: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Time reserved, in addition to the round trip, so that a forwarded call's response arrives before the
-/// deadline.
-const PEER_MARGIN: Duration = Duration::from_millis(20);
+const ROLE: &str = "the subscription's dispatcher";
 /// Maximum wait for the final commits when the server drains.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of queries in one `FindStalls` call.
@@ -54,33 +42,15 @@ pub(crate) const STALL_QUERIES_MAX: usize = 1_000;
 
 /// Routes calls to local or remote dispatchers, and acquires subscriptions that have no live dispatcher.
 pub(crate) struct DispatchRouter {
-    context: Arc<WorkerContext>,
-    peers: PeerMonitor,
-    routes: RouteCache,
-}
-
-/// The outcome of one attempt to reach a remote dispatcher or to acquire the subscription.
-enum RouteOutcome<A> {
-    Done(Result<A, PopError>),
-    /// Try again, using this route if one is given.
-    Retry(Option<Route>),
-}
-
-/// The outcome of forwarding a call.
-enum ForwardOutcome<A> {
-    Done(Result<A, PopError>),
-    /// The peer is not the dispatcher. Holds the newer route, if the peer knows one.
-    NotDispatcher(Option<Route>),
-    /// The peer is considered dead.
-    Dead,
-    /// The call failed and may be retried on the same peer.
-    Failed,
+    pub(super) context: Arc<WorkerContext>,
+    owners: OwnerRouter<SubscriptionKey, WorkerHandle>,
 }
 
 impl DispatchRouter {
     pub(crate) fn new(context: WorkerContext) -> Arc<Self> {
-        let peers = PeerMonitor::new(context.ctx.clone());
-        Arc::new(Self { context: Arc::new(context), peers, routes: RouteCache::default() })
+        let WorkerContext { ctx, shutdown, registry, metrics, .. } = context.clone();
+        let owners = OwnerRouter::new(ctx, shutdown, ROLE, registry, metrics.forwards);
+        Arc::new(Self { context: Arc::new(context), owners })
     }
 
     pub(crate) fn webhooks(&self) -> &Webhooks {
@@ -95,38 +65,15 @@ impl DispatchRouter {
         topic: &TopicName,
         call: &E,
     ) -> Result<E::Response, PopError> {
-        let until = call.deadline();
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-        let mut known_route = None;
+        let (until, principal, may_acquire) = (call.deadline(), call.principal(), call.may_acquire());
         self.context.positions.sync_changes(key).await;
-        loop {
-            match self.context.registry.find(key) {
-                Lookup::Dispatched(handle) => match call.run_local(&handle).await {
-                    Reply::Response(response) => return Ok(response),
-                    Reply::Rejected(error) => return Err(error),
-                    Reply::NotDispatcher(newer) => {
-                        self.routes.remove(key);
-                        known_route = newer;
-                    }
-                },
-                Lookup::Claimed(mut claim_ended) => {
-                    // The channel closes when the acquisition ends, so an error is expected.
-                    let _ = timeout_at(until, claim_ended.changed()).await;
-                }
-                Lookup::Absent => {
-                    // The future is large, and would otherwise be allocated and copied for every local call too.
-                    let routed =
-                        Box::pin(self.forward_or_acquire(key, topic, known_route.take(), call, &mut backoff));
-                    match routed.await? {
-                        RouteOutcome::Done(response) => return response,
-                        RouteOutcome::Retry(learned) => known_route = learned,
-                    }
-                }
+        let acquire = |token_seen: u64| async move {
+            if !may_acquire {
+                return Err(Unanswered::Failed(PopError::OwnerTimedOut(ROLE)));
             }
-            if Instant::now() >= until {
-                return Err(PopError::DispatcherUnreachable);
-            }
-        }
+            Err(Unanswered::Retry(self.acquire(key, topic, token_seen, principal, until).await?))
+        };
+        self.owners.run(key, call, || self.find_route(key, topic, until), acquire).await
     }
 
     /// Returns the local dispatcher for a forwarded call. Never forwards or acquires.
@@ -137,20 +84,9 @@ impl DispatchRouter {
         target: &DispatchTarget,
         key: &SubscriptionKey,
         until: Instant,
-    ) -> Result<WorkerHandle, NotDispatcher> {
+    ) -> Result<WorkerHandle, Route> {
         self.context.positions.sync_changes(key).await;
-        while target.node == self.context.ctx.identity.node.0 && Instant::now() < until {
-            match self.context.registry.find(key) {
-                Lookup::Dispatched(handle) => return Ok(handle),
-                Lookup::Claimed(mut claim_ended) => {
-                    // The channel closes when the acquisition ends, so an error is expected.
-                    let _ = timeout_at(until, claim_ended.changed()).await;
-                }
-                Lookup::Absent => break,
-            }
-        }
-        let newer = self.routes.get(key).filter(|route| route.token > target.fencing_token);
-        Err(newer.map(|route| route.to_message()).unwrap_or_default())
+        self.owners.find_local(key, target.node, target.fencing_token, until).await
     }
 
     /// Requests the dispatcher's in-memory progress and diagnosis. Never acquires the subscription.
@@ -161,7 +97,7 @@ impl DispatchRouter {
         query: DescribeQuery,
         until: Instant,
     ) -> Described {
-        if let Lookup::Dispatched(handle) = self.context.registry.find(key) {
+        if let Some(Slot::Owned(handle)) = self.context.registry.find(key) {
             let Some(status) = handle.describe(query.clone()).await else { return Described::Unknown };
             // An idle dispatcher does not notice that it has been replaced.
             if (status.instance, status.fencing_token) >= (stored.instance, stored.fencing_token) {
@@ -203,7 +139,7 @@ impl DispatchRouter {
     async fn local_stall(&self, StallQuery { topic_id, consumer, watermark }: StallQuery) -> i32 {
         let find =
             |consumer| self.context.registry.find(&SubscriptionKey { topic: TopicId(topic_id), consumer });
-        let Ok(Lookup::Dispatched(handle)) = ConsumerName::new(consumer).map(find) else {
+        let Ok(Some(Slot::Owned(handle))) = ConsumerName::new(consumer).map(find) else {
             return StallReason::NoConsumer.into();
         };
         let watermark = unpack(MessageId(watermark));
@@ -219,11 +155,11 @@ impl DispatchRouter {
     pub(crate) async fn notify_change(
         &self,
         key: &SubscriptionKey,
-        to: Option<&Dispatcher>,
+        to: Option<&PopNode>,
         change: SubscriptionChange,
         until: Instant,
     ) {
-        self.routes.remove(key);
+        self.owners.forget_route(key);
         let Some(to) = to else { return };
         let target = target(key, to, 0);
         if self.is_this_server(to) {
@@ -236,9 +172,8 @@ impl DispatchRouter {
         let envelope = Some(self.context.ctx.envelope());
         let request = SubscriptionChangedRequest { envelope, target: Some(target), ..change.to_message() };
         let network = &self.context.ctx.network;
-        let result = network
-            .call(&LivenessWatch::peer(to), SUBSCRIPTION_CHANGED, &request, trace::call_options(until))
-            .await;
+        let result =
+            network.call(&peer_of(to), SUBSCRIPTION_CHANGED, &request, trace::call_options(until)).await;
         if let Err(error) = result {
             tracing::debug!(topic = %key.topic, consumer = %key.consumer, %error, "failed to notify the dispatcher of a change");
         }
@@ -247,7 +182,7 @@ impl DispatchRouter {
     /// Releases all subscriptions and waits up to [`RELEASE_MAX`] for their final commits.
     pub(crate) async fn release_all(&self) {
         let mut count = self.context.registry.count();
-        for handle in self.context.registry.handles() {
+        for handle in self.context.registry.handles(|_| true) {
             handle.release().await;
         }
         // A subscription that is not released in time is taken over as if this server had crashed.
@@ -264,52 +199,6 @@ impl DispatchRouter {
         }
     }
 
-    /// Forwards `call` to the remote dispatcher, or tries to acquire the subscription if there is no live
-    /// one.
-    async fn forward_or_acquire<E: DispatcherCall>(
-        &self,
-        key: &SubscriptionKey,
-        topic: &TopicName,
-        known_route: Option<Route>,
-        call: &E,
-        backoff: &mut Backoff,
-    ) -> Result<RouteOutcome<E::Response>, PopError> {
-        if self.context.shutdown.is_draining() || !is_in_service(&self.context.ctx) {
-            return Err(PopError::Draining);
-        }
-        let until = call.deadline();
-        let route = match known_route.or_else(|| self.routes.get(key)) {
-            Some(route) => route,
-            None => self.find_route(key, topic, until).await?,
-        };
-        if let Some(to) = route.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher)) {
-            match self.forward(key, to, route.token, call).await {
-                ForwardOutcome::Done(response) => {
-                    self.context.metrics.record_forward("ok");
-                    self.routes.put(key, &route);
-                    return Ok(RouteOutcome::Done(response));
-                }
-                ForwardOutcome::NotDispatcher(Some(newer)) if newer.token > route.token => {
-                    self.context.metrics.record_forward("redirected");
-                    return Ok(RouteOutcome::Retry(Some(newer)));
-                }
-                ForwardOutcome::NotDispatcher(_) => self.context.metrics.record_forward("released"),
-                ForwardOutcome::Dead => self.context.metrics.record_forward("unreachable"),
-                ForwardOutcome::Failed => {
-                    self.context.metrics.record_forward("failed");
-                    // The caller checks the deadline.
-                    let _ = timeout_at(until, backoff.wait(&self.context.ctx.process)).await;
-                    return Ok(RouteOutcome::Retry(Some(route)));
-                }
-            }
-        }
-        self.routes.remove(key);
-        if !call.may_acquire() {
-            return Ok(RouteOutcome::Done(Err(PopError::DispatcherTimedOut)));
-        }
-        self.acquire(key, topic, route.token, call.principal(), until).await.map(RouteOutcome::Retry)
-    }
-
     /// Looks up the current route in the position group.
     async fn find_route(
         &self,
@@ -318,7 +207,7 @@ impl DispatchRouter {
         until: Instant,
     ) -> Result<Route, PopError> {
         match self.context.positions.find(key, until).await? {
-            Some(subscription) => Ok(Route::from(subscription)),
+            Some(subscription) => Ok(dispatcher_route(&subscription)),
             None => Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone())),
         }
     }
@@ -328,7 +217,7 @@ impl DispatchRouter {
     ///
     /// Returns the current route if the token has changed. Returns `None` if the caller should check the
     /// local registry again.
-    async fn acquire(
+    pub(super) async fn acquire(
         &self,
         key: &SubscriptionKey,
         topic: &TopicName,
@@ -336,7 +225,7 @@ impl DispatchRouter {
         principal: Option<PrincipalTag>,
         until: Instant,
     ) -> Result<Option<Route>, PopError> {
-        let claim = match self.context.registry.claim(key, principal) {
+        let claim = match self.owners.claim(key, principal) {
             Ok(claim) => claim,
             Err(ClaimError::Taken) => return Ok(None),
             Err(ClaimError::Full) => return Err(PopError::TooManySubscriptions),
@@ -372,7 +261,7 @@ impl DispatchRouter {
             }
             Ok(AcquireResult::Conflict(subscription)) => {
                 self.context.metrics.record_acquire("conflict");
-                Ok(Some(Route::from(subscription)))
+                Ok(Some(dispatcher_route(&subscription)))
             }
             Err(error) if error.code() == Code::NotFound => {
                 Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()))
@@ -384,51 +273,7 @@ impl DispatchRouter {
         }
     }
 
-    async fn forward<E: DispatcherCall>(
-        &self,
-        key: &SubscriptionKey,
-        to: &Dispatcher,
-        token: u64,
-        call: &E,
-    ) -> ForwardOutcome<E::Response> {
-        let link = self.peers.watch_peer(to);
-        if link.liveness() == Liveness::Dead {
-            return ForwardOutcome::Dead;
-        }
-        let (map, here) = (self.context.ctx.map(), &self.context.ctx.identity.datacenter);
-        let round_trip = map.round_trip(here, &to.datacenter.as_str().into());
-        let remaining = call
-            .deadline()
-            .saturating_duration_since(Instant::now())
-            .saturating_sub(round_trip + PEER_MARGIN);
-        let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
-        let (peer, target) = (LivenessWatch::peer(to), target(key, to, token));
-        let response = tokio::select! {
-            biased;
-            response = call.forward(&self.context.ctx, &peer, target, timeout_ms) => response,
-            () = link.wait_dead() => return ForwardOutcome::Dead,
-        };
-        match response {
-            Ok(Reply::Response(response)) => ForwardOutcome::Done(Ok(response)),
-            Ok(Reply::Rejected(error)) => ForwardOutcome::Done(Err(error)),
-            Ok(Reply::NotDispatcher(newer)) => ForwardOutcome::NotDispatcher(newer),
-            Err(error) if !retry::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error.into())),
-            Err(error) if call.is_idempotent() || !retry::is_unreachable(&error) => ForwardOutcome::Failed,
-            // The call may have been executed and is not idempotent. Only a new dispatcher, which has no
-            // state from it, may run it again.
-            Err(_) => match timeout_at(call.deadline(), link.probe()).await {
-                Ok(Liveness::Dead) => ForwardOutcome::Dead,
-                Ok(_) | Err(_) => ForwardOutcome::Done(Err(PopError::DispatcherTimedOut)),
-            },
-        }
-    }
-
-    fn is_this_server(&self, dispatcher: &Dispatcher) -> bool {
+    fn is_this_server(&self, dispatcher: &PopNode) -> bool {
         dispatcher.node == self.context.ctx.identity.node.0
     }
-}
-
-fn target(key: &SubscriptionKey, to: &Dispatcher, fencing_token: u64) -> DispatchTarget {
-    let consumer = key.consumer.as_str().to_owned();
-    DispatchTarget { node: to.node, topic_id: key.topic.0, consumer, fencing_token }
 }

@@ -34,9 +34,7 @@ pub(crate) mod invalidation;
 mod new_reads;
 mod ownership_tracker;
 mod reads;
-pub(crate) mod registry;
 mod renewal;
-pub(crate) mod reply;
 mod stall_warning;
 pub(crate) mod subscription_metrics;
 mod webhook;
@@ -61,6 +59,8 @@ use trunkline_wire::internal::{AckSummary, DispatchProgress, DispatchStatus, Sto
 use crate::error::PopError;
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::shared::calls::pacing::is_short_of_cpu;
+use crate::shared::ownership::Reply;
+use crate::shared::ownership::registry::Registration;
 use crate::shared::positions::change::SubscriptionChange;
 use crate::shared::positions::ownership::policy;
 use crate::shared::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
@@ -75,9 +75,7 @@ use eviction::Eviction;
 use growth::{GrowthCheck, KnownPartitions};
 use ownership_tracker::OwnershipTracker;
 use reads::{Reads, TopicDeleted};
-use registry::Registration;
 use renewal::Renewal;
-use reply::Reply;
 use stall_warning::StallWarning;
 use subscription_metrics::WorkerCounters;
 use webhook::WebhookTask;
@@ -159,7 +157,7 @@ impl Worker {
     ///
     /// The worker is boxed because a future stores its arguments twice, and there are tens of thousands of workers. For
     /// the same reason, so are the large futures of rare steps.
-    pub(crate) async fn run(mut self: Box<Self>, registration: Registration) {
+    pub(crate) async fn run(mut self: Box<Self>, registration: Registration<SubscriptionKey, WorkerHandle>) {
         let shutdown = self.subscription.context.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
         // Dead letters do not wait for a call.
@@ -246,7 +244,7 @@ impl Worker {
         match command {
             Command::Pop { call, reply, .. } if self.webhook.is_set() && !call.is_for_webhook => {
                 // The caller may have cancelled.
-                let _ = reply.send(Reply::Rejected(PopError::HasWebhook));
+                let _ = reply.send(Err(PopError::HasWebhook.into()));
             }
             Command::Pop { call, is_local, trace, reply } => {
                 trace::sync_scope(trace, || self.handle_pop(call, is_local, reply));
@@ -434,8 +432,7 @@ impl Worker {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
             Effect::PopRejected { pop, reason: PopRejection::Unreadable } => {
-                self.callers
-                    .reply_to_pop(pop, Reply::Rejected(self.subscription.context.stores.timeout_error()));
+                self.callers.reply_to_pop(pop, Err(self.subscription.context.stores.timeout_error().into()));
             }
             Effect::PopRejected { pop, reason } => {
                 self.callers
@@ -627,7 +624,7 @@ mod tests {
 
     #[test]
     fn idle_worker_is_small() {
-        fn size_of_future<F>(_: fn(Box<Worker>, Registration) -> F) -> usize {
+        fn size_of_future<F>(_: fn(Box<Worker>, Registration<SubscriptionKey, WorkerHandle>) -> F) -> usize {
             size_of::<F>()
         }
         let sizes = (size_of::<Worker>(), size_of_future(Worker::run));

@@ -20,7 +20,7 @@ use trunkline_wire::internal::{
     StoredOffset,
 };
 
-use crate::convert::{dispatcher, partition, to_dispatcher, topic};
+use crate::convert::{partition, pop_node, to_pop_node, topic};
 use crate::error::PositionError;
 use crate::service::at_most;
 
@@ -32,7 +32,7 @@ pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, Posi
     let action = match request.change.ok_or(Malformed("change"))? {
         Requested::Acquire(acquire) => Action::Acquire {
             token_seen: FencingToken(acquire.fencing_token_seen),
-            coordinator: dispatcher(acquire.coordinator)?,
+            coordinator: pop_node(acquire.coordinator)?,
             create: acquire.create,
         },
         Requested::Save(save) => {
@@ -141,7 +141,7 @@ pub(super) fn stored(name: &str, header: &Header, with_membership: bool) -> Stor
             members: u32::try_from(membership.members.len()).unwrap_or(u32::MAX),
             lag: None,
         }),
-        coordinator: header.coordinator.as_ref().map(to_dispatcher),
+        coordinator: header.coordinator.as_ref().map(to_pop_node),
         fencing_token: header.fencing_token.0,
         owner: header.owner,
         membership: with_membership.then(|| membership.clone()),

@@ -55,7 +55,7 @@ fn commit(offsets: Vec<StoredOffset>) -> Change {
 }
 
 fn acquire() -> Change {
-    let coordinator = Some(Dispatcher { node: 1, datacenter: "nyc".into(), address: "pop:1".into() });
+    let coordinator = Some(PopNode { node: 1, datacenter: "nyc".into(), address: "pop:1".into() });
     Change::Acquire(AcquireConsumerGroup { fencing_token_seen: 0, coordinator, create: true })
 }
 

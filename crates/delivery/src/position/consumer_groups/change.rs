@@ -8,7 +8,7 @@ use trunkline_api::v1::{CommittedOffset, GroupError, MemberIdentity};
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, TopicName};
 
 use super::membership::StoredMembership;
-use crate::position::subscription::DispatcherNode;
+use crate::position::subscription::PopNode;
 
 /// A Raft command that changes one consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub enum Action {
         /// Must equal the fencing token, if the consumer group exists.
         token_seen: FencingToken,
         /// The new group coordinator.
-        coordinator: DispatcherNode,
+        coordinator: PopNode,
         /// Whether to create the consumer group if it does not exist.
         create: bool,
     },
@@ -96,7 +96,7 @@ pub struct Header {
     /// The tag of the principal that created the consumer group, and toward whose size limit it counts. 0 if there is none.
     pub owner: u64,
     /// The pop server that acquired the consumer group last.
-    pub coordinator: Option<DispatcherNode>,
+    pub coordinator: Option<PopNode>,
     /// The Raft index of that acquisition, or 0.
     pub fencing_token: FencingToken,
     /// The membership that was saved last.

@@ -9,7 +9,7 @@ use trunkline_types::limits::{
 use trunkline_types::{FencingToken, NodeId, TopicName};
 
 use super::*;
-use crate::position::{ApplyResult, DispatcherNode, Entry, Positions};
+use crate::position::{ApplyResult, Entry, PopNode, Positions};
 
 /// The topic `a`, to which the test's member subscribes.
 const A: TopicId = TopicId(1 << 16);
@@ -101,7 +101,7 @@ fn membership(state: ConsumerGroupState) -> Membership {
 }
 
 fn acquire(seen: u64, create: bool) -> Action {
-    let coordinator = DispatcherNode { node: NodeId(1), datacenter: "nyc".into(), address: "pop:1".into() };
+    let coordinator = PopNode { node: NodeId(1), datacenter: "nyc".into(), address: "pop:1".into() };
     Action::Acquire { token_seen: FencingToken(seen), coordinator, create }
 }
 

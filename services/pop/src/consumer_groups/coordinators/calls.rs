@@ -4,21 +4,40 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::{self, GroupError};
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Status, status};
 use trunkline_delivery::group_coordinator::{self, CallId};
-use trunkline_rpc::{Caller, Reservation};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Budget, Caller, Reservation, trace};
+use trunkline_types::ConsumerGroupName;
 use trunkline_types::access::Principal;
+use trunkline_wire::internal::ForwardMemberCallRequest;
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
+use trunkline_wire::internal::membership_service::FORWARD_MEMBER_CALL;
 
+use crate::error::PopError;
 use crate::shared::calls::access::principal_tag;
-use crate::shared::positions::route::Route;
+use crate::shared::ownership::liveness::peer_of;
+use crate::shared::ownership::{Forward, OwnerCall, Reply, Unanswered};
 
 /// How long before its deadline a call gets `pending`. That response may have to wait for a save.
 const PENDING_MARGIN: Duration = Duration::from_secs(1);
+/// The bytes that a call counts in addition to its request.
+const CALL_OVERHEAD_BYTES: usize = 1_024;
+const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
+
+pub(super) type Command = (MemberCall, ReplySender);
+
+/// A handle to the task of one consumer group.
+#[derive(Clone)]
+pub(super) struct TaskHandle {
+    pub(super) inbox: mpsc::Sender<Command>,
+    /// The memory of all tasks and their calls.
+    pub(super) memory: Budget,
+}
 
 /// A join, sync, heartbeat or leave.
 #[derive(Clone)]
@@ -34,24 +53,67 @@ impl MemberCall {
     pub(super) fn new(request: Call, caller: &Caller, deadline: Instant) -> Self {
         Self { request, principal_tag: principal_tag(caller), payer: caller.principal().cloned(), deadline }
     }
-}
 
-/// The reason why a call has no response.
-#[derive(Clone, Debug)]
-pub(super) enum Unanswered {
-    /// The call must be routed again, along this route if there is one.
-    Retry(Option<Route>),
-    /// The client gets this error.
-    Failed(Status),
-}
+    /// Reserves the memory that the call uses while it waits at a task.
+    pub(super) fn reserve(&self, memory: &Budget) -> Result<Reservation, Status> {
+        let message = "the server has no memory left for the principal's consumer groups; retry later";
+        let bytes = self.request.encoded_len() + CALL_OVERHEAD_BYTES;
+        memory
+            .try_reserve(self.principal_tag, bytes)
+            .ok_or_else(|| status::overloaded(message, OVERLOAD_DELAY))
+    }
 
-impl From<Status> for Unanswered {
-    fn from(error: Status) -> Self {
-        Self::Failed(error)
+    /// Passes the call to `task`, and waits for the reply.
+    pub(super) async fn send(&self, task: &TaskHandle, memory: Reservation) -> Reply<Response> {
+        let (sender, receiver) = ReplySender::new(self, memory);
+        let exchange = async move {
+            task.inbox.send((self.clone(), sender)).await.ok()?;
+            receiver.await.ok()
+        };
+        let reply = timeout_at(self.deadline, exchange).await.map_err(|_| status::deadline_exceeded())?;
+        reply.unwrap_or(Err(Unanswered::Retry(None)))
     }
 }
 
-pub(super) type Reply = Result<Response, Unanswered>;
+impl OwnerCall<ConsumerGroupName, TaskHandle> for MemberCall {
+    type Response = Response;
+
+    // A task stops after any failed request to its position group, and the retry starts the next one.
+    const ALWAYS_BACKS_OFF: bool = true;
+
+    async fn run_local(&self, task: &TaskHandle) -> Reply<Response> {
+        self.send(task, self.reserve(&task.memory)?).await
+    }
+
+    async fn forward(
+        &self,
+        ctx: &NodeContext,
+        _: &ConsumerGroupName,
+        to: Forward<'_>,
+    ) -> Result<Reply<Response>, Status> {
+        let request = ForwardMemberCallRequest {
+            envelope: Some(ctx.envelope()),
+            node: to.owner.node,
+            fencing_token: to.fencing_token,
+            timeout_ms: to.timeout_ms,
+            principal_tag: self.principal_tag,
+            principal: self.payer.as_ref().map(|payer| payer.name().to_string()).unwrap_or_default(),
+            is_superuser: self.payer.as_ref().is_some_and(|payer| payer.is_superuser()),
+            call: Some(self.request.clone()),
+        };
+        let (peer, options) = (peer_of(to.owner), trace::call_options(self.deadline));
+        Ok(match ctx.network.call(&peer, FORWARD_MEMBER_CALL, &request, options).await?.result {
+            Some(Response::NotCoordinator(newer)) => Err(Unanswered::Retry(Some(newer))),
+            Some(Response::Rejected(error)) => Err(status::from_message(&error).into()),
+            Some(response) => Ok(response),
+            None => Err(PopError::MalformedResponse("result").into()),
+        })
+    }
+
+    fn deadline(&self) -> Instant {
+        self.deadline
+    }
+}
 
 /// How a call has made the membership larger.
 #[derive(Clone, Copy)]
@@ -63,7 +125,7 @@ pub(super) struct Growth {
 
 /// The way back to a caller.
 pub(super) struct ReplySender {
-    sender: oneshot::Sender<Reply>,
+    sender: oneshot::Sender<Reply<Response>>,
     /// The time at which the call gets `pending`. `None` after that.
     pending_at: Option<Instant>,
     /// Whether the call can make the membership larger.
@@ -74,7 +136,7 @@ pub(super) struct ReplySender {
 
 impl ReplySender {
     /// `memory` is held until the call is answered.
-    pub(super) fn new(call: &MemberCall, memory: Reservation) -> (Self, oneshot::Receiver<Reply>) {
+    pub(super) fn new(call: &MemberCall, memory: Reservation) -> (Self, oneshot::Receiver<Reply<Response>>) {
         let (sender, receiver) = oneshot::channel();
         let margin = PENDING_MARGIN.min(call.deadline.saturating_duration_since(Instant::now()) / 2);
         let adds_bytes = matches!(call.request, Call::Join(_) | Call::Sync(_));
@@ -92,8 +154,13 @@ impl ReplySender {
 
     /// Ends the call because the group coordinator has stopped. A size limit does not fail heartbeats and leaves.
     pub(super) fn abandon(self, reason: &Unanswered) {
-        let is_full = matches!(reason, Unanswered::Failed(error) if error.code() == Code::ResourceExhausted);
-        let reason = if is_full && !self.adds_bytes { Unanswered::Retry(None) } else { reason.clone() };
+        let reason = match reason {
+            Unanswered::Failed(error) if self.adds_bytes || error.code() != Code::ResourceExhausted => {
+                error.to_status().into()
+            }
+            Unanswered::Failed(_) => Unanswered::Retry(None),
+            Unanswered::Retry(route) => Unanswered::Retry(route.clone()),
+        };
         // The caller may have given up.
         let _ = self.sender.send(Err(reason));
     }
@@ -124,7 +191,7 @@ impl WaitingCalls {
         let has_new_member = self.senders.values().filter_map(growth).any(|growth| growth.is_new_member);
         for (call, sender) in std::mem::take(&mut self.senders) {
             if growth(&sender).is_some_and(|growth| growth.is_new_member == has_new_member) {
-                sender.abandon(&Unanswered::Failed(error.clone()));
+                sender.abandon(&Unanswered::from(error.clone()));
             } else {
                 self.senders.insert(call, sender);
             }
@@ -191,8 +258,6 @@ pub(super) fn unknown_member(request: &Call) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::status;
-    use trunkline_rpc::Budget;
 
     use super::*;
 

@@ -9,13 +9,12 @@ use trunkline_ports::NodeContext;
 use trunkline_types::ConsumerGroupName;
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::{
-    AcquireConsumerGroup, ChangeConsumerGroupResponse, ConsumerGroupOutcome, Dispatcher,
-    FindConsumerGroupRequest, SaveMembership, StoredConsumerGroup,
+    AcquireConsumerGroup, ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest, Route,
+    SaveMembership, StoredConsumerGroup,
 };
 
-use super::calls::Unanswered;
+use crate::shared::ownership::{Unanswered, this_node};
 use crate::shared::positions::offsets::OffsetClient;
-use crate::shared::positions::route::Route;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry delay of the error for a size limit.
@@ -47,11 +46,7 @@ impl<'a> Ownership<'a> {
         name: &'a ConsumerGroupName,
         Acquisition { token_seen, create, owner }: Acquisition,
     ) -> Result<(Self, Membership), Unanswered> {
-        let coordinator = Some(Dispatcher {
-            node: ctx.identity.node.0,
-            datacenter: ctx.identity.datacenter.0.clone(),
-            address: ctx.identity.address.clone(),
-        });
+        let coordinator = Some(this_node(ctx));
         let change =
             Change::Acquire(AcquireConsumerGroup { fencing_token_seen: token_seen, coordinator, create });
         let response = offsets.change(name, owner, change, Instant::now() + REQUEST_TIMEOUT).await?;
@@ -86,7 +81,7 @@ impl<'a> Ownership<'a> {
 }
 
 pub(super) fn route_of(stored: StoredConsumerGroup) -> Route {
-    Route { token: stored.fencing_token, dispatcher: stored.coordinator }
+    Route { owner: stored.coordinator, fencing_token: stored.fencing_token }
 }
 
 /// Returns the state in the response to a change that was made.

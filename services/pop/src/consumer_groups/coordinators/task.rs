@@ -23,8 +23,10 @@ use trunkline_types::limits::CLOCK_JUMP_MAX;
 use trunkline_types::{ConsumerGroupName, TopicName};
 use trunkline_wire::internal::forward_member_call_request::Call;
 
-use super::calls::{Growth, MemberCall, ReplySender, Unanswered, WaitingCalls};
+use super::calls::{Command, Growth, MemberCall, TaskHandle, WaitingCalls};
 use super::ownership::{Acquisition, Ownership};
+use crate::shared::ownership::Unanswered;
+use crate::shared::ownership::registry::Registration;
 use crate::shared::positions::offsets::OffsetClient;
 
 pub(super) const INBOX_MAX: usize = 64;
@@ -39,12 +41,11 @@ const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of topics that one such check looks up because they are not cached.
 const GROWTH_LOOKUPS_MAX: usize = 16;
 
-pub(super) type Command = (MemberCall, ReplySender);
-
 /// The state that all tasks share.
-pub(super) struct TaskContext {
+pub(crate) struct TaskContext {
     pub(super) ctx: NodeContext,
     pub(super) offsets: OffsetClient,
+    /// Counts the memberships and the waiting calls.
     pub(super) memory: Budget,
     pub(super) guard: Arc<ClientGuard>,
     pub(super) shutdown: Shutdown,
@@ -55,7 +56,7 @@ pub(super) struct TaskContext {
 }
 
 impl TaskContext {
-    pub(super) fn new(
+    pub(crate) fn new(
         ctx: NodeContext,
         offsets: OffsetClient,
         topics: Arc<TopicResolver>,
@@ -112,20 +113,27 @@ impl TaskContext {
 }
 
 /// Coordinates a consumer group until it is idle, a request to its position group fails, or this server leaves service.
-/// Returns the outcome for the calls that are left in `inbox` and `calls`.
 pub(super) async fn run(
-    context: &TaskContext,
-    name: &ConsumerGroupName,
+    context: Arc<TaskContext>,
+    name: ConsumerGroupName,
     acquisition: Acquisition,
-    inbox: &mut mpsc::Receiver<Command>,
-    calls: &mut WaitingCalls,
-) -> Unanswered {
-    let coordinate = async { Task::acquire(context, name, acquisition).await?.run(inbox, calls).await };
-    tokio::select! {
+    mut inbox: mpsc::Receiver<Command>,
+    registration: Registration<ConsumerGroupName, TaskHandle>,
+) {
+    let mut calls = WaitingCalls::default();
+    let coordinate =
+        async { Task::acquire(&context, &name, acquisition).await?.run(&mut inbox, &mut calls).await };
+    let reason = tokio::select! {
         biased;
         () = context.shutdown.draining() => Unanswered::Retry(None),
         () = wait_for_service(&context.ctx, false) => Unanswered::Retry(None),
         result = coordinate => result.err().unwrap_or(Unanswered::Retry(None)),
+    };
+    // Leave the registry before the callers retry, so that they do not find this task again.
+    drop(registration);
+    calls.abandon(&reason);
+    while let Ok((_, sender)) = inbox.try_recv() {
+        sender.abandon(&reason);
     }
 }
 
@@ -264,7 +272,7 @@ impl<'a> Task<'a> {
     fn stop(&self, reason: Unanswered, calls: &mut WaitingCalls) -> Unanswered {
         match reason {
             Unanswered::Failed(error) if error.code() == Code::ResourceExhausted => {
-                calls.fail_growth(self.saves, &error);
+                calls.fail_growth(self.saves, &error.to_status());
                 Unanswered::Retry(None)
             }
             other => other,

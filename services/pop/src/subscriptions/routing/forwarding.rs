@@ -1,55 +1,34 @@
 //! Calls that a subscription's dispatcher must handle. Each can run on a local dispatcher or be forwarded to
 //! a remote one.
 
-use std::future::Future;
-
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_api::{Status, retry, v1};
+use trunkline_api::{Status, retry, status, v1};
 use trunkline_delivery::dispatcher::{Client, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{Peer, trace};
+use trunkline_rpc::trace;
 use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::forward_ack_response::Outcome as AckOutcome;
+use trunkline_wire::internal::forward_pop_response::Outcome as PopOutcome;
 use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
 use trunkline_wire::internal::{
-    DescribeDispatchRequest, DispatchTarget, Dispatcher, ForwardAckRequest, ForwardPopRequest, PausedStream,
+    DescribeDispatchRequest, DispatchTarget, ForwardAckRequest, ForwardPopRequest, PausedStream, PopNode,
     TimedToken, TimedTokens, describe_dispatch_response, forward_ack_request,
 };
 
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::shared::calls::validate;
-use crate::subscriptions::routing::liveness::LivenessWatch;
+use crate::shared::ownership::liveness::peer_of;
+use crate::shared::ownership::{Forward, OwnerCall, Reply, Unanswered};
+use crate::shared::positions::SubscriptionKey;
 use crate::subscriptions::worker::commands::WorkerHandle;
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
-use crate::subscriptions::worker::reply::Reply;
 
 /// A call to a subscription's dispatcher.
-pub(crate) trait DispatcherCall: Send + Sync {
-    type Response: Send;
-
-    /// Runs the call on a dispatcher of this server.
-    fn run_local(&self, handle: &WorkerHandle) -> impl Future<Output = Reply<Self::Response>> + Send;
-
-    /// Forwards the call to `peer`, which must respond within `timeout_ms`.
-    ///
-    /// An error means that the RPC failed. A rejection by the dispatcher is returned as a [`Reply`].
-    fn forward(
-        &self,
-        ctx: &NodeContext,
-        peer: &Peer,
-        target: DispatchTarget,
-        timeout_ms: u32,
-    ) -> impl Future<Output = Result<Reply<Self::Response>, Status>> + Send;
-
-    fn deadline(&self) -> Instant;
-
+pub(crate) trait DispatcherCall: OwnerCall<SubscriptionKey, WorkerHandle> {
     /// Returns the principal that makes the call.
     fn principal(&self) -> Option<PrincipalTag>;
-
-    /// Returns whether the same dispatcher may safely run the call twice. An anonymous Pop is not idempotent:
-    /// the second call would acknowledge the deliveries of the first.
-    fn is_idempotent(&self) -> bool;
 
     /// Returns whether this server should acquire the subscription for this call if there is no live
     /// dispatcher.
@@ -64,7 +43,7 @@ pub(crate) struct RoutedPop<'a> {
     pub(crate) request: &'a v1::PopRequest,
 }
 
-impl DispatcherCall for RoutedPop<'_> {
+impl OwnerCall<SubscriptionKey, WorkerHandle> for RoutedPop<'_> {
     type Response = v1::PopResponse;
 
     async fn run_local(&self, handle: &WorkerHandle) -> Reply<v1::PopResponse> {
@@ -74,41 +53,47 @@ impl DispatcherCall for RoutedPop<'_> {
     async fn forward(
         &self,
         ctx: &NodeContext,
-        peer: &Peer,
-        target: DispatchTarget,
-        timeout_ms: u32,
+        key: &SubscriptionKey,
+        to: Forward<'_>,
     ) -> Result<Reply<v1::PopResponse>, Status> {
         let request = ForwardPopRequest {
             envelope: Some(ctx.envelope()),
-            target: Some(target),
+            target: Some(target(key, to.owner, to.fencing_token)),
             datacenter: ctx.identity.datacenter.0.clone(),
             pop: Some(self.request.clone()),
-            timeout_ms,
+            timeout_ms: to.timeout_ms,
             round: self.call.round,
             origin: self.call.report.origin.as_deref().map(encode_origin),
             credit: self.call.report.credit.map(encode_credit),
             principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
             is_throttled: self.call.messages_max == 0,
         };
-        let response =
-            ctx.network.call(peer, FORWARD_POP, &request, trace::call_options(self.deadline())).await?;
-        Ok(response.outcome.into())
+        let (peer, options) = (peer_of(to.owner), trace::call_options(self.deadline()));
+        Ok(match ctx.network.call(&peer, FORWARD_POP, &request, options).await?.outcome {
+            Some(PopOutcome::Response(response)) => Ok(response),
+            Some(PopOutcome::Rejected(error)) => Err(status::from_message(&error).into()),
+            Some(PopOutcome::NotDispatcher(newer)) => Err(Unanswered::Retry(Some(newer))),
+            None => Err(Unanswered::Retry(None)),
+        })
     }
 
     fn deadline(&self) -> Instant {
         self.call.deadline
     }
 
-    fn principal(&self) -> Option<PrincipalTag> {
-        self.call.principal
-    }
-
+    /// The repetition of an anonymous Pop would acknowledge the deliveries of the first one.
     fn is_idempotent(&self) -> bool {
         !matches!(self.call.client, Client::Anonymous(_))
     }
 }
 
-impl DispatcherCall for AckCall {
+impl DispatcherCall for RoutedPop<'_> {
+    fn principal(&self) -> Option<PrincipalTag> {
+        self.call.principal
+    }
+}
+
+impl OwnerCall<SubscriptionKey, WorkerHandle> for AckCall {
     type Response = v1::AckResponse;
 
     async fn run_local(&self, handle: &WorkerHandle) -> Reply<v1::AckResponse> {
@@ -118,9 +103,8 @@ impl DispatcherCall for AckCall {
     async fn forward(
         &self,
         ctx: &NodeContext,
-        peer: &Peer,
-        target: DispatchTarget,
-        timeout_ms: u32,
+        key: &SubscriptionKey,
+        to: Forward<'_>,
     ) -> Result<Reply<v1::AckResponse>, Status> {
         let last_acks = match &self.op {
             AckOp::EndStream { last_acks, .. } => last_acks.iter().map(encode_token).collect(),
@@ -129,26 +113,28 @@ impl DispatcherCall for AckCall {
         let request = ForwardAckRequest {
             last_acks,
             envelope: Some(ctx.envelope()),
-            target: Some(target),
-            timeout_ms,
+            target: Some(target(key, to.owner, to.fencing_token)),
+            timeout_ms: to.timeout_ms,
             principal_tag: self.principal.map_or(0, PrincipalTag::get),
             kind: Some(encode_ack_op(&self.op)),
         };
-        let response =
-            ctx.network.call(peer, FORWARD_ACK, &request, trace::call_options(self.deadline())).await?;
-        Ok(response.outcome.into())
+        let (peer, options) = (peer_of(to.owner), trace::call_options(self.deadline()));
+        Ok(match ctx.network.call(&peer, FORWARD_ACK, &request, options).await?.outcome {
+            Some(AckOutcome::Response(response)) => Ok(response),
+            Some(AckOutcome::Rejected(error)) => Err(status::from_message(&error).into()),
+            Some(AckOutcome::NotDispatcher(newer)) => Err(Unanswered::Retry(Some(newer))),
+            None => Err(Unanswered::Retry(None)),
+        })
     }
 
     fn deadline(&self) -> Instant {
         self.deadline
     }
+}
 
+impl DispatcherCall for AckCall {
     fn principal(&self) -> Option<PrincipalTag> {
         self.principal
-    }
-
-    fn is_idempotent(&self) -> bool {
-        true
     }
 
     fn may_acquire(&self) -> bool {
@@ -248,7 +234,7 @@ pub(crate) fn decode_ack_op(
 /// Requests the status of dispatcher `to`.
 pub(crate) async fn describe_remote(
     ctx: &NodeContext,
-    to: &Dispatcher,
+    to: &PopNode,
     target: DispatchTarget,
     DescribeQuery { watermarks, with_clients }: DescribeQuery,
     until: Instant,
@@ -257,11 +243,11 @@ pub(crate) async fn describe_remote(
     let (envelope, target) = (Some(ctx.envelope()), Some(target));
     let watermarks = watermarks.into_iter().map(|watermark| watermark.0).collect();
     let request = DescribeDispatchRequest { envelope, target, watermarks, with_clients };
-    let peer = LivenessWatch::peer(to);
+    let peer = peer_of(to);
     let response = ctx.network.call(&peer, DESCRIBE_DISPATCH, &request, trace::call_options(until)).await;
     match response.map(|response| response.outcome) {
         Ok(Some(Outcome::Status(status))) => Described::Running(Box::new(status)),
-        Ok(Some(Outcome::NotDispatcher(newer))) if newer.dispatcher.is_none() => Described::Absent,
+        Ok(Some(Outcome::NotDispatcher(newer))) if newer.owner.is_none() => Described::Absent,
         Err(error) if retry::is_unreachable(&error) => {
             // A nearby server that fails without a timeout has stopped. Any client would have replaced it.
             let has_stopped = to.datacenter == ctx.identity.datacenter.0 && Instant::now() < until;
@@ -269,4 +255,9 @@ pub(crate) async fn describe_remote(
         }
         _ => Described::Unknown,
     }
+}
+
+pub(super) fn target(key: &SubscriptionKey, to: &PopNode, fencing_token: u64) -> DispatchTarget {
+    let consumer = key.consumer.as_str().to_owned();
+    DispatchTarget { node: to.node, topic_id: key.topic.0, consumer, fencing_token }
 }

@@ -12,9 +12,9 @@ use trunkline_api::{ack_token, v1};
 use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions, unpack};
 use trunkline_delivery::token::{DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
 
-use super::reply::Reply;
 use crate::error::DeliveryError;
 use crate::shared::calls::decoded::{AckCall, PopCall};
+use crate::shared::ownership::{Reply, Unanswered};
 use crate::shared::stores::memory::CachedMessage;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
@@ -52,7 +52,7 @@ impl PendingCalls {
             // The tokens of a deleted subscription were signed with another key. A Pop ignores them.
             let is_foreign = |token: &mut Token| !unbind(token) && token.instance() == instance;
             if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
-                drop(reply.send(Reply::Rejected(DeliveryError::OtherPrincipalsToken(index).into())));
+                drop(reply.send(Err(Unanswered::Failed(DeliveryError::OtherPrincipalsToken(index).into()))));
                 return None;
             }
         }
@@ -114,7 +114,7 @@ impl PendingCalls {
             ack_deadline: Duration::from_millis(ack_deadline_ms(&options)).try_into().ok(),
             terms: Some(terms),
         };
-        reply.send(Reply::Response(response)).is_ok()
+        reply.send(Ok(response)).is_ok()
     }
 
     pub(super) fn reply_to_pop(&mut self, pop: u64, reply: Reply<v1::PopResponse>) {
@@ -125,7 +125,7 @@ impl PendingCalls {
 
     /// Reports the success of an ack operation.
     pub(super) fn confirm_ack(&mut self, ack: u64) {
-        self.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
+        self.reply_to_ack(ack, Ok(v1::AckResponse {}));
     }
 
     pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {

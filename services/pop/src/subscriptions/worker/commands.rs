@@ -7,14 +7,19 @@ use trunkline_api::v1;
 use trunkline_rpc::trace;
 use trunkline_wire::internal::DispatchStatus;
 
+use super::diagnosis::DescribeQuery;
 use crate::error::PopError;
 use crate::shared::calls::decoded::{AckCall, PopCall};
+use crate::shared::ownership::registry::OwnerRegistry;
+use crate::shared::ownership::{Reply, Unanswered};
+use crate::shared::positions::SubscriptionKey;
 use crate::shared::positions::change::SubscriptionChange;
-use crate::subscriptions::worker::diagnosis::DescribeQuery;
-use crate::subscriptions::worker::reply::Reply;
 
 /// Capacity of a worker's command queue.
 const COMMANDS_MAX: usize = 2_048;
+
+/// The workers of this server, by subscription.
+pub(crate) type WorkerRegistry = OwnerRegistry<SubscriptionKey, WorkerHandle>;
 
 /// A request to a worker. See the methods of [`WorkerHandle`].
 #[derive(Debug)]
@@ -124,12 +129,12 @@ impl WorkerHandle {
                 let mut guard = CancelGuard(Some(&self.cancelled));
                 let response = response.await;
                 guard.0 = None;
-                response.unwrap_or(Reply::NotDispatcher(None))
+                response.unwrap_or(Err(Unanswered::Retry(None)))
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Reply::Rejected(PopError::Overloaded("too many calls are waiting on this subscription"))
+                Err(PopError::Overloaded("too many calls are waiting on this subscription").into())
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => Reply::NotDispatcher(None),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(Unanswered::Retry(None)),
         }
     }
 }

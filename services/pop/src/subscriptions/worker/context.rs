@@ -13,14 +13,14 @@ use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_types::{TopicName, hash64};
 
+use super::commands::WorkerRegistry;
+use super::subscription_metrics::SubscriptionMetrics;
 use crate::metrics::Metrics;
 use crate::shared::positions::{OwnerEpoch, PositionClient, SubscriptionKey};
 use crate::shared::stores::StoreClient;
 use crate::shared::stores::memory::MemoryBudget;
 use crate::subscriptions::dead_letters::DeadLetterPublisher;
 use crate::subscriptions::webhooks::Webhooks;
-use crate::subscriptions::worker::registry::WorkerRegistry;
-use crate::subscriptions::worker::subscription_metrics::SubscriptionMetrics;
 
 /// The clients, limits and metrics that every worker uses. Cheap to clone.
 #[derive(Clone)]

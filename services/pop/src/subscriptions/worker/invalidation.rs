@@ -6,8 +6,9 @@ use trunkline_cluster::metadata::{Invalidated, Watcher};
 use trunkline_ports::NodeContext;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 
+use super::commands::{WorkerHandle, WorkerRegistry};
+use crate::shared::ownership::registry::Slot;
 use crate::shared::positions::SubscriptionKey;
-use crate::subscriptions::worker::registry::{Lookup, WorkerRegistry};
 
 /// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
 pub(crate) fn watch(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
@@ -18,21 +19,27 @@ pub(crate) fn watch(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watche
         if let Invalidated::One(change) = stale
             && (change.topic_deleted || change.partitions > 1)
         {
-            dispatched.invalidate(|key| key.topic.0 == change.topic_id);
+            dispatched
+                .handles(|key| key.topic.0 == change.topic_id)
+                .iter()
+                .for_each(WorkerHandle::invalidate);
         }
     });
     let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), workers.clone());
     let subscriptions = Watcher::start(ctx, groups, move |stale| match stale {
         Invalidated::One(change) => {
             if let Ok(consumer) = ConsumerName::new(change.consumer.clone())
-                && let Lookup::Dispatched(handle) =
+                && let Some(Slot::Owned(handle)) =
                     dispatched.find(&SubscriptionKey { topic: TopicId(change.topic_id), consumer })
             {
                 handle.invalidate();
             }
         }
         Invalidated::Group(group) => {
-            dispatched.invalidate(|key| map.position_group(key.topic, key.consumer.as_str()) == group);
+            dispatched
+                .handles(|key| map.position_group(key.topic, key.consumer.as_str()) == group)
+                .iter()
+                .for_each(WorkerHandle::invalidate);
         }
     });
     (topics, subscriptions)

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::internal::{Route, StoredSubscription};
 
 use super::context::Dispatched;
 use super::in_flight::InFlight;
-use super::reply::Reply;
 use crate::error::PopError;
+use crate::shared::ownership::{Reply, Unanswered};
 use crate::shared::positions::change::{ChangeEffect, SubscriptionChange};
-use crate::shared::positions::route::Route;
+use crate::shared::positions::dispatcher_route;
 
 /// A worker that receives calls checks its ownership if no commit has confirmed it for this long.
 const INTERVAL: Duration = Duration::from_secs(20);
@@ -84,7 +84,7 @@ impl OwnershipTracker {
 
     /// Handles a rejected commit. `current` is the subscription, unless it was deleted.
     pub(super) fn on_rejected(&mut self, current: Option<Box<StoredSubscription>>) {
-        self.newer_route = current.map(|current| Route::from(*current));
+        self.newer_route = current.map(|current| dispatcher_route(&current));
     }
 
     /// Applies a change. A seek, deletion or takeover ends the ownership. Returns the subscription if it has new options.
@@ -101,7 +101,7 @@ impl OwnershipTracker {
             }
             (ChangeEffect::Outdated | ChangeEffect::StillOwner, _) => {}
             (ChangeEffect::OwnershipLost, SubscriptionChange::Updated(current)) => {
-                (self.newer_route, self.has_ended) = (Some(Route::from(*current)), true);
+                (self.newer_route, self.has_ended) = (Some(dispatcher_route(&current)), true);
             }
             (ChangeEffect::OwnershipLost, SubscriptionChange::Deleted(_)) => self.end(),
         }
@@ -111,7 +111,7 @@ impl OwnershipTracker {
     /// Returns the reply to a call that has failed with `error`. Without an error, the call is redirected to the
     /// next dispatcher.
     pub(super) fn rejection<A>(&self, error: Option<PopError>) -> Reply<A> {
-        error.map_or_else(|| Reply::NotDispatcher(self.newer_route.clone()), Reply::Rejected)
+        Err(error.map_or_else(|| Unanswered::Retry(self.newer_route.clone()), Unanswered::Failed))
     }
 
     /// Returns the reply for calls that are pending when the worker ends.

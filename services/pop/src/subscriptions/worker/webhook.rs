@@ -27,13 +27,13 @@ use trunkline_wire::internal::StoredSubscription;
 
 use super::commands::WorkerHandle;
 use super::context::{Dispatched, WorkerContext};
-use super::reply::Reply;
 use crate::error::PopError;
 use crate::log::reading::keys::reject_compacted;
 use crate::shared::calls::access::owners::holder_names;
 use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::shared::calls::validate;
+use crate::shared::ownership::{Reply, Unanswered};
 use crate::shared::positions::SubscriptionKey;
 use crate::subscriptions::webhooks::WebhookSettings;
 use crate::subscriptions::webhooks::endpoint::{Endpoint, Failure};
@@ -259,13 +259,13 @@ impl Sender {
             self.wait_for(Limit::Rate, quotas.wait(&self.owner)).await;
             let plan = lock(&self.pacer).plan(Instant::now());
             let job = match self.pop(plan).await {
-                Reply::Response(response) => self.accept(response).await,
-                Reply::Rejected(error) => {
+                Ok(response) => self.accept(response).await,
+                Err(Unanswered::Failed(error)) => {
                     tracing::debug!(topic = %self.topic, %error, "a webhook cannot pop; retrying");
                     sleep(RETRY_DELAY).await;
                     None
                 }
-                Reply::NotDispatcher(_) => return None,
+                Err(Unanswered::Retry(_)) => return None,
             };
             let Some(job) = job else {
                 reserved = None;

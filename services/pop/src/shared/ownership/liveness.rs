@@ -2,10 +2,10 @@
 //!
 //! A forwarded Pop may wait a minute for messages, so a missing response does not indicate a failure. The
 //! peer is therefore pinged in parallel. After the failure timeout (2 s by default) without a response, it is
-//! considered dead and the subscription is acquired. A false positive is safe, because the acquisition
+//! considered dead and the key is acquired. A false positive is safe, because the acquisition
 //! invalidates the peer's fencing token.
 //!
-//! Pings do not wait for each other, and a late response counts. A peer that is slow therefore keeps its subscriptions,
+//! Pings do not wait for each other, and a late response counts. A peer that is slow therefore keeps its keys,
 //! whose takeover would cost a Raft entry and redeliveries each.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -22,7 +22,7 @@ use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
-use trunkline_wire::internal::{Dispatcher, PingRequest};
+use trunkline_wire::internal::{PingRequest, PopNode};
 
 /// How long an unused peer is still pinged, so that the next call knows its liveness immediately.
 const LINGER: Duration = Duration::from_secs(10);
@@ -60,11 +60,6 @@ pub(crate) struct PeerMonitor {
 }
 
 impl LivenessWatch {
-    /// Returns the network address of dispatcher `to`.
-    pub(crate) fn peer(to: &Dispatcher) -> Peer {
-        Peer::new(to.address.as_str(), TrafficClass::Calls)
-    }
-
     pub(crate) fn liveness(&self) -> Liveness {
         *self.0.borrow()
     }
@@ -101,7 +96,7 @@ impl PeerMonitor {
     }
 
     /// Returns a watch on the liveness of `to`. Starts pinging it if necessary.
-    pub(crate) fn watch_peer(&self, to: &Dispatcher) -> LivenessWatch {
+    pub(crate) fn watch_peer(&self, to: &PopNode) -> LivenessWatch {
         let mut watched = self.watched.lock().expect("the lock is not poisoned");
         if let Some(entry) = watched.get_mut(&to.node) {
             let users = entry.users.upgrade().unwrap_or_else(|| Arc::new(entry.liveness.clone()));
@@ -119,7 +114,7 @@ impl PeerMonitor {
 
     /// Pings `to` until it responds, for at most the failure timeout, and returns whether it has. Unlike a watch, this
     /// leaves no task behind.
-    pub(crate) async fn responds(&self, to: &Dispatcher) -> bool {
+    pub(crate) async fn responds(&self, to: &PopNode) -> bool {
         let until = Instant::now() + failure_timeout();
         while Instant::now() < until {
             let began = Instant::now();
@@ -132,7 +127,7 @@ impl PeerMonitor {
     }
 
     /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
-    async fn ping_loop(self, to: Dispatcher, liveness: watch::Sender<Liveness>) {
+    async fn ping_loop(self, to: PopNode, liveness: watch::Sender<Liveness>) {
         let (mut last_response, mut last_used) = (Instant::now(), Instant::now());
         let (mut pings, mut sent_since_response) = (FuturesUnordered::new(), 0_u32);
         let mut ticks = interval(HEARTBEAT_INTERVAL);
@@ -168,10 +163,9 @@ impl PeerMonitor {
     }
 
     /// Returns whether the expected node responded, or `None` if there was no response.
-    async fn ping(&self, to: &Dispatcher, until: Instant) -> Option<bool> {
+    async fn ping(&self, to: &PopNode, until: Instant) -> Option<bool> {
         let request = PingRequest { envelope: Some(self.ctx.envelope()) };
-        match self.ctx.network.call(&LivenessWatch::peer(to), PING, &request, CallOptions::until(until)).await
-        {
+        match self.ctx.network.call(&peer_of(to), PING, &request, CallOptions::until(until)).await {
             Ok(response) => Some(response.node == to.node),
             // The peer is alive, but rejects this server's cluster map.
             Err(error) if !retry::is_unreachable(&error) => Some(true),
@@ -179,13 +173,13 @@ impl PeerMonitor {
         }
     }
 
-    fn is_used(&self, to: &Dispatcher) -> bool {
+    fn is_used(&self, to: &PopNode) -> bool {
         let watched = self.watched.lock().expect("the lock is not poisoned");
         watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0)
     }
 
     /// Removes the peer's entry and returns `true`, unless the peer is in use again.
-    fn remove_if_unused(&self, to: &Dispatcher) -> bool {
+    fn remove_if_unused(&self, to: &PopNode) -> bool {
         let mut watched = self.watched.lock().expect("the lock is not poisoned");
         if watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0) {
             return false;
@@ -193,4 +187,9 @@ impl PeerMonitor {
         watched.remove(&to.node);
         true
     }
+}
+
+/// Returns the network address of `to`.
+pub(crate) fn peer_of(to: &PopNode) -> Peer {
+    Peer::new(to.address.as_str(), TrafficClass::Calls)
 }
