@@ -53,7 +53,7 @@ pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog
 pub use conditional::{ConditionalAppends, ConflictResults, latest_writer};
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
-pub use events::{EntryEvents, InconsistentEvent, OrderEvent};
+pub use events::{EntryEvents, InconsistentEvent};
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
@@ -67,4 +67,4 @@ pub use topic::{IndexRun, TopicIndex};
 pub use topic_progress::TopicProgressReporter;
 pub use unknown::UnknownTopics;
 
-pub use crate::group::{LogReport, Report, Run};
+pub use crate::group::{LogReport, OrderEvent, Report, Run};

@@ -564,7 +564,7 @@ impl IndexCopy {
             // A topic must be in the catalog to have a cursor when the copy resumes.
             if topic.deleted_at == 0 && !topic.name.is_empty() {
                 let (name, options) = (topic.name.clone(), topic.options.clone());
-                store.catalog.topics_mut().stage_created(topic.topic, name, options, topic.first_id, rows);
+                store.catalog.topics_mut().stage_created(topic.topic, name, options, rows);
             }
             stream.copied.topics.push(topic);
         }

@@ -39,12 +39,10 @@ pub(crate) fn options_bytes(options: Option<&TopicOptions>) -> Vec<u8> {
     options.map(TopicOptions::encode_to_vec).unwrap_or_default()
 }
 
-/// Returns the ID with which a topic's own log started. It is 1 unless the topic was restored.
+/// Validates and returns the ID with which a topic's own log started. It is 1 unless the topic was restored.
 pub(crate) fn first_id(options: Option<&TopicOptions>) -> Result<MessageId, Malformed> {
     let first_id = options.map_or(MessageId::FIRST, TopicOptions::first_id);
-    // The restored messages below the end of the gaps are in the compacted log.
-    let gaps = options.and_then(|options| options.restore?.gaps);
-    positive(gaps.map_or(first_id.0, |gaps| gaps.below), "options.restore.first_id").map(MessageId)
+    positive(first_id.0, "options.restore.first_id").map(MessageId)
 }
 
 pub(crate) fn compaction(from: Option<internal::Compaction>) -> Result<Option<Compaction>, Malformed> {
@@ -106,9 +104,9 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
     Ok(match from.kind.ok_or(Malformed("event.kind"))? {
         order_event::Kind::TopicCreated(created) => {
             let topic = created.topic.ok_or(Malformed("topic_created.topic"))?;
-            let options = options_bytes(topic.options.as_ref());
-            let first_id = first_id(topic.options.as_ref())?;
-            OrderEvent::TopicCreated { topic: TopicId(topic.topic_id), name: topic.name, options, first_id }
+            first_id(topic.options.as_ref())?;
+            let (name, options) = (topic.name, options_bytes(topic.options.as_ref()));
+            OrderEvent::TopicCreated { topic: TopicId(topic.topic_id), name, options, retention: None }
         }
         order_event::Kind::TopicDeleted(deleted) => {
             OrderEvent::TopicDeleted { topic: TopicId(deleted.topic_id) }
@@ -120,11 +118,12 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         },
         order_event::Kind::Ordered(records) => {
             let (from, runs) = ordered(&records)?;
-            OrderEvent::Ordered { number: records.number, from, runs }
+            OrderEvent::Ordered { number: records.number, bucket: None, from, runs }
         }
         order_event::Kind::TopicConfigured(configured) => OrderEvent::TopicConfigured {
             topic: TopicId(configured.topic_id),
             options: options_bytes(configured.options.as_ref()),
+            retention: None,
         },
         order_event::Kind::Trimmed(trimmed) => {
             let below = positive(trimmed.below, "trimmed.below")?;
@@ -143,9 +142,11 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         order_event::Kind::IncarnationsEnded(ended) => {
             OrderEvent::IncarnationsEnded { node: NodeId(ended.node), counter: ended.counter }
         }
-        order_event::Kind::LogClosed(closed) => {
-            OrderEvent::LogClosed { number: closed.number, end: sequence(closed.end, "log_closed.end")? }
-        }
+        order_event::Kind::LogClosed(closed) => OrderEvent::LogClosed {
+            number: closed.number,
+            log: None,
+            end: sequence(closed.end, "log_closed.end")?,
+        },
         order_event::Kind::ProducersForgotten(forgotten) => OrderEvent::ProducersForgotten {
             topic: TopicId(forgotten.topic_id),
             producers: forgotten.producer_ids.iter().map(|id| producer(id)).collect::<Result<_, _>>()?,

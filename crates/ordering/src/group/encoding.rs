@@ -52,3 +52,37 @@ pub(super) mod log_id {
         })
     }
 }
+
+/// Serializes an `Option` that is always set as its value.
+pub(super) mod required {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<T: Serialize, S: Serializer>(
+        value: &Option<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        value.as_ref().expect("a voter sets every field").serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        T::deserialize(from).map(Some)
+    }
+}
+
+/// Combines [`required`] and [`log_id`].
+pub(super) mod required_log_id {
+    use serde::{Deserializer, Serializer};
+    use trunkline_types::LogId;
+
+    use super::log_id;
+
+    pub(crate) fn serialize<S: Serializer>(log: &Option<LogId>, to: S) -> Result<S::Ok, S::Error> {
+        log_id::serialize(&log.expect("a voter sets every field"), to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<LogId>, D::Error> {
+        log_id::deserialize(from).map(Some)
+    }
+}

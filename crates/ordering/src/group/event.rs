@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
-use super::encoding::{log_id, node_id};
+use super::encoding::{log_id, node_id, required, required_log_id};
 use super::predecessor::Predecessor;
 use super::retention::Retention;
 
@@ -17,6 +17,8 @@ const PRODUCER_BYTES: usize = 20;
 
 /// A result of an applied Raft entry, such as new message IDs or a deleted topic. The message-id nodes stream these
 /// events to the stores, which build their index from them.
+///
+/// The fields marked *voters only* are always set in the group's state. They are not sent, so they are `None` in a store.
 ///
 /// Add new variants at the end, because a variant's index is its tag in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +31,9 @@ pub enum OrderEvent {
         name: String,
         /// The encoded topic options.
         options: Vec<u8>,
-        /// The retention settings from those options.
-        retention: Retention,
+        /// The retention settings from those options. Voters only.
+        #[serde(with = "required")]
+        retention: Option<Retention>,
     },
     /// A topic was deleted.
     TopicDeleted {
@@ -51,8 +54,9 @@ pub enum OrderEvent {
     Ordered {
         /// The log's number.
         number: u32,
-        /// The log's bucket.
-        bucket: Bucket,
+        /// The log's bucket. Voters only.
+        #[serde(with = "required")]
+        bucket: Option<Bucket>,
         /// The log position of the first record.
         from: Sequence,
         /// The records and their IDs, in log order.
@@ -66,13 +70,14 @@ pub enum OrderEvent {
         /// The number of times that the store has started. Its earlier starts have lower counters.
         counter: u32,
     },
-    /// A log's length is final: its writer has stopped appending, and all its records are ordered.
+    /// A log's length is final: its writer has stopped appending, and all its records are ordered. Records beyond its end
+    /// were never acknowledged, and stores drop them.
     LogClosed {
         /// The log's number.
         number: u32,
-        /// The log's ID.
-        #[serde(with = "log_id")]
-        log: LogId,
+        /// The log's ID. Voters only.
+        #[serde(with = "required_log_id")]
+        log: Option<LogId>,
         /// The position after the log's last record.
         end: Sequence,
     },
@@ -89,8 +94,9 @@ pub enum OrderEvent {
         topic: TopicId,
         /// The new encoded options.
         options: Vec<u8>,
-        /// The retention settings from the new options.
-        retention: Retention,
+        /// The retention settings from the new options. Voters only.
+        #[serde(with = "required")]
+        retention: Option<Retention>,
     },
     /// Retention has removed a topic's oldest messages.
     Trimmed {
@@ -155,7 +161,7 @@ impl OrderedRun {
 
 impl OrderEvent {
     /// Returns the [bucket](crate#logs) (shard of topics) that the event concerns, so that only the stores of that
-    /// bucket receive it. Returns `None` if every store needs the event.
+    /// bucket receive it. Returns `None` if every store needs the event, or if only voters know its bucket.
     pub fn bucket(&self) -> Option<Bucket> {
         match self {
             Self::TopicCreated { topic, .. }
@@ -164,8 +170,9 @@ impl OrderEvent {
             | Self::TopicConfigured { topic, .. }
             | Self::Compacted { topic, .. }
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
-            Self::LogOpened { log, .. } | Self::LogClosed { log, .. } => Some(log.bucket),
-            Self::Ordered { bucket, .. } => Some(*bucket),
+            Self::LogOpened { log, .. } => Some(log.bucket),
+            Self::LogClosed { log, .. } => log.map(|log| log.bucket),
+            Self::Ordered { bucket, .. } => *bucket,
             Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } | Self::Cutover { .. } => None,
         }
     }
@@ -201,11 +208,11 @@ impl OrderEvent {
 
 /// The results of one applied Raft entry, such as new message IDs, that the stores must receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EntryEvents {
-    /// The entry's Raft log index.
+pub struct EntryEvents<List = Arc<[OrderEvent]>> {
+    /// The entry's Raft log index, or 0 for the `LogOpened` and `Cutover` events with which a new stream starts.
     pub index: u64,
-    /// The timestamp of the messages that got their IDs from the entry, in milliseconds since the Unix epoch.
+    /// The timestamp of the messages that got their IDs from the entry, in milliseconds since the Unix epoch. 0 if unknown.
     pub commit_time_ms: u64,
     /// The events, in the order in which they occurred.
-    pub events: Arc<[OrderEvent]>,
+    pub events: List,
 }

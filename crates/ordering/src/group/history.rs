@@ -190,7 +190,7 @@ mod tests {
             topic: TopicId(counter << 16),
             name: "t".repeat(200),
             options: vec![0; 16 << 10],
-            retention: crate::group::retention::Retention::default(),
+            retention: Some(crate::group::retention::Retention::default()),
         };
         (1..=600).for_each(|index| history.push(index, 0, vec![created(index)]));
         let (mut next, mut received) = (0, 0);

@@ -213,9 +213,10 @@ impl GroupState {
             .filter(|entry| entry.index >= from)
             .flat_map(|entry| entry.events.iter())
             .filter_map(|event| match event {
-                OrderEvent::LogClosed { number, log, .. } => {
-                    Some((*number, OrderEvent::LogOpened { number: *number, log: *log, predecessor: None }))
-                }
+                OrderEvent::LogClosed { number, log, .. } => Some((
+                    *number,
+                    OrderEvent::LogOpened { number: *number, log: (*log)?, predecessor: None },
+                )),
                 _ => None,
             });
         let open = self.logs.iter().map(|(number, log)| (number, log_opened(number, log)));
@@ -271,7 +272,7 @@ impl GroupState {
             Entry::CloseLogs { logs, .. } => {
                 for &(number, end) in logs {
                     let closed = self.logs.close(number, end);
-                    events.extend(closed.map(|log| OrderEvent::LogClosed { number, log, end }));
+                    events.extend(closed.map(|log| OrderEvent::LogClosed { number, log: Some(log), end }));
                 }
                 ApplyResult::Changed(events.len() as u64)
             }
@@ -377,7 +378,11 @@ impl GroupState {
         let to_close: Vec<u32> = to_close.map(|(number, _)| number).collect();
         for &number in to_close.iter().take(ENTRY_EVENT_RUNS_MAX) {
             let closed = self.logs.close_at_ordered_end(number).expect("the log was found above");
-            events.push(OrderEvent::LogClosed { number, log: closed.log_id, end: closed.first_unordered });
+            events.push(OrderEvent::LogClosed {
+                number,
+                log: Some(closed.log_id),
+                end: closed.first_unordered,
+            });
         }
         if to_close.len() <= ENTRY_EVENT_RUNS_MAX {
             for &node in &cutover.retired {
@@ -418,7 +423,7 @@ impl GroupState {
         if records > 0 {
             events.push(OrderEvent::Ordered {
                 number,
-                bucket: log.log_id.bucket,
+                bucket: Some(log.log_id.bucket),
                 from: log.first_unordered,
                 runs,
             });
@@ -452,7 +457,12 @@ impl GroupState {
             for run in runs {
                 if sequenced.remaining() > 0 && self.topics.create_delay_log(index, run.topic) {
                     let (name, options, retention) = Default::default();
-                    events.push(OrderEvent::TopicCreated { topic: run.topic, name, options, retention });
+                    events.push(OrderEvent::TopicCreated {
+                        topic: run.topic,
+                        name,
+                        options,
+                        retention: Some(retention),
+                    });
                     sequenced.max -= 1;
                 }
                 let count = self.sequence_run(run, number, ordered, now, &mut sequenced);
@@ -717,7 +727,11 @@ impl GroupState {
             let old = self.topics.get_mut(topic).expect("the partition was found above");
             if (&*old.options, old.retention) != (&options[..], retention) {
                 (old.options, old.retention, old.config_index) = (options[..].into(), retention, index);
-                events.push(OrderEvent::TopicConfigured { topic, options: options.clone(), retention });
+                events.push(OrderEvent::TopicConfigured {
+                    topic,
+                    options: options.clone(),
+                    retention: Some(retention),
+                });
             }
             if retention.compaction.is_none() {
                 compaction::abandon(&mut self.topics, topic);
@@ -810,7 +824,7 @@ fn starting_at_1(options: &[Vec<u8>]) -> Vec<NewPartition<'_>> {
 
 fn topic_created(partition: &Topic) -> OrderEvent {
     let (name, options) = (partition.name.to_string(), partition.options.to_vec());
-    OrderEvent::TopicCreated { topic: partition.id, name, options, retention: partition.retention }
+    OrderEvent::TopicCreated { topic: partition.id, name, options, retention: Some(partition.retention) }
 }
 
 fn log_opened(number: u32, log: &OpenLog) -> OrderEvent {

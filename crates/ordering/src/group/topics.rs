@@ -328,7 +328,7 @@ impl TopicTable {
             let topic = id.compacted_log();
             self.by_id.insert(topic, Topic::new(topic, Arc::default(), index, MessageId::FIRST));
             let (name, options, retention) = Default::default();
-            events.push(OrderEvent::TopicCreated { topic, name, options, retention });
+            events.push(OrderEvent::TopicCreated { topic, name, options, retention: Some(retention) });
         }
     }
 

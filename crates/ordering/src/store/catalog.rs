@@ -21,13 +21,13 @@ pub use self::topics::TopicCatalog;
 use super::bucket_state::BucketState;
 use super::copy::CopiedIndex;
 use super::effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
-use super::events::{EntryEvents, InconsistentEvent, OrderEvent};
+use super::events::{EntryEvents, InconsistentEvent};
 use super::log::{LogNo, LogState};
 use super::producers::ProducerTracker;
 use super::progress::StoreProgress;
 use super::purge::{MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 use super::topic::{IndexRun, TopicIndex};
-use crate::group::OrderedRun;
+use crate::group::{OrderEvent, OrderedRun};
 
 /// The index and commit time of the entry that produced an event.
 #[derive(Clone, Copy, Debug)]
@@ -271,8 +271,8 @@ impl Catalog {
             | OrderEvent::ProducersForgotten { .. }
             | OrderEvent::Compacted { .. }
                 if is_copied => {}
-            OrderEvent::TopicCreated { topic, name, options, first_id } => {
-                self.topics.stage_created(topic, name, options, first_id, rows);
+            OrderEvent::TopicCreated { topic, name, options, .. } => {
+                self.topics.stage_created(topic, name, options, rows);
             }
             OrderEvent::TopicDeleted { topic } => {
                 if self.topics.stage_deleted(topic, at.index, rows) {
@@ -280,14 +280,16 @@ impl Catalog {
                     rows.push(RowWrite::ForgetProducers(topic));
                 }
             }
-            OrderEvent::TopicConfigured { topic, options } => self.topics.stage_options(topic, options, rows),
+            OrderEvent::TopicConfigured { topic, options, .. } => {
+                self.topics.stage_options(topic, options, rows)
+            }
             OrderEvent::Compacted { topic, compaction } => {
                 self.topics.stage_compaction(topic, compaction, rows)
             }
             OrderEvent::LogOpened { number, log, predecessor } => {
                 self.logs.stage_opened(group, number, log, predecessor, is_indexed, rows);
             }
-            OrderEvent::Ordered { number, from, runs } => {
+            OrderEvent::Ordered { number, from, runs, .. } => {
                 if let Some(log) = self.logs.resolve_number(group, number)? {
                     self.stage_ordered(at, (log, from), runs, rows, changes)?;
                 }
@@ -295,7 +297,7 @@ impl Catalog {
             OrderEvent::IncarnationsEnded { node, counter } => {
                 self.logs.stage_ended_incarnations(group, node, counter, rows);
             }
-            OrderEvent::LogClosed { number, end } => self.logs.stage_closed(group, number, end, rows)?,
+            OrderEvent::LogClosed { number, end, .. } => self.logs.stage_closed(group, number, end, rows)?,
             OrderEvent::ProducersForgotten { topic, producers } => {
                 for producer in producers {
                     self.producers.forget(topic, &producer);
@@ -320,19 +322,10 @@ impl Catalog {
     /// store does not track.
     fn bucket_of(&self, group: u16, event: &OrderEvent) -> Result<Option<Bucket>, InconsistentEvent> {
         Ok(match event {
-            OrderEvent::TopicCreated { topic, .. }
-            | OrderEvent::TopicDeleted { topic }
-            | OrderEvent::TopicConfigured { topic, .. }
-            | OrderEvent::ProducersForgotten { topic, .. }
-            | OrderEvent::Compacted { topic, .. }
-            | OrderEvent::Trimmed { topic, .. } => Some(topic.bucket()),
-            OrderEvent::LogOpened { log, .. } => Some(log.bucket),
             OrderEvent::Ordered { number, .. } | OrderEvent::LogClosed { number, .. } => {
                 self.logs.resolve_number(group, *number)?.map(|log| self.log(log).log_id.bucket)
             }
-            OrderEvent::IncarnationsEnded { .. }
-            | OrderEvent::DurableEverywhere { .. }
-            | OrderEvent::Cutover { .. } => None,
+            _ => event.bucket(),
         })
     }
 

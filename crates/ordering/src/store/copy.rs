@@ -29,8 +29,6 @@ pub struct CopiedTopic {
     pub name: String,
     /// The encoded topic options.
     pub options: Vec<u8>,
-    /// The ID of the topic's first message. It is 1 unless the topic is restored.
-    pub first_id: MessageId,
     /// The Raft index of the entry that deleted the topic, or 0 if the topic exists.
     pub deleted_at: u64,
     /// The topic's next message ID.

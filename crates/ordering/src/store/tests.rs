@@ -66,6 +66,10 @@ impl Store {
         result
     }
 
+    fn stage(&mut self, events: Vec<OrderEvent>) {
+        self.stage_events(events).unwrap();
+    }
+
     fn publish(&mut self) {
         let mut effects = Vec::new();
         let changes = std::mem::take(&mut self.unpublished);
@@ -137,8 +141,16 @@ fn opened(number: u32, log: LogId) -> OrderEvent {
 fn created(counter: u64) -> OrderEvent {
     OrderEvent::TopicCreated {
         topic: topic(counter),
-        first_id: MessageId::FIRST,
         name: format!("t{counter}"),
         options: vec![9],
+        retention: None,
     }
+}
+
+fn ordered(number: u32, from: u64, runs: Vec<OrderedRun>) -> OrderEvent {
+    OrderEvent::Ordered { number, bucket: None, from: Sequence(from), runs }
+}
+
+fn closed_at(number: u32, end: u64) -> OrderEvent {
+    OrderEvent::LogClosed { number, log: None, end: Sequence(end) }
 }

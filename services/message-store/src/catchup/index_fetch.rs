@@ -330,7 +330,6 @@ impl CopyValidator {
             topic: id,
             name: topic.name,
             options,
-            first_id,
             deleted_at,
             next: MessageId(next),
             trimmed: MessageId(earliest),

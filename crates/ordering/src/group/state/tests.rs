@@ -299,7 +299,7 @@ fn closed_log_rejects_assignments() {
     );
     assert_eq!(
         group.last_events(),
-        [OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(4) }]
+        [OrderEvent::LogClosed { number: 1, log: Some(log(1, 1, 1)), end: Sequence(4) }]
     );
     assert_eq!(
         group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] }),

@@ -103,16 +103,9 @@ impl TopicCatalog {
 
 /// Changes that come from order events.
 impl TopicCatalog {
-    /// Adds a newly created topic, unless it is already known. The IDs below `first_id`, which is 1 unless the topic is
-    /// restored from a backup, count as expired. Appends the database rows to write to `rows`.
-    pub fn stage_created(
-        &mut self,
-        id: TopicId,
-        name: String,
-        options: Vec<u8>,
-        first_id: MessageId,
-        rows: &mut Vec<RowWrite>,
-    ) {
+    /// Adds a newly created topic, unless it is already known. If it is restored from a backup, the IDs below the
+    /// first restored one count as expired. Appends the database rows to write to `rows`.
+    pub fn stage_created(&mut self, id: TopicId, name: String, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
         if self.topics.contains_key(&id) || self.is_purged(id) {
             return;
         }
@@ -122,6 +115,7 @@ impl TopicCatalog {
         }
         let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
+        let first_id = topic.options().first_id();
         if first_id > MessageId::FIRST {
             topic.recover(first_id, first_id);
             topic.trim(first_id);
@@ -383,7 +377,7 @@ mod tests {
         let ids: Vec<TopicId> = layout.partition_ids(TopicId::new(1, Bucket(0)), count).collect();
         let (mut catalog, mut rows) = (TopicCatalog::default(), Vec::new());
         for id in &ids {
-            catalog.stage_created(*id, "a.t".to_owned(), Vec::new(), MessageId::FIRST, &mut rows);
+            catalog.stage_created(*id, "a.t".to_owned(), Vec::new(), &mut rows);
         }
         catalog.recover_topic(TopicId::new(2, Bucket(1)), "b".to_owned(), Vec::new(), None);
         assert_eq!(

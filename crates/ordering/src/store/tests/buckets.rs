@@ -29,7 +29,6 @@ fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo 
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![],
-        first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(4),
         trimmed,
@@ -48,10 +47,6 @@ fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo 
     log
 }
 
-fn ordered(number: u32, from: u64, run: OrderedRun) -> OrderEvent {
-    OrderEvent::Ordered { number, from: Sequence(from), runs: vec![run] }
-}
-
 #[test]
 fn purge_waits_for_the_copied_rows() {
     let mut store = gaining();
@@ -67,8 +62,8 @@ fn purge_waits_for_the_copied_rows() {
 fn copy_must_include_the_last_ignored_event() {
     let mut store = gaining();
     assert_eq!(store.catalog.groups().skipped_index(GROUP), 1);
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1, run(1, 1, 3))]).unwrap();
-    store.stage_events(vec![OrderEvent::DurableEverywhere { index: 1 }]).unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1, vec![run(1, 1, 3)])]);
+    store.stage(vec![OrderEvent::DurableEverywhere { index: 1 }]);
     assert!(store.catalog.topic(topic(1)).is_none() && store.index.is_empty());
     assert_eq!(
         (store.catalog.groups().skipped_index(GROUP), store.catalog.groups().events_from(GROUP)),
@@ -79,9 +74,9 @@ fn copy_must_include_the_last_ignored_event() {
 #[test]
 fn log_that_was_announced_during_the_gain_is_tracked_afterwards() {
     let mut store = gaining();
-    store.stage_events(vec![opened(6, log_id(2, 1))]).unwrap();
+    store.stage(vec![opened(6, log_id(2, 1))]);
     finish_gain(&mut store, 2);
-    store.stage_events(vec![opened(6, log_id(2, 1)), ordered(6, 1, run(1, 4, 2))]).unwrap();
+    store.stage(vec![opened(6, log_id(2, 1)), ordered(6, 1, vec![run(1, 4, 2)])]);
     assert_eq!(store.catalog.topic(topic(1)).unwrap().staged_next, MessageId(6));
 }
 
@@ -90,9 +85,7 @@ fn events_that_the_copy_includes_do_not_forget_its_producers() {
     let mut store = gaining();
     finish_gain(&mut store, 2);
     for producers in [1, 0] {
-        store
-            .stage_events(vec![OrderEvent::ProducersForgotten { topic: topic(1), producers: vec![PRODUCER] }])
-            .unwrap();
+        store.stage(vec![OrderEvent::ProducersForgotten { topic: topic(1), producers: vec![PRODUCER] }]);
         assert_eq!(store.catalog.producers().count(), producers, "event {}", store.event_index);
     }
 }
@@ -101,12 +94,12 @@ fn events_that_the_copy_includes_do_not_forget_its_producers() {
 fn backlog_needs_the_index_the_cutover_and_the_earlier_records() {
     let mut store = gaining();
     let backlog = |store: &Store, cutover| Backlog::at_cutover(&store.catalog, cutover, |_| true);
-    store.stage_events(vec![OrderEvent::Cutover { map_version: 8 }]).unwrap();
+    store.stage(vec![OrderEvent::Cutover { map_version: 8 }]);
     assert_eq!(backlog(&store, 8), None);
     let log = finish_gain(&mut store, 2);
     assert_eq!(backlog(&store, 9), None);
     let backlog = backlog(&store, 8).unwrap();
-    store.stage_events(vec![ordered(5, 4, run(1, 4, 1))]).unwrap();
+    store.stage(vec![ordered(5, 4, vec![run(1, 4, 1)])]);
     store.accept(log_id(1, 1), &[topic(1); 3]);
     for (end, is_durable) in [(3, false), (4, true)] {
         store.written(log, end);

@@ -8,24 +8,19 @@ fn ended_logs_are_reported_until_closed() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
     store.written(log, 3);
-    store.stage_events(vec![opened(5, log_id(1, 1)), opened(6, log_id(2, 1))]).unwrap();
-    store.stage_events(vec![OrderEvent::IncarnationsEnded { node: NodeId(2), counter: 2 }]).unwrap();
+    store.stage(vec![opened(5, log_id(1, 1)), opened(6, log_id(2, 1))]);
+    store.stage(vec![OrderEvent::IncarnationsEnded { node: NodeId(2), counter: 2 }]);
     store.publish();
     let ended = |node, progress| LogProgress { log: log_id(node, 1), durable_end: progress };
     assert_eq!(store.catalog.progress(GROUP).ended, [ended(2, Sequence(1))], "an empty log is listed too");
     let predecessor = Some(Predecessor { ordinal: 1, end: Sequence(3), overtaking: true });
-    store.stage_events(vec![OrderEvent::LogOpened { number: 7, log: log_id(1, 2), predecessor }]).unwrap();
+    store.stage(vec![OrderEvent::LogOpened { number: 7, log: log_id(1, 2), predecessor }]);
     assert_eq!(
         store.catalog.progress(GROUP).ended,
         [ended(1, Sequence(3)), ended(2, Sequence(1))],
         "its successor has begun"
     );
-    store
-        .stage_events(vec![
-            OrderEvent::LogClosed { number: 5, end: Sequence(2) },
-            OrderEvent::LogClosed { number: 6, end: Sequence(4) },
-        ])
-        .unwrap();
+    store.stage(vec![closed_at(5, 2), closed_at(6, 4)]);
     let progress = store.catalog.progress(GROUP);
     assert_eq!((progress.ended, progress.incomplete), (vec![], vec![ended(2, Sequence(1))]));
     assert_eq!(store.catalog.log(log).durable_end(), Sequence(2), "records beyond the end are dropped");
@@ -35,9 +30,7 @@ fn ended_logs_are_reported_until_closed() {
 fn closed_log_completes_when_durable() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
-    store
-        .stage_events(vec![opened(5, log_id(1, 1)), OrderEvent::LogClosed { number: 5, end: Sequence(3) }])
-        .unwrap();
+    store.stage(vec![opened(5, log_id(1, 1)), closed_at(5, 3)]);
     assert_eq!(
         (store.catalog.logs().closed_logs_to_copy().count(), store.catalog.logs().incomplete_count(|_| true)),
         (0, 1),
@@ -55,11 +48,9 @@ fn closed() -> (Store, LogNo, Reporter) {
     let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);
     assert_eq!(reports.next(&store.catalog).map(|report| report.logs.len()), Some(1));
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store
-        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] }])
-        .unwrap();
-    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
+    store.stage(vec![ordered(5, 1, vec![run(1, 1, 2)])]);
+    store.stage(vec![closed_at(5, 3)]);
     store.publish();
     (store, log, reports)
 }
@@ -85,12 +76,9 @@ fn forgotten_log_stays_closed() {
     store.publish();
     assert_eq!((store.watermark(1), store.catalog.logs().durable_end(log)), (2, Sequence::MAX));
     // Events that are received again after a broken session do not reopen the log.
-    let again = vec![
-        opened(5, log_id(1, 1)),
-        OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] },
-    ];
+    let again = vec![opened(5, log_id(1, 1)), ordered(5, 1, vec![run(1, 1, 2)])];
     store.stage_events(again).unwrap();
-    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
+    store.stage(vec![closed_at(5, 3)]);
     store.publish();
     assert!(store.catalog.logs().has_no_open_logs() && store.catalog.logs().find(&log_id(1, 1)).is_none());
     let next = store.catalog.logs_mut().open(log_id(1, 2), None, &mut Vec::new());
@@ -102,13 +90,12 @@ fn copy_closes_logs_and_tolerates_replay() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
     store.written(log, 3);
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
     let later = store.catalog.logs_mut().open(log_id(2, 1), None, &mut Vec::new());
     let copied_topic = CopiedTopic {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![9],
-        first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(4),
         trimmed: MessageId(1),
@@ -144,17 +131,14 @@ fn copy_closes_logs_and_tolerates_replay() {
     store.catalog.logs_mut().forget(log);
     // Another bucket's copy had an older event index, so events that this copy reflects arrive again.
     store.event_index = 9;
-    let ordered =
-        |number, first| OrderEvent::Ordered { number, from: Sequence(1), runs: vec![run(1, first, 1)] };
-    store
-        .stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1), opened(7, log_id(2, 1))])
-        .unwrap();
-    store.stage_events(vec![ordered(7, 3), OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
+    let ordered = |number, first| ordered(number, 1, vec![run(1, first, 1)]);
+    store.stage(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1), opened(7, log_id(2, 1))]);
+    store.stage(vec![ordered(7, 3), closed_at(5, 3)]);
     store.publish();
     store.accept(log_id(2, 1), &[topic(1)]);
     store.written(later, 2);
     assert_eq!(store.watermark(1), 3);
-    store.stage_events(vec![OrderEvent::LogClosed { number: 7, end: Sequence(2) }]).unwrap();
+    store.stage(vec![closed_at(7, 2)]);
     assert!(store.catalog.logs().has_no_open_logs());
 }
 
@@ -212,13 +196,13 @@ fn log_opened_after_successor_has_ended() {
         OrderEvent::LogOpened { number, log: log_id(1, ordinal), predecessor }
     };
     store.catalog.logs_mut().open(log_id(2, 2), predecessor(1), &mut Vec::new());
-    store.stage_events(vec![named(5, 2), opened(8, log_id(2, 1))]).unwrap();
+    store.stage(vec![named(5, 2), opened(8, log_id(2, 1))]);
     assert_eq!(
         store.catalog.progress(GROUP).ended,
         [],
         "a successor counts only once an event has opened it"
     );
-    store.stage_events(vec![named(6, 1), named(7, 3)]).unwrap();
+    store.stage(vec![named(6, 1), named(7, 3)]);
     let ended = |ordinal| LogProgress { log: log_id(1, ordinal), durable_end: Sequence(1) };
     let mut listed = store.catalog.progress(GROUP).ended;
     listed.sort_by_key(|progress| progress.log);

@@ -7,10 +7,8 @@ use super::*;
 fn readable_needs_record_and_id() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store
-        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] }])
-        .unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
+    store.stage(vec![ordered(5, 1, vec![run(1, 1, 2)])]);
     store.written(log, 2);
     assert_eq!(
         (
@@ -34,14 +32,7 @@ fn index_read_retries_after_racing_write() {
     // Creates more non-mergeable runs than stay in memory.
     let runs = (1..=count).flat_map(|id| [run(1, id, 1), run(2, id, 1)]).collect();
     let no = store.accept(log_id(1, 1), &[topic(1), topic(2)].repeat(index(count)));
-    store
-        .stage_events(vec![
-            created(1),
-            created(2),
-            opened(1, log_id(1, 1)),
-            OrderEvent::Ordered { number: 1, from: Sequence(1), runs },
-        ])
-        .unwrap();
+    store.stage(vec![created(1), created(2), opened(1, log_id(1, 1)), ordered(1, 1, runs)]);
     let (after, before): (Vec<_>, Vec<_>) =
         std::mem::take(&mut store.unpublished).into_iter().partition(StagedChange::needs_disk);
     let mut effects = Vec::new();
@@ -61,12 +52,8 @@ fn index_read_retries_after_racing_write() {
 #[test]
 fn events_may_be_early_or_repeated() {
     let mut store = Store::new();
-    let ordered = OrderEvent::Ordered {
-        number: 5,
-        from: Sequence(1),
-        runs: vec![run(1, 1, 1), run(1, 0, 1), run(1, 2, 1)],
-    };
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered.clone()]).unwrap();
+    let ordered = ordered(5, 1, vec![run(1, 1, 1), run(1, 0, 1), run(1, 2, 1)]);
+    store.stage(vec![created(1), opened(5, log_id(1, 1)), ordered.clone()]);
     store.publish();
     store.stage_events(vec![ordered]).expect("repeated events are skipped");
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1), topic(1)]);
@@ -80,8 +67,8 @@ fn events_may_be_early_or_repeated() {
 #[test]
 fn events_with_gaps_are_rejected() {
     let mut store = Store::new();
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    let ordered = |number, from, first| OrderEvent::Ordered { number, from, runs: vec![run(1, first, 1)] };
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
+    let ordered = |number, from: Sequence, first| ordered(number, from.0, vec![run(1, first, 1)]);
     let gap = InconsistentEvent::LogGap { log: log_id(1, 1), from: Sequence(2), ordered: Sequence(1) };
     for (event, expected) in [
         (ordered(6, Sequence(1), 1), InconsistentEvent::UnknownNumber(6)),
@@ -100,16 +87,11 @@ fn events_with_gaps_are_rejected() {
 #[test]
 fn deleted_topic_name_is_reusable() {
     let mut store = Store::new();
-    store.stage_events(vec![created(1)]).unwrap();
-    store.stage_events(vec![OrderEvent::TopicDeleted { topic: topic(1) }]).unwrap();
+    store.stage(vec![created(1)]);
+    store.stage(vec![OrderEvent::TopicDeleted { topic: topic(1) }]);
     assert_eq!(store.catalog.topics().find("t1"), None);
     assert!(store.catalog.topic(topic(1)).is_some_and(|topic| topic.deleted));
-    let again = OrderEvent::TopicCreated {
-        topic: topic(2),
-        first_id: MessageId::FIRST,
-        name: "t1".to_owned(),
-        options: Vec::new(),
-    };
-    store.stage_events(vec![again]).unwrap();
+    let (name, options) = ("t1".to_owned(), Vec::new());
+    store.stage(vec![OrderEvent::TopicCreated { topic: topic(2), name, options, retention: None }]);
     assert_eq!(store.catalog.topics().find("t1"), Some(topic(2)));
 }

@@ -53,9 +53,9 @@ proptest! {
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut store = Store::new();
-        store.stage_events(vec![created(1), created(2), created(3), opened(1, log_id(1, 1)), opened(2, log_id(2, 1))]).unwrap();
+        store.stage(vec![created(1), created(2), created(3), opened(1, log_id(1, 1)), opened(2, log_id(2, 1))]);
         // The records that the group has ordered, and how many of them this store has published.
-        let (mut next_id, mut ordered) = (BTreeMap::new(), BTreeMap::from([(1, 1), (2, 1)]));
+        let (mut next_id, mut ordered_ends) = (BTreeMap::new(), BTreeMap::from([(1, 1), (2, 1)]));
         let (mut sequenced, mut published): (Vec<(TopicId, u64, u64, u64)>, usize) = (Vec::new(), 0);
         let (mut reports, mut voter) = (Reporter::new(GROUP), Voter::default());
         reports.restart(&store.catalog);
@@ -72,7 +72,7 @@ proptest! {
                 Step::Order { log, count } => {
                     let no = store.catalog.logs().find(&log_id(log, 1)).unwrap();
                     // Only records that this store has accepted are ordered, but they may not be durable yet.
-                    let from = ordered[&log];
+                    let from = ordered_ends[&log];
                     let known = store.records.get(&no).cloned().unwrap_or_default();
                     let of: Vec<TopicId> = (from..from + count).map_while(|seq| known.get(index(seq - 1)).copied()).collect();
                     let mut runs: Vec<OrderedRun> = Vec::new();
@@ -82,10 +82,10 @@ proptest! {
                         runs.push(OrderedRun { topic: *id, first_id: MessageId(*next), count: 1, producer_seq: None });
                         *next += 1;
                     }
-                    ordered.insert(log, from + of.len() as u64);
+                    ordered_ends.insert(log, from + of.len() as u64);
                     if !of.is_empty() {
                         let number = u32::try_from(log).unwrap();
-                        store.stage_events(vec![OrderEvent::Ordered { number, from: Sequence(from), runs }]).unwrap();
+                        store.stage(vec![ordered(number, from, runs)]);
                     }
                 }
                 Step::Publish => {

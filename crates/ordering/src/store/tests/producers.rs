@@ -41,7 +41,7 @@ fn sequences(first: ProducerSeq, first_id: u64, count: u64) -> [RowWrite; 2] {
 fn store() -> Store {
     let mut store = Store::new();
     store.accept(log_id(1, 1), &[topic(1); 9]);
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
     store
 }
 
@@ -54,12 +54,11 @@ fn duplicates_write_no_sequence_rows() {
         run(1, 3, 1),
         producer_run(4, 1, key(2, 5)),
     ];
-    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
+    let rows = stage(&mut store, vec![ordered(5, 1, runs)]);
     assert_eq!(rows, [sequences(key(1, 4), 1, 2), sequences(key(2, 5), 4, 1)].concat());
     assert_eq!((ranges(&store, 1), ranges(&store, 2)), (vec![4..6], vec![5..6]));
     let again = producer_run(5, 1, key(1, 1));
-    let rows =
-        stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(6), runs: vec![again] }]);
+    let rows = stage(&mut store, vec![ordered(5, 6, vec![again])]);
     assert_eq!(rows, sequences(key(1, 1), 5, 1));
     assert_eq!(ranges(&store, 1), [1..2, 4..6], "a late, lower sequence number is not a duplicate");
 }
@@ -69,7 +68,7 @@ fn forget_and_delete_remove_producers() {
     let mut store = store();
     let runs =
         vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5)), producer_run(4, 1, key(3, 5))];
-    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
+    stage(&mut store, vec![ordered(5, 1, runs)]);
     let producers = vec![key(1, 1).producer, key(9, 1).producer];
     let forgotten = |producer| RowWrite::ForgetProducer { topic: topic(1), producer };
     let rows = stage(
@@ -89,12 +88,11 @@ fn forget_and_delete_remove_producers() {
 fn copy_replaces_producers() {
     let mut store = store();
     let runs = vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5))];
-    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
+    stage(&mut store, vec![ordered(5, 1, runs)]);
     let copied_topic = CopiedTopic {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![],
-        first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(9),
         trimmed: MessageId(1),

@@ -12,16 +12,14 @@ fn unknown_topic_is_reported_once() {
     let mut unknown = UnknownTopics::default();
     let at = Duration::from_secs;
     assert_eq!(unknown.check(&store.catalog, at(0)), (1, vec![]));
-    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store
-        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 1)] }])
-        .unwrap();
+    store.stage(vec![created(1), opened(5, log_id(1, 1))]);
+    store.stage(vec![ordered(5, 1, vec![run(1, 1, 1)])]);
     store.publish();
     assert_eq!(unknown.check(&store.catalog, at(10)), (2, vec![]), "topic 1 was created, topic 2 was not");
     assert_eq!(unknown.check(&store.catalog, at(39)), (2, vec![]));
     assert_eq!(unknown.check(&store.catalog, at(40)), (2, vec![(log_id(1, 1), topic(2))]));
     assert_eq!(unknown.check(&store.catalog, at(99)), (2, vec![]), "once");
-    store.stage_events(vec![created(2)]).unwrap();
+    store.stage(vec![created(2)]);
     assert_eq!(unknown.check(&store.catalog, at(100)), (0, vec![]));
 }
 
@@ -32,7 +30,7 @@ fn log_without_durable_records_is_reported_once_it_has_ended() {
     let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);
     assert_eq!(reports.next(&store.catalog).unwrap().logs, []);
-    store.stage_events(vec![OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }]).unwrap();
+    store.stage(vec![OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }]);
     reports.touch_ended(&store.catalog);
     let [report] = &reports.next(&store.catalog).unwrap().logs[..] else { panic!("expected one log") };
     assert_eq!((report.log, report.durable_end, report.runs.len()), (log_id(1, 1), Sequence(1), 0));
@@ -70,9 +68,9 @@ fn session_reports_bounded_increments() {
         REPORT_RUNS_PER_LOG_MAX - 10,
         "the rest follows once these are ordered"
     );
-    store.stage_events(vec![created(1), created(2), opened(5, log_id(1, 1))]).unwrap();
+    store.stage(vec![created(1), created(2), opened(5, log_id(1, 1))]);
     let runs = (0..50).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
-    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]).unwrap();
+    store.stage(vec![ordered(5, 1, runs)]);
     store.publish();
     assert!(!reports.has_unreported(&store.catalog, log), "new IDs make no record durable");
     reports.touch(log);

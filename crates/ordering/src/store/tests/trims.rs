@@ -5,19 +5,12 @@ use super::*;
 /// Returns a store with one log that alternates between two topics. Each has ten durable, ordered messages.
 fn two_topics() -> (Store, LogNo) {
     let mut store = Store::new();
-    let created = |counter: u64| OrderEvent::TopicCreated {
-        topic: topic(counter),
-        first_id: MessageId::FIRST,
-        name: format!("t{counter}"),
-        options: Vec::new(),
-    };
-    store.stage_events(vec![created(1), created(2)]).unwrap();
+    store.stage(vec![created(1), created(2)]);
     let topics: Vec<TopicId> = (0..20).map(|n| topic(n % 2 + 1)).collect();
     let no = store.accept(log_id(1, 1), &topics);
     store.written(no, 21);
-    let opened = OrderEvent::LogOpened { number: 1, log: log_id(1, 1), predecessor: None };
     let runs = (0..10).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
-    store.stage_events(vec![opened, OrderEvent::Ordered { number: 1, from: Sequence(1), runs }]).unwrap();
+    store.stage(vec![opened(1, log_id(1, 1)), ordered(1, 1, runs)]);
     store.publish();
     (store, no)
 }
@@ -75,23 +68,10 @@ fn trim_is_immediate_and_purge_paged() {
 #[test]
 fn partly_trimmed_index_row_stays() {
     let mut store = Store::new();
-    store
-        .stage_events(vec![OrderEvent::TopicCreated {
-            topic: topic(1),
-            first_id: MessageId::FIRST,
-            name: "t".to_owned(),
-            options: Vec::new(),
-        }])
-        .unwrap();
+    store.stage(vec![created(1)]);
     let no = store.accept(log_id(1, 1), &[topic(1); 9]);
     store.written(no, 10);
-    let opened = OrderEvent::LogOpened { number: 1, log: log_id(1, 1), predecessor: None };
-    store
-        .stage_events(vec![
-            opened,
-            OrderEvent::Ordered { number: 1, from: Sequence(1), runs: vec![run(1, 1, 9)] },
-        ])
-        .unwrap();
+    store.stage(vec![opened(1, log_id(1, 1)), ordered(1, 1, vec![run(1, 1, 9)])]);
     apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(4) }]);
     let whole = IndexRun { first: MessageId(1), log: no, seq: Sequence(1), count: 9 };
     let page = purge(&mut store, topic(1), &[whole], true).unwrap();
@@ -106,13 +86,7 @@ fn purge_waits_for_missing_records() {
     let (mut store, _) = two_topics();
     let one = topic(1);
     let later = store.catalog.logs_mut().open(log_id(1, 2), None, &mut Vec::new());
-    let opened = OrderEvent::LogOpened { number: 2, log: log_id(1, 2), predecessor: None };
-    store
-        .stage_events(vec![
-            opened,
-            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
-        ])
-        .unwrap();
+    store.stage(vec![opened(2, log_id(1, 2)), ordered(2, 1, vec![run(1, 11, 5)])]);
     apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: MessageId(14) }]);
     let index: Vec<IndexRun> = rows(1)
         .into_iter()
@@ -145,13 +119,7 @@ fn deleted_topic_is_purged_entirely() {
     assert!(page.whole_topic && page.records.len() == 10, "{page:?}");
     assert!(store.catalog.topic(topic(1)).is_none() && store.catalog.topics().is_deleted(topic(1)));
     assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders(), &BTreeMap::new()), Sequence(2));
-    let again = OrderEvent::TopicCreated {
-        topic: topic(1),
-        first_id: MessageId::FIRST,
-        name: "t1".to_owned(),
-        options: Vec::new(),
-    };
-    store.stage_events(vec![again]).unwrap();
+    store.stage(vec![created(1)]);
     assert!(store.catalog.topic(topic(1)).is_none(), "a repeated event does not recreate the topic");
     store.accept(log_id(1, 1), &[topic(1)]);
     store.written(no, 22);
@@ -261,13 +229,7 @@ fn skip_stops_at_ordered_end() {
     let (mut store, _) = two_topics();
     let later = log_id(1, 2);
     let no = store.catalog.logs_mut().open(later, None, &mut Vec::new());
-    let opened = OrderEvent::LogOpened { number: 2, log: later, predecessor: None };
-    store
-        .stage_events(vec![
-            opened,
-            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
-        ])
-        .unwrap();
+    store.stage(vec![opened(2, later), ordered(2, 1, vec![run(1, 11, 5)])]);
     store.publish();
     assert_eq!(store.catalog.logs_mut().skip(no, Sequence(4)), Some(Sequence::range(1..4)));
     assert_eq!(store.catalog.logs_mut().skip(no, Sequence(4)), None);
@@ -285,13 +247,7 @@ fn skip_stops_at_ordered_end() {
 fn watermark_skips_trimmed_messages() {
     let (mut store, _) = two_topics();
     let missing = log_id(2, 1);
-    let opened = OrderEvent::LogOpened { number: 2, log: missing, predecessor: None };
-    store
-        .stage_events(vec![
-            opened,
-            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
-        ])
-        .unwrap();
+    store.stage(vec![opened(2, missing), ordered(2, 1, vec![run(1, 11, 5)])]);
     store.publish();
     assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(MessageId(10)));
     let effects =

@@ -109,7 +109,7 @@ fn cutover_closes_only_drained_logs() {
     group.apply(&draining(1, 1, 4));
     assert_eq!(group.state.logs().open_count(), 2, "the store has left another bucket");
     group.apply(&draining(1, 0, 5));
-    let closed = OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(3) };
+    let closed = OrderEvent::LogClosed { number: 1, log: Some(log(1, 1, 1)), end: Sequence(3) };
     assert_eq!(group.last_events(), [closed, OrderEvent::Cutover { map_version: 5 }]);
 
     // The store regains the bucket, and a former leader repeats the cutover.

@@ -33,14 +33,19 @@ fn configure(topic: TopicId, config_index: u64, options: &[u8]) -> Entry {
 
 fn created(partition: u32, options: u8) -> OrderEvent {
     let (name, retention) = ("t".to_owned(), Retention::default());
-    OrderEvent::TopicCreated { topic: id(partition), name, options: vec![options], retention }
+    OrderEvent::TopicCreated {
+        topic: id(partition),
+        name,
+        options: vec![options],
+        retention: Some(retention),
+    }
 }
 
 fn configured(partition: u32, options: u8) -> OrderEvent {
     OrderEvent::TopicConfigured {
         topic: id(partition),
         options: vec![options],
-        retention: Retention::default(),
+        retention: Some(Retention::default()),
     }
 }
 
