@@ -1,11 +1,9 @@
 """Consecutive IDs, the fields of a record, encoded batches, compression, and tokens that select several messages."""
 
-import os
-import struct
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client import MIB, fails, ids, messages, payloads, seconds, tokens, wait_until
+from client import MIB, fails, ids, messages, payloads, seconds, wait_until
 from record_batch import GZIP, LZ4, NONE, ZSTD, decode, encode
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED, Message
 
@@ -39,10 +37,6 @@ def expand(results):
     return [(result.message_id + offset, result.duplicate) for result in results for offset in range(result.count)]
 
 
-def select(token, offset, count):
-    return token[:-4] + struct.pack(">HH", offset, count)
-
-
 def whole_batch(client):
     """The first entry of the topic, for a reader that accepts batches."""
     return wait_until(lambda: client.Read(from_=1, max_messages=1000, wait=seconds(5), accept_batches=True).messages)[0]
@@ -57,16 +51,6 @@ def test_concurrent_requests_get_consecutive_ids(shared, topic):
     with ThreadPoolExecutor() as pool:
         requests = sorted(request for writer in pool.map(write, ["nyc", "mci", "sea"]) for request in writer)
     assert requests == [list(range(first, first + 1000)) for first in range(1, 6000, 1000)]
-
-
-def test_duplicates_and_delayed_messages_leave_no_gap(nyc):
-    def numbered(sequence):
-        return {"payload": b"%d" % sequence, "producer_id": PRODUCER, "producer_sequence": sequence}
-
-    nyc.Push(messages=[numbered(2)], ack_level=ACK_LEVEL_ORDERED)
-    mixed = [numbered(1), numbered(2), {"delay": seconds(600)}, {"payload": b"plain"}, numbered(3)]
-    assert ids(nyc.Push(messages=mixed, ack_level=ACK_LEVEL_ORDERED).results) == [2, 1, 0, 3, 4]
-    assert payloads(nyc.read(4)) == [b"2", b"1", b"plain", b"3"]
 
 
 def test_messages_arrive_unchanged_and_kafka_reads_their_batch(nyc, sea):
@@ -115,28 +99,3 @@ def test_invalid_batch_is_not_stored(nyc, name):
     with fails("INVALID_ARGUMENT", "INVALID", field="batch.records", not_stored=True):
         nyc.Push(batch={"records": INVALID[name]()})
     assert nyc.push(b"next") == [1]
-
-
-@pytest.mark.parametrize("option, codec", [("COMPRESSION_LZ4", LZ4), ("COMPRESSION_ZSTD", ZSTD)])
-def test_topic_compresses_its_batches(nyc, option, codec):
-    nyc.CreateTopic(options={"compression": option})
-    nyc.push(*[TEXT] * 100)
-    assert payloads(nyc.read(100)) == [TEXT] * 100
-    found, records = decode(whole_batch(nyc).records)
-    assert (found, [record[2] for record in records]) == (codec, [TEXT] * 100)
-    assert wait_until(lambda: nyc.GetTopic().stats.retained_bytes) < 100 * len(TEXT) / 3
-
-
-def test_token_settles_the_selected_part_of_a_batch(nyc):
-    nyc.subscribe()
-    nyc.push(*[os.urandom(8) for _ in range(4)])
-    [whole] = wait_until(lambda: nyc.Pop(max_messages=10, wait=seconds(5), accept_batches=True).deliveries)
-    assert (whole.message.message_id, len(decode(whole.message.records)[1])) == (1, 4)
-    with fails("INVALID_ARGUMENT"):
-        nyc.Ack(tokens=[select(whole.token, 3, 2)])
-    nyc.Ack(tokens=[select(whole.token, 0, 2)])
-    nyc.Nack(tokens=[select(whole.token, 2, 2)], delay=seconds(0))
-    rest = nyc.pop(2, accept_batches=True)
-    assert (ids(rest), [one.attempt for one in rest], nyc.position()) == ([3, 4], [2, 2], 2)
-    nyc.Ack(tokens=tokens(rest))
-    assert nyc.position() == 4

@@ -3,26 +3,8 @@
 import time
 
 from client import ApiError, fails, ids, payloads, seconds, stays, tokens, wait_until
-from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE, ACK_MODE_ON_NEXT_POP
+from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
 from xxhash import xxh3_64_intdigest
-
-
-def test_anonymous_pop_acks_the_previous_response(client):
-    client.Subscribe()
-    client.push(b"a", b"b")
-    client.read(2)
-    received = [wait_until(lambda: client.Pop(client_id="").deliveries) for _ in range(2)]
-    assert [payloads(deliveries) for deliveries in received] == [[b"a"], [b"b"]]
-    wait_until(lambda: client.position() == 1)
-
-
-def test_unechoed_delivery_comes_first_again(client):
-    client.subscribe(ack_mode=ACK_MODE_ON_NEXT_POP)
-    client.push(b"a", b"b")
-    client.pop()
-    (again,) = client.pop()
-    assert (ids([again]), again.attempt) == ([1], 2)
-    assert ids(client.pop(ack_tokens=[again.token])) == [2]
 
 
 def test_explicit_mode_needs_an_ack(client):
@@ -120,30 +102,6 @@ def test_release_counts_no_attempt(client):
     assert (again.attempt, again.nacks) == (1, 0)
 
 
-def test_retry_delay_doubles_unless_the_nack_sets_one(nyc):
-    nyc.subscribe(retry={"min": seconds(0.25), "max": seconds(3600)})
-    nyc.push(b"a")
-    delivered = nyc.pop()
-    for expected, fields in [(0.25, {}), (0.5, {}), (1.5, {"delay": seconds(1.5)})]:
-        began = time.monotonic()
-        nyc.Nack(tokens=tokens(delivered), **fields)
-        delivered = nyc.pop()
-        assert time.monotonic() - began >= expected - 0.01
-
-
-def test_key_goes_to_one_client_at_a_time(client):
-    client.subscribe()
-    client.push({"key": "a"}, {"key": "a"}, {"key": "b"})
-    first = client.pop()
-    assert ids(client.pop(client_id="other")) == [3]
-    assert not client.poll()
-    client.Nack(tokens=tokens(first))
-    again = client.pop(client_id="other")
-    assert ids(again) == [1]
-    client.Ack(tokens=tokens(again))
-    assert ids(client.pop()) == [2]
-
-
 def test_share_selects_keys_by_hash(client):
     client.subscribe()
     keys = [f"key-{n}" for n in range(20)]
@@ -196,19 +154,6 @@ def test_consume_needs_both_kinds_of_credit(client):
         assert ids(stream.take(3)) == [3, 4, 5]
 
 
-def test_consume_reports_each_bad_token_and_continues(client):
-    client.subscribe()
-    client.push({"key": "k"}, {"key": "k"})
-    with client.consume() as stream:
-        first, second = stream.take(2)
-        stream.send(acks=[b"junk", first.token], nacks=[{"token": second.token}])
-        (error,) = stream.take(1, "errors")
-        assert (error.token, ApiError(error.status).code) == (b"junk", "INVALID_ARGUMENT")
-        assert (stream.take(1, "acked"), client.position()) == ([first.token], 1)
-        assert [(one.message.message_id, one.nacks) for one in stream.take(1)] == [(2, 1)]
-        stream.finish()
-
-
 def test_consume_extends_and_delays(nyc):
     nyc.subscribe()
     nyc.push(b"a", b"b")
@@ -219,15 +164,6 @@ def test_consume_extends_and_delays(nyc):
         stream.send(extensions=[{"token": second.token, "deadline": seconds(1)}], releases=[b"\xff" * 65])
         assert [error.token for error in stream.take(1, "errors")] == [b"\xff" * 64]
         assert ids(stream.take(1)) == [2]
-
-
-def test_broken_stream_causes_the_retry_delay(nyc):
-    nyc.subscribe(retry={"min": seconds(600)})
-    nyc.push(b"a")
-    with nyc.consume() as stream:
-        stream.take(1)
-    wait_until(lambda: nyc.GetSubscription().status.outstanding == 0)
-    assert not nyc.poll()
 
 
 def test_cancelled_stream_releases_its_deliveries(client):

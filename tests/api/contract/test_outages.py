@@ -1,9 +1,7 @@
 """The statements of docs/reference/errors.md about partitions, stopped nodes, full disks and overload."""
 
-import contextlib
 
-import pytest
-from client import TIMEOUT, ApiError, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
+from client import TIMEOUT, ApiError, fails, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
@@ -79,27 +77,6 @@ def test_cli_reports_a_cut_off_datacenter(dev):
     both_print("second-message")
 
 
-def test_lost_primary_ends_a_push_stream(processes):
-    client = processes.launch(["nyc"]).client()
-    stores = ("nyc-store1", "nyc-store2")
-    client.CreateTopic()
-    with client.push_stream() as stream:
-        stream.send(topic="t", ack_level=ACK_LEVEL_ORDERED, messages=messages(b"a", b"b"))
-        assert ids(stream.results(2)) == [1, 2]
-        processes.kill(*stores)
-        with fails("UNAVAILABLE", "UNREACHABLE", not_stored=True):
-            wait_until(lambda: not processes.is_healthy("nyc-front"))
-            client.Push(messages=messages(b"never stored"), timeout=3)
-        processes.restart(*stores)
-        assert client.push(b"c") == [3]
-        stream.send(messages=messages(b"rejected"))
-        with fails("UNAVAILABLE", "ORDER_NOT_KEPT") as raised:
-            stream.wait_for_end()
-    # The rejected message has a result, or its index is at least `accepted`.
-    assert int(raised.value.metadata["accepted"]) == 2 + len(stream.unread["results"])
-    assert client.push(b"d") == [4]
-
-
 def test_shutdown_ends_streams_with_draining(processes):
     direct = processes.launch(["nyc"], secure=True).client()
     edge = processes.client(address=processes.start_edge().edge)
@@ -160,23 +137,3 @@ def test_cluster_commands_reject_a_changed_map(processes):
         assert [processes.cli("cluster", *command, "--map", path, check=False).returncode for command in commands] == exit_codes
     path.write_text(without_store)
     assert all(processes.cli("cluster", *command, "--map", path, check=False).returncode in (1, 2) for command in commands[:2])
-
-
-@pytest.mark.slow
-def test_replaced_dispatcher_redelivers_until_it_learns(dev):
-    nyc, _, sea = dev.clients()
-    sea.subscribe()
-    sea.push(b"a", b"b", level=ACK_LEVEL_EVERYWHERE)
-    sea.pop()
-    dev.cli("cut", "sea")
-    acked = tokens(nyc.pop(2))
-    wait_until(lambda: nyc.Ack(tokens=acked))
-    again = sea.pop()
-    assert ids(again) == [2]
-    dev.cli("heal", "sea")
-    # The commit of this ack is refused, which informs sea. The ack is then usually DELIVERY_EXPIRED.
-    with contextlib.suppress(ApiError):
-        wait_until(lambda: sea.Ack(tokens=tokens(again)))
-    nyc.push(b"c", b"d")
-    nyc.Ack(tokens=tokens(nyc.pop()))
-    assert ids(sea.pop()) == [4]

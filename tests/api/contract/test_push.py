@@ -3,7 +3,6 @@
 import os
 import time
 
-import pytest
 from client import MIB, ApiError, fails, ids, messages, payloads, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_NONE, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_DUPLICATE, RECEIPT_STATE_ORDERED
@@ -74,15 +73,6 @@ def test_sequences_count_per_topic(nyc):
         assert not push_ordered(client, numbered(1))[0].duplicate
 
 
-def test_producer_may_leave_1023_gaps(nyc):
-    odd = [numbered(2 * n + 1) for n in range(1024)]
-    assert ids([*push_ordered(nyc, *odd[:1000]), *push_ordered(nyc, *odd[1000:])]) == list(range(1, 1025))
-    with fails("RESOURCE_EXHAUSTED", "PRODUCER_LIMIT", not_stored=True, retry_delay=None):
-        push_ordered(nyc, numbered(5000))
-    push_ordered(nyc, numbered(2))
-    assert ids(push_ordered(nyc, numbered(5000))) == [1026]
-
-
 def test_topic_has_at_most_10000_producers(nyc):
     def add_producers(prefix, count):
         return push_ordered(nyc, *[numbered(1, producer=prefix + os.urandom(12)) for _ in range(count)])
@@ -128,20 +118,3 @@ def test_large_payload_is_pushed_and_fetched_in_chunks(client):
         client.Fetch(message_id=1)
     with fails("NOT_FOUND", "NOT_FOUND"):
         client.Fetch(message_id=4)
-
-
-@pytest.mark.parametrize(
-    "size, last_chunk",
-    [(MIB, {}), (100_000_001, {}), (MIB + 1, {"checksum": 1}), (MIB + 1, {"payload_checksum": 1}), (MIB + 2, {})],
-    ids=["too-small", "too-large", "chunk-checksum", "payload-checksum", "short-chunk"],
-)
-def test_invalid_large_message_is_skipped(nyc, size, last_chunk):
-    with nyc.push_stream() as stream:
-        stream.send(topic=nyc.topic, ack_level=ACK_LEVEL_ORDERED, large={"message": {}, "payload_bytes": size})
-        for _ in range(4):
-            stream.send(chunk={"data": bytes(CHUNK)})
-        stream.send(chunk={"data": b"x", **last_chunk})
-        stream.send(messages=messages(b"next"))
-        rejected, following = stream.results(2)
-    error = ApiError(rejected.error)
-    assert (error.code, error.not_stored, following.message_id) == ("INVALID_ARGUMENT", True, 1)

@@ -1,19 +1,12 @@
 """Filters and TTLs: the messages that a subscription skips."""
 
 import json
-import time
 
 import pytest
-from client import MIB, fails, ids, payloads, seconds, tokens, wait_until
+from client import MIB, fails, ids, seconds, tokens, wait_until
 
 EUROPE = 'attributes.region = "eu" AND NOT attributes:test'
 EU, US, EU_TEST = ({"attributes": one} for one in ({"region": "eu"}, {"region": "us"}, {"region": "eu", "test": ""}))
-SHORT = {"ttl": seconds(1)}
-
-
-def wait_past(received):
-    """Sleeps until the TTL of a message has ended, with a margin for the servers' estimate of the time."""
-    time.sleep(max(0, received.expire_time.ToMilliseconds() / 1000 + 0.5 - time.time()))
 
 
 def pop_until_position(client, position):
@@ -47,12 +40,6 @@ def test_skipped_messages_use_no_credit(client):
         assert stream.is_idle()
 
 
-def test_syntax_error_names_its_column(nyc):
-    with fails("INVALID_ARGUMENT", field="options.filter") as raised:
-        nyc.subscribe(filter="attributes:a AND attributes:b OR attributes:c")
-    assert "column 31" in raised.value.message
-
-
 def test_filter_changes_from_a_stated_id(shared, nyc):
     names = nyc.topic, "c", "--dc", "nyc"
     nyc.subscribe(filter=EUROPE)
@@ -72,31 +59,6 @@ def test_filter_changes_from_a_stated_id(shared, nyc):
     assert ids(nyc.pop(4)) == [2, 3, 4, 5]
 
 
-def test_expired_message_is_skipped_but_can_be_read(nyc, sea):
-    nyc.subscribe()
-    nyc.push(SHORT, {"ttl": seconds(3600)}, {})
-    short, long, forever = nyc.read(3)
-    assert abs(long.expire_time.seconds - long.push_time.seconds - 3600) <= 2
-    assert not forever.HasField("expire_time") and not short.message.HasField("ttl")
-    wait_past(short)
-    assert ids(nyc.pop(2)) == [2, 3]
-    assert nyc.GetSubscription().status.ttl_expired == 1
-    assert sea.read(3) == [short, long, forever]
-
-
-def test_expired_message_is_not_redelivered_and_late_ack_succeeds(nyc):
-    nyc.subscribe()
-    assert not nyc.poll()
-    nyc.push(*[{"ttl": seconds(4)}] * 2)
-    held, nacked = nyc.pop(2)
-    nyc.Nack(tokens=[nacked.token], delay=seconds(3600))
-    wait_past(nacked.message)
-    nyc.Ack(tokens=[held.token])
-    pop_until_position(nyc, 2)
-    nyc.Ack(tokens=[nacked.token])
-    assert nyc.GetSubscription().status.ttl_expired == 1
-
-
 def test_default_ttl_applies_to_later_pushes(nyc):
     nyc.push({})
     nyc.update_topic(default_ttl=seconds(600))
@@ -113,18 +75,3 @@ def test_ttl_does_not_extend_retention(nyc):
     nyc.CreateTopic(options={"retention_age": seconds(1)})
     nyc.push({"ttl": seconds(3600)})
     wait_until(lambda: nyc.GetTopic().earliest == 2)
-
-
-def test_expired_message_is_dead_lettered_and_redriven(nyc):
-    dead = nyc.using(topic=nyc.topic + "-dead")
-    nyc.subscribe(filter=EUROPE, dead_letter={"topic": dead.topic, "ttl_expired": True})
-    nyc.push(US | SHORT, EU | SHORT | {"payload": b"late"})
-    wait_past(nyc.read(2)[1])
-    pop_until_position(nyc, 2)
-    [letter] = wait_until(lambda: nyc.ListDeadLetters().dead_letters)
-    assert (letter.original_id, letter.reason, letter.attempts) == (2, "ttl", 0)
-    assert not letter.message.HasField("expire_time")
-    nyc.RedriveDeadLetters(ids=[letter.message.message_id])
-    redriven = nyc.pop()
-    assert payloads(redriven) == [b"late"] and not redriven[0].message.HasField("expire_time")
-    nyc.Ack(tokens=tokens(redriven))

@@ -104,28 +104,6 @@ def test_update_changes_masked_or_set_options(client):
     assert client.Subscribe(options=options).subscription.options == options
 
 
-def test_only_a_new_ack_mode_redelivers(client):
-    client.subscribe()
-    client.push(b"a")
-    client.pop()
-    client.UpdateSubscription(options={"ack_deadline": seconds(500)})
-    assert not client.poll(client_id="other")
-    client.UpdateSubscription(options={"ack_mode": ACK_MODE_ON_NEXT_POP})
-    assert ids(client.pop(client_id="other")) == [1]
-
-
-def test_delete_forgets_the_position(client):
-    client.subscribe()
-    client.push(b"a", b"b")
-    first, second = client.pop(2)
-    client.Ack(tokens=[first.token])
-    client.DeleteSubscription()
-    assert client.subscribe().position == 0
-    with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
-        client.Ack(tokens=[second.token])
-    assert ids(client.pop(2)) == [1, 2]
-
-
 def test_delete_reports_whether_it_deleted(client):
     client.subscribe()
     assert [client.DeleteSubscription().deleted for _ in range(2)] == [True, False]

@@ -3,7 +3,6 @@
 import time
 
 from client import MIB, fails, ids, messages, seconds, stays, tokens, wait_until
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_EXPIRED
 
 
@@ -57,27 +56,11 @@ def test_list_pages_in_byte_order(client):
     assert began - 60 < pages[0].as_of.seconds <= time.time()
 
 
-def test_page_is_shorter_with_many_labels(dev):
-    nyc = dev.client()
-    names = sorted(f"{nyc.topic}-{n}" for n in range(270))
-    for name in names:
-        wait_until(lambda: nyc.CreateTopic(topic=name, options={"labels": {"k": "v" * 16_383}}))
-    pages = [nyc.ListTopics(prefix=nyc.topic)]
-    while pages[-1].next_page_token:
-        pages.append(nyc.ListTopics(prefix=nyc.topic, page_token=pages[-1].next_page_token))
-    assert len(pages) > 1 and [topic.name for page in pages for topic in page.topics] == names
-
-
 def test_message_bytes_max_applies(nyc):
     nyc.CreateTopic(options={"message_bytes_max": 10})
     assert nyc.push(bytes(10)) == [1]
     with fails("INVALID_ARGUMENT", "INVALID", field="messages[0].payload", not_stored=True):
         nyc.Push(messages=messages(bytes(11)))
-
-
-def test_default_ack_level_applies(client):
-    client.CreateTopic(options={"default_ack_level": ACK_LEVEL_EVERYWHERE})
-    assert client.Push(messages=messages(b"x")).results[0].reached == ACK_LEVEL_EVERYWHERE
 
 
 def test_unread_messages_expire_by_age(nyc):

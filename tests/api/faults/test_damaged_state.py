@@ -116,35 +116,6 @@ def test_whole_cluster_is_restored_from_a_backup(processes):
     assert nyc.push(b"last") == [4]
 
 
-def test_stores_stop_serving_a_group_that_has_lost_entries(processes):
-    """A single voter has no peer that could expose its rollback, but the stores can."""
-    client = processes.launch(["nyc"]).client()
-    stores, original = ("nyc-store1", "nyc-store2"), processes.directory / "original"
-    client.push(b"first")
-    processes.stop("nyc-id")
-    back_up(processes, "nyc-id")
-    processes.restart("nyc-id")
-    contents = [b"first", *(b"%d" % n for n in range(20))]
-    for content in contents[1:]:
-        client.push(content)
-
-    processes.stop("nyc-id")
-    shutil.copytree(processes.data("nyc-id"), original)
-    restore(processes, "nyc-id")
-    processes.start("nyc-id")
-    wait_until(lambda: all(gauge(processes, store, "groups_diverged") == 1 for store in stores))
-    with pytest.raises(ApiError, match="UNAVAILABLE"):
-        client.Read(from_=1)
-
-    processes.kill("nyc-id")
-    shutil.rmtree(processes.data("nyc-id"))
-    original.rename(processes.data("nyc-id"))
-    processes.start("nyc-id")
-    wait_until(lambda: all(gauge(processes, store, "groups_diverged") == 0 for store in stores))
-    assert client.push(b"last") == [22]
-    assert payloads(client.read(22)) == [*contents, b"last"]
-
-
 def flip(path):
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 4

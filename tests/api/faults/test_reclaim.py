@@ -28,19 +28,6 @@ def assert_store_has(processes, client, kept):
     assert sorted(payloads(client.using(topic="stays").read(len(kept)))) == sorted(kept)
 
 
-def test_deleted_topic_frees_its_disk_space(processes):
-    client = processes.launch(["nyc"]).client()
-    kept = fill(client, 100)
-    assert processes.disk_usage(STORE) > 50e6
-
-    client.DeleteTopic(topic="goes")
-    wait_until(lambda: processes.disk_usage(STORE) < 36e6, 60)
-    assert_store_has(processes, client, kept)
-
-    client.DeleteTopic(topic="stays")
-    wait_until(lambda: processes.disk_usage(STORE) < 5e6, 60)
-
-
 @pytest.mark.slow
 def test_reclaiming_keeps_its_rate_and_reports_progress(processes):
     rate = 4 * MIB

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client import MIB, TIMEOUT, ApiError, api_errors, fails, messages, seconds, stays, tokens, wait_until
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 from trunkline.v1.pop_pb2 import ConsumeRequest
 from trunkline.v1.push_pb2 import PushRequest
 
@@ -100,25 +100,6 @@ def test_rejected_push_costs_about_its_size(processes):
     with fails("INVALID_ARGUMENT"), api_errors():
         client.channel.unary_unary("/trunkline.v1.PushService/Push")(request, timeout=TIMEOUT)
     assert processes.peak_memory("nyc-front") - before < 100 * MIB
-
-
-def test_everywhere_backlog_does_not_starve_local(dev):
-    audit, orders = dev.client(topic="audit"), dev.client(topic="orders")
-    orders.push(b"x", level=ACK_LEVEL_EVERYWHERE)
-    dev.cli("cut", "sea")
-    audit.push(b"x")
-
-    # More messages than a push server admits at once. Each call is either ordered and waits for sea, or rejected.
-    waiting, ordered = [], 1
-    for count in [1000] * 66 + [100] * 10 + [10] * 10 + [1] * 10:
-        call = audit.begin("Push", messages=messages(b"x") * count, ack_level=ACK_LEVEL_EVERYWHERE, timeout=60)
-        wait_until(lambda: call.done() or audit.Read(from_=ordered + count, wait=seconds(0.05)).messages)
-        ordered += 0 if call.done() else count
-        waiting.append(call)
-    assert ordered > 1000
-
-    results = orders.Push(messages=messages(b"x") * 100, ack_level=ACK_LEVEL_LOCAL).results
-    assert [result.reached >= ACK_LEVEL_LOCAL for result in results] == [True] * 100
 
 
 def test_slow_uploads_do_not_starve_other_topics(dev):

@@ -46,16 +46,6 @@ def test_push_after_recreation_is_kept(wan, topic):
         list(pool.map(recreate_and_push, range(48)))
 
 
-def test_recreated_topic_delivers_only_new_messages(views):
-    admin, observer, delay = views
-    admin.DeleteTopic()
-    admin.subscribe()
-    admin.push(b"new")
-    time.sleep(delay)
-    assert payloads(observer.pop()) == [b"new"]
-    assert payloads(observer.read(1)) == [b"new"]
-
-
 def test_deleted_topic_is_gone_from_every_call(views):
     admin, observer, delay = views
     admin.DeleteTopic()

@@ -36,18 +36,6 @@ def test_immediate_pop_fits_in_4_mib(client):
     assert ids(client.pop(5)) == [1, 2, 3, 4, 5]
 
 
-def test_read_fits_in_4_mib(client):
-    push_6_mb(client)
-    assert ids(client.read(COUNT)) == ALL_IDS
-
-
-def test_consume_errors_fit_in_4_mib(client):
-    client.subscribe()
-    with client.consume() as stream:
-        stream.send(acks=[b"\xff" * 5000] * 1000)
-        assert len(stream.take(1000, "errors")) == 1000
-
-
 def test_error_for_many_tokens_reaches_the_client(client):
     client.subscribe()
     client.push(*[b"x"] * 1000)

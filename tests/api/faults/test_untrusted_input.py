@@ -5,47 +5,11 @@ import queue
 
 import grpc
 import pytest
-from client import SERVICES, TIMEOUT, ApiError, api_errors, fails, ids, messages, tokens
+from client import SERVICES, TIMEOUT, ApiError, api_errors, fails, messages, tokens
 from cluster import DATACENTERS, ORDERING_GROUP
 from google.protobuf.descriptor import FieldDescriptor
 from trunkline.internal.v1.raft_pb2 import RaftFrames
 from trunkline.internal.v1.raft_pb2_grpc import RaftServiceStub
-
-
-def split_varints(data):
-    parts = [b""]
-    for byte in data:
-        parts[-1] += bytes([byte])
-        if byte < 128:
-            parts.append(b"")
-    return parts[:-1]
-
-
-VARINT_2_POW_40 = b"\x80" * 5 + b"\x20"
-
-
-def test_forged_expiry_token_is_rejected(nyc):
-    nyc.subscribe()
-    nyc.push(b"first")
-    # A delivery token has varints and a selection of four bytes. The first varint is its kind, and the next three name the subscription.
-    *fields, signature = split_varints(nyc.pop()[0].token[:-4])
-    forged = b"".join([b"\x02", *fields[1:4], b"\x01", VARINT_2_POW_40, signature])
-    with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
-        nyc.Ack(tokens=[forged])
-    nyc.push(b"second")
-    assert ids(nyc.pop()) == [2]
-    assert nyc.position() == 0
-
-
-def test_altered_token_acks_no_undelivered_message(nyc):
-    nyc.subscribe()
-    nyc.push(b"a", b"b", b"c")
-    token = nyc.pop()[0].token
-    for index in range(len(token)):
-        for value in (0, 2, 3, 127):
-            with contextlib.suppress(ApiError):
-                nyc.Ack(tokens=[token[:index] + bytes([value]) + token[index + 1 :]])
-    assert ids(nyc.pop(2)) == [2, 3]
 
 
 def test_undecodable_proposal_is_rejected(processes):

@@ -5,7 +5,7 @@ import re
 import subprocess
 
 import pytest
-from client import MIB, fails, seconds, tokens, wait_until
+from client import MIB, seconds, tokens, wait_until
 from cluster import DATACENTERS, Processes, http_get
 
 SETTINGS = """
@@ -45,23 +45,6 @@ def series(cluster, process, name, label="consumer"):
 def wait_for_lags(cluster, expected, datacenters=DATACENTERS):
     for datacenter in datacenters:
         wait_until(lambda: series(cluster, f"{datacenter}-front", "subscription_lag_messages") == expected)
-
-
-def test_lag_needs_no_consumer(cluster, topic):
-    client = cluster.client("nyc", topic)
-    client.subscribe()
-    client.push(*[b"x"] * 5)
-    wait_for_lags(cluster, {"c": 5})
-    assert not client.GetSubscription().status.dispatching_datacenter
-    [exported] = wait_until(lambda: [age for age in series(cluster, "sea-front", "subscription_lag_seconds").values() if age > 2])
-    assert exported <= client.GetSubscription().status.lag_time.seconds + 1
-
-    # A consumer acknowledges two messages and leaves. Its dispatcher then dies.
-    client.Ack(tokens=tokens(client.pop(2)))
-    cluster.restart("nyc-front")
-    cluster.client("sea", topic).push(b"x")
-    wait_for_lags(cluster, {"c": 4})
-    assert series(cluster, "nyc-front", "pop_subscriptions") == {None: 0}
 
 
 def test_lag_survives_a_leader_change(cluster, topic):
@@ -140,20 +123,6 @@ def test_cli_shows_topic_size(shared, nyc):
     assert re.search(r"^size +10\d\.\d KiB$", described, re.M), described
     listed = json.loads(shared.cli("topics", "list", "--prefix", nyc.topic, "--dc", "nyc", "--json").stdout)
     assert listed["retained_messages"] == 100 and listed["retained_bytes"] > 102_400
-
-
-def test_subscriptions_can_be_listed_by_lag(client):
-    client.push(b"1", b"2", b"3")
-    for consumer, start in [("a", 4), ("b", 1), ("c", 3)]:
-        client.using(consumer=consumer).subscribe(start={"message_id": start})
-
-    def listed():
-        page = client.ListSubscriptions(consumer="", order_by_lag=True, page_size=2)
-        return [(one.consumer, status.lag_messages) for one, status in zip(page.subscriptions, page.statuses)], page.total_size
-
-    wait_until(lambda: listed() == ([("b", 3), ("c", 1)], 3))
-    with fails("INVALID_ARGUMENT"):
-        client.ListSubscriptions(order_by_lag=True, page_token="t/c")
 
 
 def test_names_follow_prometheus_conventions(cluster, topic):

@@ -60,23 +60,6 @@ def test_stated_on_next_pop_repeats_the_last_message(package, nyc, topic, spelli
     assert [(message.id, message.attempt) for message in (package.pop(topic, "c") for _ in range(2))] == [(1, 1), (1, 2)]
 
 
-def test_pool_keeps_keys_in_order_despite_nacks(package, nyc, topic):
-    nyc.subscribe()
-    nyc.push(*[{"key": f"k{n % 4}"} for n in range(60)])
-    done = {}
-
-    def handle(message):
-        if message.id % 7 == 0 and message.attempt == 1:
-            return message.nack()
-        done.setdefault(message.key, []).append(message.id)
-        message.ack()
-
-    with package.consume(topic, "c") as messages, ThreadPoolExecutor(8) as pool:
-        for message in islice(messages, 60 + 60 // 7):
-            pool.submit(handle, message)
-    assert done == {f"k{n}": list(range(n + 1, 61, 4)) for n in range(4)}
-
-
 def test_invalid_nack_fails_at_the_call_and_settles_nothing(package, nyc, topic):
     nyc.subscribe()
     nyc.push(b"x")

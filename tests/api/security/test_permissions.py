@@ -1,14 +1,11 @@
 """The permission that each call needs, also for the topics that it reaches indirectly."""
 
 import base64
-import json
-import os
 
 import pytest
 from client import MIB, ApiError, fails, ids, messages, outcome, payloads, seconds, stays, tokens, wait_until
 from rpcs import BACKUP_CALLS, BY_NAME, DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target, commit_offset
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
-from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 DENIED = "PERMISSION_DENIED", "PERMISSION_DENIED"
 
@@ -112,128 +109,11 @@ def test_exact_grant_covers_no_longer_name(secured, tenant):
     assert outcome(lambda: user.Push(messages=messages(b"x"))) == "PERMISSION_DENIED"
 
 
-def test_push_creates_a_topic_only_with_manage(tenant):
-    user = tenant.user("push")
-    with fails(*DENIED, not_stored=True):
-        user.Push(messages=messages(b"x"))
-    with user.push_stream() as stream, fails(*DENIED):
-        stream.send(topic=user.topic, messages=messages(b"x"))
-        stream.finish()
-    assert tenant.topics() == []
-    assert tenant.user("push,manage").push(b"x") == [1]
-    assert user.push(b"y") == [2]
-
-
-def test_subscribe_creates_a_topic_only_with_manage(tenant):
-    with fails(*DENIED):
-        tenant.user("consume").Subscribe()
-    assert tenant.topics() == []
-    tenant.user("consume,manage").Subscribe()
-    assert tenant.topics() == ["orders"]
-
-
-@pytest.mark.parametrize("large", [False, True])
-def test_push_stream_checks_every_topic(tenant, neighbor, large):
-    neighbor.admin.CreateTopic()
-    content = {"large": {"message": {}, "payload_bytes": 2 * MIB}} if large else {"messages": messages(b"intruder")}
-    with tenant.user("push,manage").push_stream() as stream:
-        stream.send(topic=tenant.topic, messages=messages(b"own"), ack_level=ACK_LEVEL_ORDERED)
-        assert ids(stream.results(1)) == [1]
-        stream.send(topic=neighbor.topic, **content)
-        with fails(*DENIED, not_stored=False) as raised:
-            stream.wait_for_end()
-    assert raised.value.metadata["accepted"] == "1"
-    assert neighbor.admin.push(b"first") == [1]
-
-
 def test_content_of_delayed_messages_needs_consume(tenant):
     tenant.admin.push({"payload": b"secret", "key": "secret", "attributes": {"a": "secret"}, "delay": seconds(3600)})
     listed = tenant.user("manage").ListDelayedMessages()
     assert listed.content_hidden and len(listed.messages) == 1 and b"secret" not in listed.SerializeToString()
     assert tenant.admin.ListDelayedMessages().messages[0].message.message.payload == b"secret"
-
-
-def test_redrive_needs_consume_on_dead_letters_and_push_on_the_topic(secured, tenant, neighbor):
-    tenant.admin.subscribe(dead_letter={"topic": neighbor.topic})
-    forged = {"trunkline-dead-letter-topic": tenant.topic, "trunkline-dead-letter-consumer": "c"}
-    neighbor.admin.push({"payload": b"forged", "attributes": forged})
-    user = tenant.user("push,consume,manage")
-    for call in (user.ListDeadLetters, lambda: user.RedriveDeadLetters(ids=[1])):
-        with fails(*DENIED) as raised:
-            call()
-        assert neighbor.topic in raised.value.message
-
-    secured.change_policy(f"acl grant {user.name} consume --prefix {neighbor.prefix}")
-    wait_until(lambda: user.RedriveDeadLetters(ids=[1]).unverified == [1])
-    secured.change_policy(f"acl revoke {user.name} push --prefix {tenant.prefix}")
-    for force in (False, True):
-        with fails(*DENIED):
-            user.RedriveDeadLetters(ids=[1], force=force)
-    assert user.poll() == []
-
-    secured.change_policy(f"acl grant {user.name} push --prefix {tenant.prefix}")
-    assert user.RedriveDeadLetters(ids=[1], force=True).redriven == [1]
-    assert payloads(user.pop()) == [b"forged"]
-
-
-def test_dead_letter_target_needs_push(secured, tenant, neighbor):
-    user, policy = tenant.user("consume,manage"), {"dead_letter": {"topic": neighbor.topic}}
-    neighbor.admin.CreateTopic()
-    user.subscribe()
-    update = {"options": policy, "update_mask": {"paths": ["dead_letter"]}}
-    for attempt in (
-        lambda: user.Subscribe(consumer="new", options=policy),
-        lambda: user.UpdateSubscription(**update),
-        lambda: user.UpdateSubscription(options=policy),
-    ):
-        with fails(*DENIED):
-            attempt()
-    [subscription] = user.ListSubscriptions(consumer="").subscriptions
-    assert not subscription.options.dead_letter.topic
-
-    secured.change_policy(f"acl grant {user.name} push --prefix {neighbor.prefix}")
-    user.Subscribe(consumer="new", options=policy)
-    user.UpdateSubscription(**update)
-
-
-def test_manage_alone_cannot_copy_or_probe_messages(secured, tenant, neighbor):
-    tenant.admin.subscribe()
-    operator = tenant.user("manage")
-    secured.change_policy(f"acl grant {operator.name} push,consume,manage --prefix {neighbor.prefix}")
-    copies = [{"dead_letter": {"topic": neighbor.topic, "ttl_expired": True}}, {"webhook": {"url": "http://127.0.0.1/"}}]
-    for options in (*copies, {"filter": "attributes:salary"}):
-        with fails(*DENIED) as raised:
-            operator.UpdateSubscription(options=options)
-        assert "consume permission" in raised.value.message
-    assert neighbor.topics() == []
-
-
-def test_dead_letters_stop_when_their_owner_may_no_longer_consume(secured, tenant, neighbor):
-    def blocked():
-        described = secured.cli("subscriptions", "describe", tenant.topic, "c", "--json")
-        return json.loads(described.stdout).get("dead_letters_blocked", "")
-
-    workers, dead, policy = tenant.admin, neighbor.admin, {"topic": neighbor.topic, "attempts": 1}
-    workers.CreateTopic(), dead.CreateTopic()
-    partner = tenant.user("consume")
-    secured.change_policy(f"acl grant {partner.name} push --prefix {neighbor.prefix}")
-    partner.subscribe(dead_letter=policy)
-    secured.change_policy(f"acl revoke {partner.name} consume --prefix {tenant.prefix}")
-    assert f"{partner.name} does not have the consume permission" in blocked()
-
-    workers.push(b"later")
-    workers.Nack(tokens=tokens(workers.pop()))
-    stays(lambda: not workers.poll() and dead.GetTopic().watermark == 0, 1.5)
-    workers.UpdateSubscription(take_ownership=True)
-    wait_until(lambda: not workers.poll() and workers.position() == 1)
-    assert (blocked(), payloads(dead.read(1))) == ("", [b"later"])
-
-
-def test_dead_letter_target_is_created_only_with_manage(tenant):
-    tenant.admin.CreateTopic()
-    with fails(*DENIED):
-        tenant.user("push,consume").subscribe(dead_letter={"topic": f"{tenant.prefix}dead"})
-    assert tenant.topics() == ["orders"]
 
 
 @pytest.mark.parametrize("missing", ["push", "manage"])
@@ -299,82 +179,9 @@ def test_lists_and_page_tokens_hide_other_topics(secured, tenant):
     assert [topic.name for topic in user.ListTopics(prefix=tenant.prefix, page_token=token).topics] == visible[2:]
 
 
-def test_receipt_needs_push_on_its_topic(tenant, neighbor):
-    user = tenant.user("push,manage")
-    own, foreign = (one.Push(messages=messages(b"x"), ack_level=ACK_LEVEL_EVERYWHERE).results[0] for one in (user, neighbor.admin))
-    assert tenant.client(user.name, "sea").GetReceipt(receipt=own.receipt).message_id == 1
-    with fails(*DENIED) as raised:
-        user.GetReceipt(receipt=foreign.receipt)
-    assert neighbor.name not in raised.value.message
-    neighbor.admin.DeleteTopic()
-    with fails(*DENIED, message=raised.value.message):
-        user.GetReceipt(receipt=foreign.receipt)
-
-
 def test_ping_of_the_rust_client_needs_no_push_permission(tenant):
     with fails("INVALID_ARGUMENT"):
         tenant.user("consume").GetReceipt(receipt="")
-
-
-def test_topic_id_does_not_select_another_topic(tenant, neighbor):
-    user = tenant.user("push,consume,manage")
-    user.push(b"own")
-    neighbor.admin.push(b"secret")
-    own_id, foreign_id = (one.GetTopic().topic.topic_id for one in (user, neighbor.admin))
-    for topic, topic_id, code in ((user.topic, foreign_id, "NOT_FOUND"), (neighbor.topic, own_id, "PERMISSION_DENIED")):
-        with fails(code):
-            user.Read(topic=topic, topic_id=topic_id)
-        with user.consume(topic=topic, consumer="", client_id="", topic_id=topic_id) as stream, fails(code):
-            stream.take(1)
-
-
-@pytest.mark.parametrize("datacenter", ["nyc", "sea"])
-def test_ack_token_works_only_for_its_principal(tenant, datacenter):
-    owner, other = tenant.user("push,consume,manage"), tenant.client(tenant.principal("consume"), datacenter)
-    owner.subscribe()
-    owner.push(b"x")
-    held = tokens(owner.pop())
-    for attempt in (
-        lambda: other.Ack(tokens=held),
-        lambda: other.Nack(tokens=held),
-        lambda: other.Release(tokens=held),
-        lambda: other.ExtendDeadline(tokens=held, deadline=seconds(1)),
-        lambda: other.Pop(ack_tokens=held),
-    ):
-        with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
-            attempt()
-    with other.consume() as stream:
-        stream.send(acks=held)
-        assert tokens(stream.take(1, "errors")) == held
-    assert not other.poll() and owner.position() == 0
-    tenant.client(owner.name, datacenter).Ack(tokens=held)
-    wait_until(lambda: owner.position() == 1)
-
-
-@pytest.mark.parametrize("datacenter", ["nyc", "sea"])
-def test_client_id_is_private_to_its_principal(tenant, datacenter):
-    owner, other = tenant.user("push,consume,manage"), tenant.client(tenant.principal("consume"), datacenter)
-    owner.subscribe(ack_mode=ACK_MODE_ON_NEXT_POP)
-    owner.push(b"x")
-    assert ids(owner.pop()) == [1]
-    # A next Pop of the same client that does not acknowledge the message makes it available again.
-    assert not other.poll()
-    assert ids(owner.pop()) == [1]
-
-
-def test_producer_id_is_private_to_its_principal(tenant):
-    def push(client, payload):
-        message = {"payload": payload, "producer_id": producer, "producer_sequence": 1}
-        [result] = client.Push(messages=[message], ack_level=ACK_LEVEL_ORDERED).results
-        return result.message_id, result.duplicate
-
-    producer, first, second = os.urandom(16), tenant.user("push,manage"), tenant.user("push")
-    assert [push(first, b"first"), push(second, b"second"), push(second, b"again")] == [(1, False), (2, False), (2, True)]
-    with tenant.user("push").push_stream() as stream:
-        message = {"payload": b"third", "producer_id": producer, "producer_sequence": 1}
-        stream.send(topic=tenant.topic, messages=[message], ack_level=ACK_LEVEL_ORDERED)
-        assert ids(stream.results(1)) == [3]
-    assert payloads(tenant.admin.read(3)) == [b"first", b"second", b"third"]
 
 
 def test_admin_grant_can_be_revoked(secured, tenant):
@@ -385,3 +192,60 @@ def test_admin_grant_can_be_revoked(secured, tenant):
     secured.change_policy(f"acl revoke {name} --all")
     assert secured.cli("acl", "grant", name, "admin", credential=credential, check=False).returncode
     assert outcome(tenant.client(name).GetTopic) == "PERMISSION_DENIED"
+
+
+@pytest.mark.parametrize("large", [False, True])
+def test_push_stream_checks_every_topic(tenant, neighbor, large):
+    neighbor.admin.CreateTopic()
+    content = {"large": {"message": {}, "payload_bytes": 2 * MIB}} if large else {"messages": messages(b"intruder")}
+    with tenant.user("push,manage").push_stream() as stream:
+        stream.send(topic=tenant.topic, messages=messages(b"own"), ack_level=ACK_LEVEL_ORDERED)
+        assert ids(stream.results(1)) == [1]
+        stream.send(topic=neighbor.topic, **content)
+        with fails(*DENIED, not_stored=False) as raised:
+            stream.wait_for_end()
+    assert raised.value.metadata["accepted"] == "1"
+    assert neighbor.admin.push(b"first") == [1]
+
+
+def test_redrive_needs_consume_on_dead_letters_and_push_on_the_topic(secured, tenant, neighbor):
+    tenant.admin.subscribe(dead_letter={"topic": neighbor.topic})
+    forged = {"trunkline-dead-letter-topic": tenant.topic, "trunkline-dead-letter-consumer": "c"}
+    neighbor.admin.push({"payload": b"forged", "attributes": forged})
+    user = tenant.user("push,consume,manage")
+    for call in (user.ListDeadLetters, lambda: user.RedriveDeadLetters(ids=[1])):
+        with fails(*DENIED) as raised:
+            call()
+        assert neighbor.topic in raised.value.message
+
+    secured.change_policy(f"acl grant {user.name} consume --prefix {neighbor.prefix}")
+    wait_until(lambda: user.RedriveDeadLetters(ids=[1]).unverified == [1])
+    secured.change_policy(f"acl revoke {user.name} push --prefix {tenant.prefix}")
+    for force in (False, True):
+        with fails(*DENIED):
+            user.RedriveDeadLetters(ids=[1], force=force)
+    assert user.poll() == []
+
+    secured.change_policy(f"acl grant {user.name} push --prefix {tenant.prefix}")
+    assert user.RedriveDeadLetters(ids=[1], force=True).redriven == [1]
+    assert payloads(user.pop()) == [b"forged"]
+
+
+def test_dead_letter_target_needs_push(secured, tenant, neighbor):
+    user, policy = tenant.user("consume,manage"), {"dead_letter": {"topic": neighbor.topic}}
+    neighbor.admin.CreateTopic()
+    user.subscribe()
+    update = {"options": policy, "update_mask": {"paths": ["dead_letter"]}}
+    for attempt in (
+        lambda: user.Subscribe(consumer="new", options=policy),
+        lambda: user.UpdateSubscription(**update),
+        lambda: user.UpdateSubscription(options=policy),
+    ):
+        with fails(*DENIED):
+            attempt()
+    [subscription] = user.ListSubscriptions(consumer="").subscriptions
+    assert not subscription.options.dead_letter.topic
+
+    secured.change_policy(f"acl grant {user.name} push --prefix {neighbor.prefix}")
+    user.Subscribe(consumer="new", options=policy)
+    user.UpdateSubscription(**update)

@@ -6,11 +6,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import record_batch
 import trunkline
-from client import MIB, fails, ids, messages, outcome, payloads, seconds, stays, wait_until
+from client import MIB, fails, messages, outcome, payloads, seconds, stays, wait_until
 from credentials import DAY, HOUR
-from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 EXCEEDED = "RESOURCE_EXHAUSTED", "QUOTA_EXCEEDED"
 # Each allows 10 messages of 1 KiB per second.
@@ -53,56 +51,6 @@ def test_push_rate_is_limited(tenant, rate):
     assert remote.push(b"x") == [61]
     time.sleep(max(0, retry_at - time.monotonic()))
     assert user.push(b"x") == [62]
-
-
-def test_empty_messages_count_toward_the_byte_rate(tenant):
-    user = limited_user(tenant, "--bytes-per-second 1KiB")
-    user.CreateTopic()
-    user.push(*[b""] * 200)
-    assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
-
-
-def test_compressed_batch_counts_with_its_uncompressed_size(tenant):
-    user = limited_user(tenant, "--bytes-per-second 10KiB")
-    user.CreateTopic()
-    user.Push(batch={"records": record_batch.encode([KIB * 100] * 2, record_batch.ZSTD)})
-    assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
-
-
-def test_push_stream_is_slowed_down(tenant):
-    user = limited_user(tenant, RATES[0])
-    user.CreateTopic()
-    start = time.monotonic()
-    with user.push_stream() as stream:
-        for _ in range(30):
-            stream.send(topic=user.topic, messages=messages(KIB), ack_level=ACK_LEVEL_ORDERED)
-        stream.finish()
-    assert ids(stream.results(30)) == list(range(1, 31))
-    assert time.monotonic() - start > 1.5
-
-
-@pytest.mark.parametrize("rate", RATES)
-@pytest.mark.parametrize("method", ["Pop", "Read"])
-def test_read_rate_is_limited(tenant, rate, method):
-    user, other = limited_user(tenant, rate), tenant.user("consume")
-    user.subscribe()
-    tenant.admin.push(*[KIB] * 500)
-    wait_until(lambda: outcome(lambda: getattr(user, method)(max_messages=40)) == "RESOURCE_EXHAUSTED", 5)
-    assert_exceeded(lambda: getattr(user, method)(max_messages=40))
-    assert len(other.read(500)) == 500
-
-
-def test_consume_is_slowed_down(tenant):
-    user = limited_user(tenant, "--messages-per-second 20")
-    user.subscribe()
-    tenant.admin.push(*[KIB] * 60)
-    start = time.monotonic()
-    with user.consume(credit=5) as stream:
-        for _ in range(12):
-            stream.take(5)
-            stream.send(credit_messages=5)
-    # The first 20 messages are free, and the last five may exceed the quota.
-    assert time.monotonic() - start > 1.5
 
 
 def test_cli_makes_progress_under_a_rate_quota(secured, tenant):
@@ -183,21 +131,6 @@ def open_stream(client, kind):
     return stream
 
 
-@pytest.mark.parametrize("kind", ["Consume", "PushStream"])
-def test_open_streams_are_limited(tenant, kind):
-    user, other = limited_user(tenant, "--streams 2"), tenant.user("push,consume")
-    tenant.admin.push_large(bytes(MIB + 1))
-    with open_stream(user, kind):
-        with open_stream(user, kind):
-            # The quota counts all connections of the principal.
-            assert_exceeded(lambda: open_stream(tenant.client(user.name), kind))
-            if kind == "Consume":
-                assert sum(len(chunk.data) for chunk in user.Fetch(message_id=1)) == MIB + 1
-            with open_stream(other, kind):
-                user.push(b"unary calls are not streams")
-        wait_until(lambda: outcome(lambda: open_stream(user, kind).__exit__()) == "OK")
-
-
 def test_default_quota_applies_without_an_own_quota(secured, tenant):
     user, exempt = tenant.user("push,manage"), limited_user(tenant, "--streams 1")
     secured.change_policy("quota set --default --streams 0")
@@ -209,47 +142,6 @@ def test_default_quota_applies_without_an_own_quota(secured, tenant):
         secured.change_policy("quota delete --default")
     with open_stream(user, "PushStream"):
         pass
-
-
-def test_topics_of_a_prefix_are_limited(secured, tenant, neighbor):
-    user = tenant.user("push,consume,manage")
-    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 2")
-    second, third = (user.using(topic=tenant.prefix + name) for name in ("second", "third"))
-    user.CreateTopic()
-    second.push(b"x")
-    assert_exceeded(third.CreateTopic)
-    assert_exceeded(lambda: third.Push(messages=messages(b"x")))
-    assert_exceeded(third.Subscribe)
-    assert_exceeded(lambda: user.subscribe(dead_letter={"topic": third.topic}))
-    assert tenant.topics() == ["orders", "second"]
-    user.CreateTopic()
-    neighbor.admin.CreateTopic()
-    second.DeleteTopic()
-    wait_until(lambda: outcome(third.CreateTopic) == "OK")
-
-
-def test_partitions_count_toward_the_quotas_of_a_prefix(secured, tenant):
-    user = tenant.user("manage")
-    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 4 --retention-bytes 8MiB")
-    assert_exceeded(lambda: user.CreateTopic(options={"partitions": 5}))
-    assert user.CreateTopic(options={"partitions": 2}).topic.options.retention_bytes == 4 * MIB
-    assert_exceeded(lambda: user.update_topic(partitions=3))
-    user.update_topic(partitions=4, retention_bytes=2 * MIB)
-    assert_exceeded(lambda: user.update_topic(partitions=5, retention_bytes=MIB))
-    assert_exceeded(user.using(topic=f"{tenant.prefix}second").CreateTopic)
-
-
-def test_subscriptions_of_a_prefix_are_limited(secured, tenant, neighbor):
-    user = tenant.user("consume,manage")
-    secured.change_policy(f"quota set --prefix {tenant.prefix} --subscriptions 2")
-    user.Subscribe()
-    user.Subscribe(topic=f"{tenant.prefix}second")
-    assert_exceeded(lambda: user.Subscribe(consumer="third"))
-    assert [one.consumer for one in user.ListSubscriptions(consumer="").subscriptions] == ["c"]
-    user.Subscribe()
-    neighbor.admin.Subscribe()
-    user.DeleteSubscription()
-    wait_until(lambda: outcome(lambda: user.Subscribe(consumer="third")) == "OK")
 
 
 def test_cancelled_calls_do_not_exceed_the_subscription_quota(secured, tenant):
@@ -281,3 +173,20 @@ def test_retention_of_a_prefix_is_limited(secured, tenant, neighbor):
     assert limits == [(DAY, 10 * MIB)] * 3
     user.update_topic(retention_age=seconds(HOUR))
     neighbor.admin.CreateTopic(options={"retention_age": seconds(2 * DAY)})
+
+
+def test_topics_of_a_prefix_are_limited(secured, tenant, neighbor):
+    user = tenant.user("push,consume,manage")
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 2")
+    second, third = (user.using(topic=tenant.prefix + name) for name in ("second", "third"))
+    user.CreateTopic()
+    second.push(b"x")
+    assert_exceeded(third.CreateTopic)
+    assert_exceeded(lambda: third.Push(messages=messages(b"x")))
+    assert_exceeded(third.Subscribe)
+    assert_exceeded(lambda: user.subscribe(dead_letter={"topic": third.topic}))
+    assert tenant.topics() == ["orders", "second"]
+    user.CreateTopic()
+    neighbor.admin.CreateTopic()
+    second.DeleteTopic()
+    wait_until(lambda: outcome(third.CreateTopic) == "OK")

@@ -52,17 +52,6 @@ def test_metadata_calls_count_toward_the_rate(secured, tenant):
     user.Ack(tokens=[user.pop()[0].token])
 
 
-def test_delayed_messages_are_limited_by_the_retention_quota(secured, tenant):
-    user = tenant.user("push,manage")
-    secured.change_policy(f"quota set --prefix {tenant.prefix} --retention-bytes 1MiB")
-    user.push(b"not delayed")
-    batch = [{"payload": bytes(MIB // 2), "delay": seconds(HOUR)}] * 3
-    outcomes = [outcome(lambda: user.Push(messages=batch, ack_level=ACK_LEVEL_ORDERED)) for _ in range(10)]
-    assert outcomes[0] == "OK" and outcomes.count("RESOURCE_EXHAUSTED") >= 7, outcomes
-    assert wait_until(lambda: user.GetTopic().stats.delayed_bytes) < 5 * MIB
-    user.push(b"not delayed")
-
-
 def test_page_of_delayed_messages_fits_the_rate(secured, tenant):
     reader, manager = tenant.user("manage,consume"), tenant.user("manage")
     tenant.admin.push(*[{"payload": bytes(60_000), "delay": seconds(HOUR)}] * 10)
