@@ -23,7 +23,7 @@ def programs(page):
     return re.findall(r"Save it as `(\S+)`:\n\n```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", [PAGES[0], *(pytest.param(page, marks=pytest.mark.nightly) for page in PAGES[1:])])
 def test_commands_print_the_documented_output(page, tmp_path):
     commands = transcript(page)
     assert commands

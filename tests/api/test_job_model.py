@@ -350,6 +350,7 @@ class Walk:
             self.queue.check_job(self.queue.dead_letters[received.message_id].source, job_of(received))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_features_keep_every_job(tmp_path, seed):
     print(f"TRUNKLINE_SEED={seed} TRUNKLINE_ROUNDS={ROUNDS} repeats these steps:")

@@ -162,6 +162,7 @@ def test_usage_errors_are_json(all_commands):
         assert objects(done.stderr)
 
 
+@pytest.mark.gate
 def test_json_has_what_the_text_has(dev, tmp_path):
     def run(line, values, *flags):
         words = re.sub("NAME|DC", lambda found: values[found[0]], line.lstrip("!?")).split()

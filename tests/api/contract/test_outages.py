@@ -1,12 +1,14 @@
 """The statements of docs/reference/errors.md about partitions, stopped nodes, full disks and overload."""
 
 
+import pytest
 from client import TIMEOUT, ApiError, fails, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
 
 
+@pytest.mark.gate
 def test_cut_off_datacenter_accepts_only_local_pushes(dev):
     nyc, _, sea = dev.clients()
     sea.subscribe()

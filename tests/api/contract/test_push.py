@@ -3,6 +3,7 @@
 import os
 import time
 
+import pytest
 from client import MIB, ApiError, fails, ids, messages, payloads, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_NONE, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_DUPLICATE, RECEIPT_STATE_ORDERED
@@ -97,6 +98,7 @@ def test_stream_remembers_topic_and_level(client):
     assert (error.code, error.field, error.not_stored) == ("INVALID_ARGUMENT", "messages[0].key", True)
 
 
+@pytest.mark.gate
 def test_large_payload_is_pushed_and_fetched_in_chunks(client):
     payload = os.urandom(MIB + 1)
     with client.push_stream() as stream:

@@ -42,6 +42,7 @@ def wait_until_recorded(processes, voter, peer):
     wait_until(lambda: any(random in log.read_bytes() for log in processes.data(peer).glob("store/*.log")))
 
 
+@pytest.mark.gate
 def test_restored_voter_is_refused(processes):
     nyc, mci, sea = processes.launch().clients()
     data, backup = processes.data("nyc-id"), processes.directory / "backup"

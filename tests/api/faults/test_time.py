@@ -41,6 +41,7 @@ def test_datacenter_that_restarts_with_wrong_clocks_makes_nothing_early(processe
     stays(lambda: mci.GetTopic().watermark <= 4, 2)
 
 
+@pytest.mark.nightly
 def test_lowered_retention_applies_to_old_messages(nyc):
     nyc.subscribe()
     # Two old messages, because a topic always records the age of its first one. Both are older than the new retention.

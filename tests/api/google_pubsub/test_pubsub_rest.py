@@ -23,6 +23,7 @@ def rest(cluster_of_client):
     return Rest(cluster_of_client.edge or cluster_of_client.endpoints["nyc"], cluster_of_client.admin())
 
 
+@pytest.mark.gate
 def test_every_method(rest):
     topic, subscription = f"topics/{unique('t')}", f"subscriptions/{unique('s')}"
     name = {"topic": f"projects/trunkline/{topic}"}

@@ -128,6 +128,7 @@ print(publisher.publish(publisher.create_topic(name="projects/trunkline/topics/o
 """
 
 
+@pytest.mark.nightly
 def test_cluster_serves_as_pubsub_googleapis_com(tmp_path):
     with Dev(tmp_path) as cluster, socketserver.ThreadingTCPServer(("127.0.0.1", 0), Tunnel) as proxy:
         address = cluster.launch("none", "--secure").endpoints["nyc"]

@@ -17,6 +17,7 @@ BINARY = bytes(range(256))
 SUBSCRIPTION = "subscriptions/c"
 
 
+@pytest.mark.gate
 def test_push_keeps_the_body_and_the_parameters(web, client):
     pushed = web.push(BINARY, key="ä &=", attribute=["a=b=c", "empty="], ttl="1h")
     assert wait_until(lambda: web.ok("GET", f"/v1/receipts/{pushed['receipt']}")["state"] == "ordered")

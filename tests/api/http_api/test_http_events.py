@@ -7,6 +7,7 @@ from client import MIB, outcome, seconds, stays, wait_until
 from web import Web, last_error, take
 
 
+@pytest.mark.gate
 def test_every_payload_is_one_event(web, client):
     client.push(b"before")
     client.read(1)

@@ -63,6 +63,7 @@ def test_check_and_serve_reject_the_same_settings(tmp_path, role, settings, word
     assert (served.returncode, served.stderr) == (2, checked.stderr)
 
 
+@pytest.mark.gate
 def test_sighup_applies_valid_reloadable_settings(processes):
     name = "nyc-front"
     processes.launch(datacenters=["nyc"], secure=True)
@@ -103,6 +104,7 @@ def test_sighup_applies_valid_reloadable_settings(processes):
     processes.stop(name)
 
 
+@pytest.mark.nightly
 def test_dev_survives_sighup_until_its_terminal_closes(tmp_path):
     terminal, output = pty.openpty()
     with Dev(tmp_path) as cluster, open(tmp_path / "dev.log", "w") as log:

@@ -441,6 +441,7 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
     assert f'"principal":"{topic}"' in seeks()[0] and '"principal":"admin"' in seeks()[1]
 
 
+@pytest.mark.nightly
 def test_dev_console_can_be_turned_off(tmp_path):
     with Dev(tmp_path) as cluster:
         cluster.launch("none", "--no-console")

@@ -6,6 +6,7 @@ import shutil
 import signal
 import time
 
+import pytest
 from client import TIMEOUT, wait_until
 from cluster import DATACENTERS, ORDERING_GROUP
 from trunkline.v1.message_pb2 import ACK_LEVEL_NONE
@@ -31,6 +32,7 @@ def total(cluster, name, metric, label=""):
     return sum(values)
 
 
+@pytest.mark.gate
 def test_new_process_logs_its_addresses_and_waits_for_init(processes):
     admin, clients = processes.free_address(), processes.free_address()
     push, pop = processes.free_address(), processes.free_address()

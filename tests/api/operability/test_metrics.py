@@ -47,6 +47,7 @@ def wait_for_lags(cluster, expected, datacenters=DATACENTERS):
         wait_until(lambda: series(cluster, f"{datacenter}-front", "subscription_lag_messages") == expected)
 
 
+@pytest.mark.nightly
 def test_lag_survives_a_leader_change(cluster, topic):
     client = cluster.client("nyc", topic)
     client.subscribe()

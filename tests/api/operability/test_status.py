@@ -30,6 +30,7 @@ def problems(cluster, *flags):
     return [problem["summary"] for problem in found if problem["reason"] != "disk_filling"]
 
 
+@pytest.mark.gate
 def test_cut_off_datacenter_is_named_from_both_sides(dev):
     wait_until(lambda: not problems(dev))
     dev.cli("cut", "sea")

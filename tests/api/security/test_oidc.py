@@ -202,6 +202,7 @@ def test_token_of_a_new_key_is_never_unauthenticated(provider, attempt, keeps_ke
     assert attempt(old) != "OK"
 
 
+@pytest.mark.nightly
 def test_dev_accepts_the_tokens_of_an_issuer(provider, tmp_path):
     with Dev(tmp_path) as dev:
         dev.launch("none", "--secure", "--issuer", f"corp={provider.url}").change_policy("acl grant corp:alice push --prefix t")

@@ -197,6 +197,7 @@ def test_revoked_principal_can_use_only_newer_credentials(secured, tenant, tmp_p
     assert [outcomes(secured, credential) for credential in new] == [{"OK"}, {"OK"}]
 
 
+@pytest.mark.nightly
 def test_revocation_takes_five_seconds_and_reaches_a_datacenter_that_returns(tmp_path):
     with Dev(tmp_path) as cluster:
         cluster.launch("real", "--secure").client().push(b"first", level=ACK_LEVEL_EVERYWHERE)

@@ -73,6 +73,7 @@ def test_data_directories_are_opened(expected, tmp_path):
         wait_until(lambda: cluster.leader() == expected["leader"])
 
 
+@pytest.mark.nightly
 def test_backups_are_restored(expected, tmp_path):
     (tmp_path / "new").mkdir()
     with FixtureCluster(tmp_path / "new") as cluster:
