@@ -2,6 +2,7 @@
 
 mod batches;
 pub(crate) mod delayed;
+pub(crate) mod following;
 mod ids;
 pub(crate) mod reading;
 mod targets;

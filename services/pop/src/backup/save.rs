@@ -1,5 +1,6 @@
 //! The calls that read a topic for a backup.
 
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -232,18 +233,7 @@ impl Saver {
         last: MessageId,
         deadline: Instant,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        let mut range = ReadRange {
-            topic,
-            principal: None,
-            from,
-            messages_max: (last.0 - from.0 + 1).min(READ_MESSAGES_MAX as u64),
-            overrun_max: 0,
-            bytes_max: RESPONSE_CONTENT_BYTES_MAX,
-            filter: None,
-            wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
-            deadline,
-            may_linger: false,
-        };
+        let mut range = read_range(topic, from..last + 1, deadline);
         let batch = loop {
             let read = timeout_at(deadline, self.stores.read(range)).await;
             let batch = read.map_err(|_| PopError::StoresUnreadable)??;
@@ -256,7 +246,7 @@ impl Saver {
                 break batch;
             }
         };
-        let compacted_below = batch.compacted_below().0;
+        let compacted_below = batch.compacted_below.0;
         let mut messages =
             if compacted_below > last.0 + 1 { Vec::new() } else { saved_messages(&batch, last) };
         self.add_commit_times(topic, &mut messages, deadline).await?;
@@ -264,7 +254,7 @@ impl Saver {
             messages,
             earliest: batch.earliest.0,
             compacted_below,
-            tombstones_removed_below: batch.tombstones_removed_below().0,
+            tombstones_removed_below: batch.tombstones_removed_below.0,
             ..Default::default()
         })
     }
@@ -285,18 +275,7 @@ impl Saver {
         if from >= until {
             return Ok(response);
         }
-        let range = ReadRange {
-            topic: topic.delay_log(),
-            principal: None,
-            from,
-            messages_max: (until - from).min(READ_MESSAGES_MAX as u64),
-            overrun_max: 0,
-            bytes_max: RESPONSE_CONTENT_BYTES_MAX,
-            wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
-            deadline,
-            may_linger: false,
-            filter: None,
-        };
+        let range = read_range(topic.delay_log(), from..until, deadline);
         let batch =
             timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
         response.waiting_next = batch.first_retained(from).0;
@@ -383,4 +362,14 @@ fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
 
 fn invalid_page_token() -> PopError {
     invalid("page_token", "is not from an earlier response")
+}
+
+/// Returns a read of as many of `ids` as fit in a response.
+fn read_range(topic: TopicId, ids: Range<MessageId>, deadline: Instant) -> ReadRange<'static> {
+    let wait = READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+    ReadRange {
+        messages_max: (ids.end - ids.start).min(READ_MESSAGES_MAX as u64),
+        bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+        ..ReadRange::one(topic, None, ids.start, wait, deadline)
+    }
 }

@@ -202,18 +202,9 @@ impl BatchReader<'_> {
     }
 
     async fn read_store(&self, wanted: Wanted, wait: Duration) -> Outcome {
-        let read = self.stores.read_unopened(ReadRange {
-            topic: wanted.partition,
-            principal: self.context.caller.principal_tag(),
-            from: wanted.from,
-            messages_max: wanted.messages_max,
-            overrun_max: 0,
-            bytes_max: wanted.bytes_max,
-            wait,
-            deadline: self.deadline,
-            may_linger: false,
-            filter: None,
-        });
+        let Wanted { partition, from, messages_max, bytes_max, .. } = wanted;
+        let first = ReadRange::one(partition, self.context.caller.principal_tag(), from, wait, self.deadline);
+        let read = self.stores.read_unopened(ReadRange { messages_max, bytes_max, ..first });
         let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
         (wanted.index, result.and_then(|read| read.map_err(PopError::from)))
     }

@@ -274,16 +274,9 @@ impl DelayedHandler {
         deadline: Instant,
     ) -> Result<ReadBatch, PopError> {
         let range = ReadRange {
-            topic: partition.delay_log(),
-            principal: caller.principal_tag(),
-            from: ids.start,
             messages_max: (ids.end - ids.start).min(PAGE_SIZE_MAX as u64),
-            overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
-            wait: READ_WAIT,
-            deadline,
-            may_linger: false,
-            filter: None,
+            ..ReadRange::one(partition.delay_log(), caller.principal_tag(), ids.start, READ_WAIT, deadline)
         };
         let batch =
             timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;

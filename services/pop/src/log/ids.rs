@@ -122,18 +122,8 @@ impl IdFinder<'_> {
         else {
             return Ok(None);
         };
-        let read = self.stores.read_unopened(ReadRange {
-            topic: partition,
-            principal: self.caller.principal_tag(),
-            from,
-            messages_max: 1,
-            overrun_max: 0,
-            bytes_max: 1,
-            wait: BATCH_WAIT,
-            deadline: self.deadline,
-            may_linger: false,
-            filter: None,
-        });
+        let range = ReadRange::one(partition, self.caller.principal_tag(), from, BATCH_WAIT, self.deadline);
+        let read = self.stores.read_unopened(range);
         let read = timeout_at(self.deadline, read).await.map_err(|_| PopError::StoresUnreadable)??;
         if read.is_empty(from) {
             return Err(PopError::StoresUnreadable);

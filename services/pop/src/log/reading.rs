@@ -16,16 +16,16 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RESPONSE_CONTENT_BYTES_MAX};
-use trunkline_types::{MessageId, Partition, TopicId, TopicName};
+use trunkline_types::{MessageId, TopicId, TopicName};
 
 use crate::error::PopError;
-use crate::log::reading::starts::StartResolver;
 use crate::shared::calls::access::{AccessControl, received_amount};
 use crate::shared::calls::validate::{self, ReadStart};
 use crate::shared::calls::waiting::unless_cut_off;
 use crate::shared::stores::memory::{CachedMessage, MemoryBudget};
 use crate::shared::stores::sizes::message_sizes;
 use crate::shared::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
+use starts::StartResolver;
 
 /// Stores limit a read by the size of its batches, which includes their framing. A read asks for this many more bytes per
 /// message, and the result is cut by its content.
@@ -158,16 +158,10 @@ impl ReadHandler {
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
             let read = self.stores.read(ReadRange {
-                topic: partition,
-                principal,
-                from,
                 messages_max,
                 overrun_max: batch_messages_max,
                 bytes_max: stored_max,
-                wait,
-                deadline,
-                may_linger: false,
-                filter: None,
+                ..ReadRange::one(partition, principal, from, wait, deadline)
             });
             let batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
@@ -188,7 +182,7 @@ impl ReadHandler {
                 let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
                 let accepts_gaps = request.accept_gaps;
                 let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps };
-                let response = response(topic, partition.partition(), &batch, requested, limits);
+                let response = response(topic, &batch, requested, limits);
                 return Ok((response, batch.decompressed_bytes));
             }
         }
@@ -233,34 +227,17 @@ pub(crate) fn entries(
 }
 
 /// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
-fn response(
-    topic: TopicId,
-    partition: Partition,
-    batch: &ReadBatch,
-    from: MessageId,
-    limits: ResponseLimits,
-) -> v1::ReadResponse {
-    let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
+fn response(topic: TopicId, batch: &ReadBatch, from: MessageId, limits: ResponseLimits) -> v1::ReadResponse {
     let (messages, count) = entries(&batch.messages, limits);
     let first_left_out = usize::try_from(count).ok().and_then(|count| batch.messages.get(count));
     let next = first_left_out.map_or(batch.next(from), CachedMessage::id);
-    let expired = if from < first {
-        vec![v1::ExpiredRange {
-            from: from.0,
-            to: first.0,
-            token: bytes::Bytes::new(),
-            partition: partition.get(),
-        }]
-    } else {
-        Vec::new()
-    };
     v1::ReadResponse {
         messages,
         next: next.0,
         watermark: batch.watermark.0,
-        expired,
+        expired: Vec::from_iter(batch.expired_range(from)),
         topic_id: topic.0,
-        compacted_below: batch.compacted_below().0,
-        tombstones_removed_below: batch.tombstones_removed_below().0,
+        compacted_below: batch.compacted_below.0,
+        tombstones_removed_below: batch.tombstones_removed_below.0,
     }
 }

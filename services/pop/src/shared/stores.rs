@@ -84,6 +84,30 @@ pub(crate) struct ReadRange<'a> {
     pub(crate) filter: Option<&'a Filters>,
 }
 
+impl ReadRange<'_> {
+    /// Returns an unfiltered read of one message.
+    pub(crate) fn one(
+        topic: TopicId,
+        principal: Option<PrincipalTag>,
+        from: MessageId,
+        wait: Duration,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            topic,
+            principal,
+            from,
+            messages_max: 1,
+            overrun_max: 0,
+            bytes_max: 1,
+            wait,
+            deadline,
+            may_linger: false,
+            filter: None,
+        }
+    }
+}
+
 /// The form in which a read returns its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {

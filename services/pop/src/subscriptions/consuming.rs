@@ -17,13 +17,14 @@ use trunkline_rpc::{CallTrace, Caller, Process, ResponseMeter, Traces};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 
+use super::routing::DispatchRouter;
+use super::routing::forwarding::{DispatcherCall, RoutedPop};
 use crate::error::PopError;
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::shared::calls::outbox::is_full;
 use crate::shared::calls::validate;
 use crate::shared::calls::waiting::unless_cut_off;
 use crate::shared::positions::SubscriptionKey;
-use crate::subscriptions::routing::DispatchRouter;
-use crate::subscriptions::routing::forwarding::{DispatcherCall, RoutedPop};
 use spans::SettleSpans;
 
 /// The names of a subscription, and the principal that receives and settles its deliveries.
@@ -232,9 +233,4 @@ impl DeliveryHandler {
         }
         result
     }
-}
-
-/// Returns whether the client's connection has used up its share of the response budget.
-pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
-    meter.is_some_and(|meter| meter.headroom() == 0)
 }

@@ -80,7 +80,7 @@ pub(crate) async fn bounds(
         Ok::<_, PopError>(Bounds {
             earliest: read.earliest,
             watermark: read.watermark,
-            compacted_below: read.compacted_below(),
+            compacted_below: read.compacted_below,
         })
     };
     let calls = Vec::from_iter(partitions.iter().copied().zip(described).map(complete));

@@ -261,18 +261,7 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<bool, PopError> {
-        let range = ReadRange {
-            topic,
-            principal: None,
-            from: id,
-            messages_max: 1,
-            overrun_max: 0,
-            bytes_max: 1,
-            wait: PROBE_WAIT,
-            deadline,
-            may_linger: false,
-            filter: None,
-        };
+        let range = ReadRange::one(topic, None, id, PROBE_WAIT, deadline);
         let batch = loop {
             match timeout_at(deadline, self.stores.read(range)).await {
                 // Treating the message as older would skip it.

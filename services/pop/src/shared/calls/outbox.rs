@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use futures::future::BoxFuture;
 use trunkline_api::Message;
-use trunkline_rpc::{Prepared, Responder, StreamClosed};
+use trunkline_rpc::{Prepared, Responder, ResponseMeter, StreamClosed};
 
 use crate::error::PopError;
 
@@ -66,4 +66,9 @@ impl<A: Message + 'static> Outbox<A> {
             }));
         }
     }
+}
+
+/// Returns whether the client's connection has used up its share of the response budget.
+pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
+    meter.is_some_and(|meter| meter.headroom() == 0)
 }

@@ -151,18 +151,7 @@ impl StoreClient {
         }
         let (from, response) =
             (MessageId(found.message_id), SharedResponse::new(found.read.unwrap_or_default()));
-        let range = ReadRange {
-            topic,
-            principal: None,
-            from,
-            messages_max: 1,
-            overrun_max: 0,
-            bytes_max: 1,
-            wait: Duration::ZERO,
-            deadline: Instant::now(),
-            may_linger: false,
-            filter: None,
-        };
+        let range = ReadRange::one(topic, None, from, Duration::ZERO, Instant::now());
         let mut outcome = self.decode(range, Form::Opened, &response, store);
         if matches!(&outcome, ReadOutcome::Batch(batch) if batch.has_relative_times) {
             let resolved = Box::pin(self.resolve_times(topic, response.response())).await?;

@@ -7,7 +7,7 @@
 //! - A partition without one has a long poll that is rarely renewed, so it costs nothing while it is idle.
 //! - A partition whose reads fail backs off alone.
 //! - A *check* compares all cursors with the stores in a few batched calls. It starts the reader, and it confirms that there
-//!   is no new message.
+//!   is no new message. A single partition is read instead, which saves a round trip.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -28,7 +28,7 @@ use trunkline_rpc::Backoff;
 use trunkline_types::limits::{
     POP_MESSAGES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX,
 };
-use trunkline_types::{MessageId, Partition, PartitionCount, TopicId};
+use trunkline_types::{MessageId, PartitionCount, TopicId};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
 use super::memory::CachedMessage;
@@ -42,7 +42,7 @@ const SMALL_READ_BYTES: u64 = 64 << 10;
 const MESSAGES_PER_READ_MAX: u64 = READ_AHEAD_MESSAGES_MAX / 2;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-type ReadFuture = Abortable<BoxFuture<'static, (Partition, Result<ReadBatch, ReadError>)>>;
+type ReadFuture = Abortable<BoxFuture<'static, (usize, Result<ReadBatch, ReadError>)>>;
 
 /// The step that one partition is at.
 enum State {
@@ -76,6 +76,8 @@ struct Cursor {
 
 /// The result of a read that has found messages, or expired, removed or lost IDs.
 pub(crate) struct Queued {
+    /// The index of the partition among those of the reader.
+    pub(crate) index: usize,
     /// The ID at which the read has started.
     pub(crate) from: MessageId,
     pub(crate) batch: ReadBatch,
@@ -90,21 +92,22 @@ impl Queued {
     }
 }
 
-/// Reads all partitions of one topic. See the [module documentation](self).
+/// Reads consecutive partitions of one topic. See the [module documentation](self).
 ///
 /// It makes progress only in [`Self::advance`]. Dropping it cancels its reads.
 pub(crate) struct PartitionReader {
     stores: Arc<StoreClient>,
     topics: Arc<TopicResolver>,
-    topic: TopicId,
+    /// The topic ID of the first partition to read.
+    first: TopicId,
     principal: Option<PrincipalTag>,
-    /// By partition.
+    /// One for each partition from `first` on.
     cursors: Vec<Cursor>,
     is_running: bool,
     check: Option<BoxFuture<'static, Vec<Option<TopicDescription>>>>,
     reads: FuturesUnordered<ReadFuture>,
-    /// The partitions in [`State::Backlog`], in the order of their turns.
-    backlog: VecDeque<Partition>,
+    /// The indexes of the partitions in [`State::Backlog`], in the order of their turns.
+    backlog: VecDeque<usize>,
     /// The number of partitions in [`State::Reading`].
     reading: u64,
     queue: VecDeque<Queued>,
@@ -114,17 +117,18 @@ pub(crate) struct PartitionReader {
 }
 
 impl PartitionReader {
-    /// Creates a stopped reader without partitions. Its reads count toward the share of `principal`.
+    /// Creates a stopped reader without partitions. The first one that is added has the topic ID `first`. The reads count
+    /// toward the share of `principal`.
     pub(crate) fn new(
         stores: Arc<StoreClient>,
         topics: Arc<TopicResolver>,
-        topic: TopicId,
+        first: TopicId,
         principal: Option<PrincipalTag>,
     ) -> Self {
         Self {
             stores,
             topics,
-            topic,
+            first,
             principal,
             cursors: Vec::new(),
             is_running: false,
@@ -140,14 +144,16 @@ impl PartitionReader {
 
     /// Returns the topic's own ID.
     pub(crate) fn topic(&self) -> TopicId {
-        self.topic
+        self.topics.client().layout().topic_of(self.first)
     }
 
     /// Adds the topic's next partition, which is read from the ID `from` on. Messages that `filters` exclude are only counted.
     pub(crate) fn add_partition(&mut self, from: MessageId, filters: Option<Arc<Filters>>) {
-        let partition = PartitionCount::MAX.partitions().nth(self.cursors.len()).expect("within the limit");
+        let index = self.cursors.len();
+        let number = self.first.partition().index() + index;
+        let partition = PartitionCount::MAX.partitions().nth(number).expect("within the limit");
         self.cursors.push(Cursor {
-            topic: self.topics.client().layout().partition_id(self.topic, partition),
+            topic: self.topics.client().layout().partition_id(self.topic(), partition),
             next: from.max(MessageId::FIRST),
             checked: MessageId(0),
             filters: filters.filter(|filters| !filters.is_empty()),
@@ -155,7 +161,7 @@ impl PartitionReader {
             backoff: RETRY,
         });
         if self.is_running {
-            self.enter(partition, State::Probing);
+            self.enter(index, State::Probing);
         }
     }
 
@@ -173,11 +179,15 @@ impl PartitionReader {
     /// Starts a check, and with it the reader. Once [`Self::is_settled`], every message that was readable before this call
     /// has been taken, or its partition has a result in the queue or a [failure](Self::failure).
     pub(crate) fn check(&mut self) {
+        self.is_running = true;
+        if let [Cursor { state: State::Unknown | State::Polling(_), .. }] = self.cursors[..] {
+            self.enter(0, State::Backlog);
+            return self.read_backlog();
+        }
         let query = |cursor: &Cursor| TopicQuery { topic_id: cursor.topic.0, message_id: 0 };
         let (topics, queries) = (self.topics.clone(), Vec::from_iter(self.cursors.iter().map(query)));
         let deadline = self.stores.failure_deadline();
         self.check = Some(async move { topics.client().describe(&queries, deadline).await }.boxed());
-        self.is_running = true;
     }
 
     /// Cancels all reads and drops the queue. The cursors stay.
@@ -238,7 +248,7 @@ impl PartitionReader {
         while let Some(last) = self.queue.pop_back_if(|last| self.queued_bytes - last.bytes >= self.bytes_max)
         {
             self.queued_bytes -= last.bytes;
-            self.enter(last.batch.partition, State::Backlog);
+            self.enter(last.index, State::Backlog);
         }
         self.read_backlog();
     }
@@ -246,10 +256,10 @@ impl PartitionReader {
     /// Takes the oldest result if it meets `condition`, and moves its partition's cursor past it.
     pub(crate) fn take_if(&mut self, condition: impl FnOnce(&Queued) -> bool) -> Option<Queued> {
         let taken = self.queue.pop_front_if(|first| condition(first))?;
-        let (partition, end) = (taken.batch.partition, taken.end());
+        let (index, end) = (taken.index, taken.end());
         self.queued_bytes -= taken.bytes;
-        self.cursors[partition.index()].next = end;
-        self.resume(partition, taken.batch.watermark);
+        self.cursors[index].next = end;
+        self.resume(index, taken.batch.watermark);
         self.read_backlog();
         Some(taken)
     }
@@ -264,7 +274,7 @@ impl PartitionReader {
         let bytes = memory_bytes(&first.batch.messages[..count]);
         first.batch.drop_first(count);
         (first.from, first.bytes) = (first.batch.first_id, first.bytes - bytes);
-        self.cursors[first.batch.partition.index()].next = first.from;
+        self.cursors[first.index].next = first.from;
         self.queued_bytes -= bytes;
     }
 
@@ -284,43 +294,39 @@ impl PartitionReader {
         }
         while let Poll::Ready(Some(finished)) = self.reads.poll_next_unpin(context) {
             // An error is a long poll that a check has replaced.
-            if let Ok((partition, result)) = finished {
+            if let Ok((index, result)) = finished {
                 has_advanced = true;
-                self.on_read(partition, result)?;
+                self.on_read(index, result)?;
             }
         }
         if has_advanced { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn on_checked(&mut self, found: Vec<Option<TopicDescription>>) -> Result<(), ReadError> {
-        for (partition, found) in PartitionCount::MAX.partitions().zip(found) {
+        for (index, found) in found.into_iter().enumerate() {
             if found.is_some_and(|found| found.topic_deleted) {
                 return Err(ReadError::Deleted);
             }
-            let Cursor { next, checked, state, .. } = &mut self.cursors[partition.index()];
+            let Cursor { next, checked, state, .. } = &mut self.cursors[index];
             let (next, is_unknown) = (next.0, matches!(state, State::Unknown));
             if !is_unknown && !matches!(state, State::Polling(_)) {
                 *checked = MessageId(found.map_or(0, |found| found.watermark));
                 continue;
             }
             match found.filter(|found| !found.unknown_topic) {
-                Some(found) if next <= found.watermark => self.enter(partition, State::Backlog),
-                Some(found) if found.indexed < next && is_unknown => self.poll(partition),
+                Some(found) if next <= found.watermark => self.enter(index, State::Backlog),
+                Some(found) if found.indexed < next && is_unknown => self.poll(index),
                 Some(found) if found.indexed < next => {}
                 // A read also tries the stores of other datacenters.
-                _ => self.enter(partition, State::Probing),
+                _ => self.enter(index, State::Probing),
             }
         }
         self.read_backlog();
         Ok(())
     }
 
-    fn on_read(
-        &mut self,
-        partition: Partition,
-        result: Result<ReadBatch, ReadError>,
-    ) -> Result<(), ReadError> {
-        let cursor = &mut self.cursors[partition.index()];
+    fn on_read(&mut self, index: usize, result: Result<ReadBatch, ReadError>) -> Result<(), ReadError> {
+        let cursor = &mut self.cursors[index];
         let from = cursor.next;
         self.reading -= u64::from(matches!(cursor.state, State::Reading));
         // A successful retry does not show that a long poll is possible.
@@ -331,15 +337,15 @@ impl PartitionReader {
             Err(ReadError::Deleted) => return Err(ReadError::Deleted),
             Err(error) => {
                 debug!(topic = %cursor.topic, %error, "read failed, retrying");
-                self.enter(partition, State::Failing(error));
+                self.enter(index, State::Failing(error));
             }
-            Ok(batch) if batch.is_empty(from) => self.resume(partition, MessageId(0)),
-            Ok(_) if self.queued_bytes >= self.bytes_max => self.enter(partition, State::Backlog),
+            Ok(batch) if batch.is_empty(from) => self.resume(index, MessageId(0)),
+            Ok(_) if self.queued_bytes >= self.bytes_max => self.enter(index, State::Backlog),
             Ok(batch) => {
                 let bytes = memory_bytes(&batch.messages);
                 self.queued_bytes += bytes;
-                self.queue.push_back(Queued { from, batch, bytes });
-                self.enter(partition, State::Queued);
+                self.queue.push_back(Queued { index, from, batch, bytes });
+                self.enter(index, State::Queued);
             }
         }
         self.read_backlog();
@@ -349,50 +355,49 @@ impl PartitionReader {
     /// Starts as many reads of partitions with a backlog as the queue has room for.
     fn read_backlog(&mut self) {
         while self.queued_bytes + self.reading * READ_RESPONSE_BYTES_MAX < self.bytes_max
-            && let Some(partition) = self.backlog.pop_front()
+            && let Some(index) = self.backlog.pop_front()
         {
             self.reading += 1;
-            self.enter(partition, State::Reading);
+            self.enter(index, State::Reading);
         }
     }
 
     /// Continues after a read. The partition has a backlog if its cursor has not passed `watermark`, or that of a later check.
-    fn resume(&mut self, partition: Partition, watermark: MessageId) {
-        let cursor = &mut self.cursors[partition.index()];
+    fn resume(&mut self, index: usize, watermark: MessageId) {
+        let cursor = &mut self.cursors[index];
         let checked = std::mem::take(&mut cursor.checked);
         if cursor.next <= watermark.max(checked) {
-            self.enter(partition, State::Backlog);
+            self.enter(index, State::Backlog);
         } else {
-            self.poll(partition);
+            self.poll(index);
         }
     }
 
-    fn poll(&mut self, partition: Partition) {
-        let handle = self.read(partition, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max);
-        self.enter(partition, State::Polling(handle));
+    fn poll(&mut self, index: usize) {
+        let handle = self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max);
+        self.enter(index, State::Polling(handle));
     }
 
     /// Changes the state of a partition, starts the read that the new state needs, and cancels its previous long poll.
-    fn enter(&mut self, partition: Partition, state: State) {
+    fn enter(&mut self, index: usize, state: State) {
         match state {
-            State::Backlog => self.backlog.push_back(partition),
-            State::Reading => _ = self.read(partition, Duration::ZERO, Duration::ZERO, self.bytes_max),
-            State::Probing => _ = self.read(partition, Duration::ZERO, Duration::ZERO, SMALL_READ_BYTES),
+            State::Backlog => self.backlog.push_back(index),
+            State::Reading => _ = self.read(index, Duration::ZERO, Duration::ZERO, self.bytes_max),
+            State::Probing => _ = self.read(index, Duration::ZERO, Duration::ZERO, SMALL_READ_BYTES),
             State::Failing(_) => {
-                let delay = self.cursors[partition.index()].backoff.next(&self.stores.peers.ctx().process);
-                self.read(partition, delay, Duration::ZERO, SMALL_READ_BYTES);
+                let delay = self.cursors[index].backoff.next(&self.stores.peers.ctx().process);
+                self.read(index, delay, Duration::ZERO, SMALL_READ_BYTES);
             }
             State::Unknown | State::Polling(_) | State::Queued => {}
         }
-        if let State::Polling(previous) = std::mem::replace(&mut self.cursors[partition.index()].state, state)
-        {
+        if let State::Polling(previous) = std::mem::replace(&mut self.cursors[index].state, state) {
             previous.abort();
         }
     }
 
     /// Reads from the partition's cursor after `delay`, and waits up to `wait` for a first message.
-    fn read(&self, partition: Partition, delay: Duration, wait: Duration, bytes_max: u64) -> AbortHandle {
-        let cursor = &self.cursors[partition.index()];
+    fn read(&self, index: usize, delay: Duration, wait: Duration, bytes_max: u64) -> AbortHandle {
+        let cursor = &self.cursors[index];
         let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
         let (stores, principal) = (self.stores.clone(), self.principal);
         let read = async move {
@@ -412,7 +417,7 @@ impl PartitionReader {
                 may_linger: false,
                 filter: filters.as_deref(),
             };
-            (partition, stores.read(range).await)
+            (index, stores.read(range).await)
         };
         let (read, handle) = abortable(read.boxed());
         self.reads.push(read);

@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use trunkline_api::tombstones::TombstoneWatch;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::Payload as _;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::KeptIds;
@@ -45,8 +47,10 @@ pub(crate) struct ReadBatch {
     pub(crate) earliest: MessageId,
     /// Whether all batches must come from the compacted log.
     pub(super) is_compacted: bool,
-    pub(super) compacted_below: MessageId,
-    pub(super) tombstones_removed_below: MessageId,
+    /// The ID below which the partition has been compacted, or 0.
+    pub(crate) compacted_below: MessageId,
+    /// The ID below which compaction may have removed tombstones.
+    pub(crate) tombstones_removed_below: MessageId,
     /// Whether the covered IDs were declared lost, here or before a restore. `messages` is then empty.
     pub(crate) lost: bool,
     /// The record that a restore or a compaction has appended in place of the last of those, if there is one.
@@ -82,16 +86,6 @@ impl ReadBatch {
         self.end.max(self.first_id.saturating_add(self.lost.into()))
     }
 
-    /// Returns the ID below which the partition has been compacted, or 0.
-    pub(crate) fn compacted_below(&self) -> MessageId {
-        self.compacted_below
-    }
-
-    /// Returns the ID below which compaction may have removed tombstones.
-    pub(crate) fn tombstones_removed_below(&self) -> MessageId {
-        self.tombstones_removed_below
-    }
-
     /// Returns the number of messages that were read, including those that the filter has left out.
     pub(crate) fn read_count(&self) -> u64 {
         self.messages.len() as u64 + self.filtered + self.unopened_count
@@ -105,6 +99,17 @@ impl ReadBatch {
     /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
     pub(crate) fn first_retained(&self, from: MessageId) -> MessageId {
         if self.lost { self.next_id() } else { from.max(self.earliest) }
+    }
+
+    /// Returns the end of the expired or lost IDs for a reader at `from`.
+    pub(crate) fn expired_until(&self, from: MessageId) -> MessageId {
+        if self.messages.is_empty() { self.first_retained(from) } else { self.first_id }
+    }
+
+    /// Returns those IDs, if there are any, as a range that needs no acknowledgement.
+    pub(crate) fn expired_range(&self, from: MessageId) -> Option<v1::ExpiredRange> {
+        let (from, to, partition) = (from.0, self.expired_until(from).0, self.partition.get());
+        (from < to).then(|| v1::ExpiredRange { from, to, partition, token: Bytes::new() })
     }
 
     /// Returns the ID at which a reader continues, if it has got this result for a read at `from`.

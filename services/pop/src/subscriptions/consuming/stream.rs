@@ -4,13 +4,12 @@
 //! The dispatcher, local or remote, treats the stream as one more client, so the stream survives a change of
 //! dispatcher. A stream without a consumer name reads the topic directly.
 //!
-//! - `source`: fetches the messages, with `partitions` for a stream that reads all partitions without a subscription.
+//! - `source`: fetches the messages.
 //! - `credit`: flow control.
 //! - `acks`: applies operations on deliveries.
 
 mod acks;
 mod credit;
-mod partitions;
 mod source;
 
 use std::sync::Arc;
@@ -325,18 +324,13 @@ impl<'a> ConsumeStream<'a> {
         result: Result<SourceBatch, PopError>,
     ) -> Result<Option<(v1::ConsumeResponse, usize)>, PopError> {
         match result {
-            Ok(SourceBatch {
-                response: v1::PopResponse { deliveries, expired, ack_deadline, terms },
-                next,
-            }) => {
-                self.source.advance(next);
-                if let MessageSource::Topic { name, .. } | MessageSource::Partitions { name, .. } =
-                    &self.source
-                {
+            Ok(SourceBatch { response, topic_id }) => {
+                let v1::PopResponse { deliveries, expired, ack_deadline, terms } = response;
+                self.source.advance();
+                if let MessageSource::Topic { name, .. } = &self.source {
                     let messages = deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
                     record_reads(&self.handler.ctx.traces, self.caller, name.as_str(), messages);
                 }
-                let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
                 self.failing_since = None;
                 self.backoff.reset();
                 let sizes: Vec<u64> = delivered_bytes(&deliveries).collect();

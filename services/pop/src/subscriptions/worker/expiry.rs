@@ -61,7 +61,7 @@ impl ExpiryCheck {
         let (stores, topic, until) = (context.stores.clone(), key.topic, Instant::now() + TIMEOUT);
         self.request.start(async move {
             let bounds = stores.bounds(topic, until).await.ok();
-            Vec::from_iter(bounds.map(|found| (Partition::FIRST, found.earliest, found.compacted_below())))
+            Vec::from_iter(bounds.map(|found| (Partition::FIRST, found.earliest, found.compacted_below)))
         });
     }
 

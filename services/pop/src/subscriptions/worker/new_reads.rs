@@ -143,7 +143,7 @@ impl NewReads {
         }) {
             count += queued.batch.read_count();
             bytes += queued.bytes;
-            self.taken.push((queued.batch.partition, queued.batch.compacted_below()));
+            self.taken.push((queued.batch.partition, queued.batch.compacted_below));
             batches.push(to_new_messages(queued, watch));
         }
         if !batches.is_empty() {

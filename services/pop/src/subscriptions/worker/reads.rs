@@ -214,11 +214,11 @@ impl Reads {
 
     fn on_read(&mut self, number: u64, batch: ReadBatch) -> Vec<Event<CachedMessage>> {
         // A read shows nothing about the other partitions, or about the cached messages that compaction has removed.
-        if self.new_reads.is_none() && batch.compacted_below() == MessageId(0) {
+        if self.new_reads.is_none() && batch.compacted_below == MessageId(0) {
             self.expiry.postpone();
         }
         for read in std::iter::once(&batch).chain(&batch.further).filter(|read| !read.messages.is_empty()) {
-            self.expiry.record_read(read.partition, read.compacted_below());
+            self.expiry.record_read(read.partition, read.compacted_below);
         }
         to_events(number, batch, &mut self.tombstones)
     }

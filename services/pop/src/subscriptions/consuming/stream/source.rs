@@ -6,21 +6,20 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
-use trunkline_delivery::token::{PrincipalTag, Token};
+use trunkline_delivery::token::Token;
 use trunkline_rpc::{Caller, ResponseMeter};
+use trunkline_types::TopicName;
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
-use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
 
-use super::partitions::AllPartitions;
 use crate::error::{PopError, invalid};
+use crate::log::following::TopicFollower;
 use crate::log::reading::ReadHandler;
 use crate::shared::calls::decoded::{AckOp, StreamEnd};
 use crate::shared::calls::validate;
-use crate::subscriptions::consuming::{DeliveryHandler, Subscriber, is_full};
+use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
 use crate::subscriptions::worker::diagnosis::{encode_credit, encode_origin, origin_of};
 
 /// How long one pop or read waits for a message.
@@ -44,28 +43,16 @@ pub(super) enum MessageSource {
         accept_batches: bool,
         close_guard: CloseGuard,
     },
-    /// Reads one partition without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
-    /// message ID, or 0 for the earliest retained message.
-    Topic {
-        reader: Arc<ReadHandler>,
-        principal: Option<PrincipalTag>,
-        name: TopicName,
-        id: u64,
-        partition: Option<u32>,
-        from: MessageId,
-        accept_batches: bool,
-        tombstones: Arc<Mutex<TombstoneWatch>>,
-    },
-    /// Reads all partitions without a subscription. The read in flight holds the lock.
-    Partitions { name: TopicName, positions: Arc<Mutex<AllPartitions>> },
+    /// Reads without a subscription. The read in flight holds the lock.
+    Topic { name: TopicName, follower: Arc<Mutex<TopicFollower>> },
 }
 
 /// The result of one pop or read.
 #[derive(Default)]
 pub(super) struct SourceBatch {
     pub(super) response: v1::PopResponse,
-    /// For a read, the topic ID and the next message ID, which is 0 for all partitions. `None` for a pop.
-    pub(super) next: Option<(u64, MessageId)>,
+    /// The topic ID for a read, and 0 for a pop.
+    pub(super) topic_id: u64,
 }
 
 impl MessageSource {
@@ -84,25 +71,8 @@ impl MessageSource {
             if key_shard.is_some() {
                 return Err(invalid("start.key_shard", "has no meaning without a consumer"));
             }
-            let from = validate::message_id("start.from", start.from)?;
-            let (reader, principal) = (reader.clone(), caller.principal_tag());
-            if !start.from_ids.is_empty() {
-                if start.from > 0 || start.partition.is_some() {
-                    return Err(invalid("start.from_ids", "cannot be set together with from or partition"));
-                }
-                let positions = AllPartitions::new(reader, principal, topic.clone(), start)?;
-                return Ok(Self::Partitions { name: topic, positions: Arc::new(Mutex::new(positions)) });
-            }
-            return Ok(Self::Topic {
-                reader,
-                principal,
-                name: topic,
-                id: start.topic_id,
-                partition: start.partition,
-                from,
-                accept_batches,
-                tombstones: Arc::default(),
-            });
+            let follower = TopicFollower::new(reader.clone(), caller.principal_tag(), topic.clone(), start)?;
+            return Ok(Self::Topic { name: topic, follower: Arc::new(Mutex::new(follower)) });
         }
         let read_fields = [
             ("start.from", start.from > 0),
@@ -132,7 +102,7 @@ impl MessageSource {
     pub(super) fn topic(&self) -> &TopicName {
         match self {
             Self::Subscription { subscriber, .. } => &subscriber.topic,
-            Self::Topic { name, .. } | Self::Partitions { name, .. } => name,
+            Self::Topic { name, .. } => name,
         }
     }
 
@@ -140,7 +110,7 @@ impl MessageSource {
     pub(super) fn subscription(&self) -> Option<&Arc<Subscriber>> {
         match self {
             Self::Subscription { subscriber, .. } => Some(subscriber),
-            Self::Topic { .. } | Self::Partitions { .. } => None,
+            Self::Topic { .. } => None,
         }
     }
 
@@ -161,10 +131,10 @@ impl MessageSource {
     /// Handles a stream that is open but does not pop: reports that to the dispatcher in the background, or frees the
     /// messages that were read ahead.
     pub(super) fn report_pause(&self, state: v1::ClientState, credit: StreamCredit) {
-        if let Self::Partitions { positions, .. } = self
-            && let Ok(mut positions) = positions.try_lock()
+        if let Self::Topic { follower, .. } = self
+            && let Ok(mut follower) = follower.try_lock()
         {
-            positions.pause();
+            follower.pause();
         }
         let Self::Subscription { subscriber, origin, key_shard, close_guard, .. } = self else { return };
         let op = AckOp::PauseStream(Box::new(PausedStream {
@@ -182,12 +152,10 @@ impl MessageSource {
         });
     }
 
-    /// Advances to the next round or read position after a response has arrived.
-    pub(super) fn advance(&mut self, next: Option<(u64, MessageId)>) {
-        match self {
-            Self::Subscription { round, .. } => *round += 1,
-            Self::Topic { id, from, .. } => (*id, *from) = next.unwrap_or((*id, *from)),
-            Self::Partitions { .. } => {}
+    /// Advances to the next round after a response has arrived.
+    pub(super) fn advance(&mut self) {
+        if let Self::Subscription { round, .. } = self {
+            *round += 1;
         }
     }
 
@@ -202,7 +170,6 @@ impl MessageSource {
         delivery: Option<v1::DeliveryOptions>,
         credit: StreamCredit,
     ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
-        let wait = prost_types::Duration::try_from(WAIT).ok();
         match self {
             Self::Subscription { subscriber, origin, key_shard, round, accept_batches, close_guard } => {
                 let report = ClientReport {
@@ -214,7 +181,7 @@ impl MessageSource {
                     client_id: close_guard.name.to_string(),
                     max_messages,
                     max_bytes,
-                    wait,
+                    wait: WAIT.try_into().ok(),
                     key_shard: *key_shard,
                     delivery,
                     accept_batches: *accept_batches,
@@ -227,55 +194,21 @@ impl MessageSource {
                     let response = deliveries
                         .pop(&subscriber, &request, report, round, deadline, meter.as_deref())
                         .await?;
-                    Ok(SourceBatch { response, next: None })
+                    Ok(SourceBatch { response, topic_id: 0 })
                 })
             }
-            Self::Topic { reader, principal, name, id, partition, from, accept_batches, tombstones } => {
-                let request = v1::ReadRequest {
-                    topic: name.as_str().to_owned(),
-                    topic_id: *id,
-                    from: from.0,
-                    max_messages,
-                    max_bytes,
-                    wait,
-                    from_time: None,
-                    accept_batches: *accept_batches,
-                    partition: *partition,
-                    accept_gaps: false,
-                };
-                let (reader, principal, watch) = (reader.clone(), *principal, tombstones.clone());
-                Box::pin(async move { read(&reader, &request, principal, &watch, meter.as_deref()).await })
-            }
-            Self::Partitions { positions, .. } => {
-                let positions = positions.clone();
+            Self::Topic { follower, .. } => {
+                let follower = follower.clone();
                 Box::pin(async move {
-                    let (mut positions, deadline) = (positions.lock().await, Instant::now() + CALL_TIMEOUT);
-                    let (topic, response) = positions
+                    let (mut follower, deadline) = (follower.lock().await, Instant::now() + CALL_TIMEOUT);
+                    let (topic, response) = follower
                         .read(max_messages.into(), max_bytes, WAIT, deadline, meter.as_deref())
                         .await?;
-                    Ok(SourceBatch { response, next: Some((topic.0, MessageId(0))) })
+                    Ok(SourceBatch { response, topic_id: topic.0 })
                 })
             }
         }
     }
-}
-
-async fn read(
-    reader: &ReadHandler,
-    request: &v1::ReadRequest,
-    principal: Option<PrincipalTag>,
-    watch: &Mutex<TombstoneWatch>,
-    meter: Option<&dyn ResponseMeter>,
-) -> Result<SourceBatch, PopError> {
-    let mut read = reader.read(request, principal, Instant::now() + CALL_TIMEOUT).await?;
-    if is_full(meter) {
-        return Err(PopError::ConnectionFull);
-    }
-    watch.lock().await.report(request.partition.unwrap_or(0), request.from, &mut read);
-    let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
-    let deliveries = read.messages.into_iter().map(delivery).collect();
-    let response = v1::PopResponse { deliveries, expired: read.expired, ..Default::default() };
-    Ok(SourceBatch { response, next: Some((read.topic_id, MessageId(read.next))) })
 }
 
 /// Prefixes the field name in a validation error with `start.`.

@@ -1,10 +1,9 @@
-//! Reads all partitions of a topic for a Consume stream without a subscription.
+//! Follows one partition of a topic, or all, for a Consume stream without a subscription.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::{Instant, timeout};
 use trunkline_api::tombstones::{TombstoneWatch, gaps};
@@ -13,30 +12,40 @@ use trunkline_delivery::dispatcher::Payload;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::ResponseMeter;
 use trunkline_types::limits::{EXPIRED_RANGES_MAX, PARTITIONS_MAX, RESPONSE_CONTENT_BYTES_MAX};
-use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
 
-use crate::error::PopError;
-use crate::log::reading::{ReadHandler, ResponseLimits, entries};
+use super::reading::{ReadHandler, ResponseLimits, entries};
+use crate::error::{PopError, invalid};
+use crate::shared::calls::outbox::is_full;
 use crate::shared::calls::validate;
 use crate::shared::calls::waiting::unless_cut_off;
 use crate::shared::stores::ReadError;
 use crate::shared::stores::memory::{CachedMessage, MemoryReservation};
 use crate::shared::stores::partitions::{PartitionReader, Queued};
-use crate::subscriptions::consuming::is_full;
 
 /// The interval at which a stream looks for added partitions in this server's cache. It is also the time for which a read
 /// waits for the other partitions before it reports the failure of one.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The positions of one stream in all partitions. They advance only when a read returns, so a read can be cancelled.
-pub(super) struct AllPartitions {
+/// The partitions that a stream follows.
+#[derive(Clone, Copy)]
+enum Followed {
+    /// All, including those that are added later.
+    All,
+    /// The one with this number. Without a number, the topic must have no other.
+    One(Option<u32>),
+}
+
+/// The positions of one stream in its partitions. They advance only when a read returns, so a read can be cancelled.
+pub(crate) struct TopicFollower {
     handler: Arc<ReadHandler>,
     principal: Option<PrincipalTag>,
     name: TopicName,
     /// The topic ID that the client expects, or 0.
     topic_id: u64,
     accept_batches: bool,
-    /// By partition, the first ID that the client has requested. While it is 0, expired messages are not reported.
+    followed: Followed,
+    /// For each followed partition, the first ID that the client has requested. While it is 0, expired messages are not reported.
     from: Vec<MessageId>,
     /// `None` until the topic is found.
     reader: Option<PartitionReader>,
@@ -47,16 +56,24 @@ pub(super) struct AllPartitions {
     tombstones: TombstoneWatch,
 }
 
-impl AllPartitions {
-    /// Validates `start.from_ids`, which must not be empty.
-    pub(super) fn new(
+impl TopicFollower {
+    /// Validates the positions in `start`.
+    pub(crate) fn new(
         handler: Arc<ReadHandler>,
         principal: Option<PrincipalTag>,
         name: TopicName,
         start: &v1::ConsumeStart,
     ) -> Result<Self, PopError> {
-        validate::at_most("start.from_ids", start.from_ids.len(), PARTITIONS_MAX as usize, "IDs")?;
-        let from = start.from_ids.iter().map(|id| validate::message_id("start.from_ids", *id));
+        let from = validate::message_id("start.from", start.from)?;
+        let (followed, from) = if start.from_ids.is_empty() {
+            (Followed::One(start.partition), vec![from])
+        } else if start.from > 0 || start.partition.is_some() {
+            return Err(invalid("start.from_ids", "cannot be set together with from or partition"));
+        } else {
+            validate::at_most("start.from_ids", start.from_ids.len(), PARTITIONS_MAX as usize, "IDs")?;
+            let from = start.from_ids.iter().map(|id| validate::message_id("start.from_ids", *id));
+            (Followed::All, from.collect::<Result<_, _>>()?)
+        };
         Ok(Self {
             reservation: handler.memory.reservation(principal),
             handler,
@@ -64,7 +81,8 @@ impl AllPartitions {
             name,
             topic_id: start.topic_id,
             accept_batches: start.accept_batches,
-            from: from.collect::<Result<_, _>>()?,
+            followed,
+            from,
             reader: None,
             tombstones: TombstoneWatch::default(),
             refresh_at: Instant::now(),
@@ -72,7 +90,7 @@ impl AllPartitions {
     }
 
     /// Frees the messages and the long polls of a stream that does not read.
-    pub(super) fn pause(&mut self) {
+    pub(crate) fn pause(&mut self) {
         self.reader.iter_mut().for_each(PartitionReader::stop);
         self.update_reservation();
     }
@@ -83,7 +101,7 @@ impl AllPartitions {
 
     /// Waits up to `wait` for a message, and returns the topic ID and the next messages of any partitions. Fails with
     /// [`PopError::ConnectionFull`] if `meter` has no headroom by then.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
         messages_max: u64,
         bytes_max: u64,
@@ -92,6 +110,10 @@ impl AllPartitions {
         meter: Option<&dyn ResponseMeter>,
     ) -> Result<(TopicId, v1::PopResponse), PopError> {
         let (topics, name) = (self.handler.topics.clone(), self.name.clone());
+        // Messages can expire in the queue of a slow client. With several partitions, dropping it would restart their turns.
+        if self.from.len() == 1 && self.reservation.bytes() > 0 && self.refresh_at <= Instant::now() {
+            self.pause();
+        }
         let (topic, _) = {
             let call = pin!(self.wait(bytes_max, Instant::now() + wait, deadline));
             unless_cut_off(topics.client(), &name, wait, call, |&(_, is_empty)| is_empty).await?
@@ -144,7 +166,7 @@ impl AllPartitions {
                 return Ok((reader.topic(), true));
             }
             if Instant::now() >= deadline {
-                return Err(PopError::StoresUnreadable);
+                return Err(self.handler.stores.timeout_error());
             }
             if !is_checked && Instant::now() >= until {
                 is_checked = true;
@@ -159,15 +181,28 @@ impl AllPartitions {
         let (ReadHandler { topics, stores, .. }, name) = (&*self.handler, &self.name);
         if self.reader.is_none() {
             let topic = self.handler.find_topic(name, self.topic_id, deadline).await?;
-            let last = u32::try_from(self.from.len() - 1).ok();
-            topics.partition_id(name, topic, "the last index of start.from_ids", last, deadline).await?;
-            self.reader = Some(PartitionReader::new(stores.clone(), topics.clone(), topic, self.principal));
+            let first = match self.followed {
+                Followed::One(number) => {
+                    topics.partition_id(name, topic, "partition", number, deadline).await?
+                }
+                Followed::All => {
+                    let (field, last) =
+                        ("the last index of start.from_ids", u32::try_from(self.from.len() - 1).ok());
+                    topics.partition_id(name, topic, field, last, deadline).await?;
+                    topic
+                }
+            };
+            self.reader = Some(PartitionReader::new(stores.clone(), topics.clone(), first, self.principal));
         }
         let reader = self.reader.as_mut().expect("it exists or was just created");
         if self.refresh_at <= Instant::now() {
             let topic = reader.topic();
             let count = topics.partition_count(name, topic, deadline).await?;
-            let count = count.ok_or_else(|| PopError::NoTopic(name.clone()))?;
+            let mut count = count.ok_or_else(|| PopError::NoTopic(name.clone()))?;
+            if let Followed::One(number) = self.followed {
+                topics.partition_id(name, topic, "partition", number, deadline).await?;
+                count = PartitionCount::ONE;
+            }
             // Messages that are newer than the stream must be delivered or reported as expired.
             for (from, _) in
                 self.from.iter_mut().zip(reader.caught_up()).filter(|(_, is_caught_up)| *is_caught_up)
@@ -188,7 +223,7 @@ impl AllPartitions {
     fn take(&mut self, limits: ResponseLimits) -> v1::PopResponse {
         let (mut response, mut count, mut bytes) = (v1::PopResponse::default(), 0_u64, 0_u64);
         let Some(reader) = &mut self.reader else { return response };
-        while let Some(Queued { from, batch, .. }) = reader.queue().front() {
+        while let Some(Queued { index, from, batch, .. }) = reader.queue().front() {
             let messages: &[CachedMessage] = &batch.messages;
             count += messages.len() as u64;
             bytes += messages.iter().map(Payload::bytes).sum::<u64>();
@@ -196,18 +231,10 @@ impl AllPartitions {
             if response.expired.len() >= EXPIRED_RANGES_MAX || !(fits || response.deliveries.is_empty()) {
                 break;
             }
-            let requested = std::mem::replace(&mut self.from[batch.partition.index()], *from);
+            let requested = std::mem::replace(&mut self.from[*index], *from);
             let from = if requested == MessageId(0) { batch.earliest.max(*from) } else { *from };
-            let to = if messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
-            if from < to {
-                let partition = batch.partition.get();
-                response.expired.push(v1::ExpiredRange {
-                    from: from.0,
-                    to: to.0,
-                    token: Bytes::new(),
-                    partition,
-                });
-            }
+            let to = batch.expired_until(from);
+            response.expired.extend(batch.expired_range(from));
             let (received, taken) = entries(messages, limits);
             let (ids, below) = (
                 received.iter().map(|one| one.message_id),
