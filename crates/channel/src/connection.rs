@@ -1,8 +1,10 @@
 //! One HTTP/2 connection to a peer, as a service for tonic's client.
 
-use std::pin::pin;
+use std::future::Future;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -10,14 +12,18 @@ use http::uri::Scheme;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::TokioIo;
+use hyper::rt::{Sleep, Timer};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use trunkline_api::status;
+use trunkline_rpc::peer_timer::PeerTimer;
 use trunkline_rpc::{Process, TrafficClass};
+use trunkline_tls::{RELOAD_INTERVAL, explain};
 use trunkline_types::limits::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_INTERVAL, STREAM_RESETS_MAX,
     STREAM_WINDOW_BYTES,
@@ -26,8 +32,6 @@ use trunkline_types::limits::{
 use crate::coalescer::coalesce_writes;
 use crate::error::{tls_failure, unreachable};
 use crate::executor::ClientExecutor;
-use crate::monitor::{FirstRead, MonitoredSocket};
-use crate::ping_timer::PingTimer;
 use crate::security::ServerNode;
 use crate::socket::Socket;
 
@@ -182,6 +186,157 @@ fn with_peer_errors(body: Incoming, address: Arc<str>) -> Body {
     Body::new(body.map_err(move |error| unreachable(&address, error)))
 }
 
+// Observes the reads of a connection, to detect a silent server, a rejection, and a certificate that is no longer valid.
+
+/// The first bytes of a TLS alert record (RFC 8446, section 5.1). No valid HTTP/2 frame starts with them.
+const TLS_ALERT: [u8; 2] = [21, 3];
+
+/// The result of the first read from a connection.
+#[derive(Debug)]
+pub(crate) enum FirstRead {
+    /// The server has sent bytes of HTTP/2.
+    Data,
+    /// The connection ended without any bytes.
+    Closed,
+    /// TLS has failed, or the server has answered plaintext with a TLS alert. Contains the explanation.
+    TlsFailure(String),
+}
+
+/// A socket wrapper that reports its reads.
+pub(crate) struct MonitoredSocket {
+    pub(crate) socket: Box<dyn Socket>,
+    pub(crate) first_read: Arc<OnceLock<FirstRead>>,
+    /// The time of the last read. Receivers are woken only by the first read.
+    pub(crate) last_read: watch::Sender<Option<Instant>>,
+    /// The server's certificate and the time of its next check. Every read and write makes a check that is due, so
+    /// the check needs no timer.
+    pub(crate) server: Option<(Arc<ServerNode>, Instant)>,
+}
+
+impl MonitoredSocket {
+    /// Fails if a check of the server's certificate is due, and the certificate is no longer valid.
+    fn check_certificate(&mut self, now: Instant) -> io::Result<()> {
+        if let Some((server, next_check)) = &mut self.server
+            && now >= *next_check
+        {
+            server.check_certificate().inspect_err(|error| {
+                tracing::info!(reason = explain(error), "closing a connection to a node");
+            })?;
+            *next_check = now + RELOAD_INTERVAL;
+        }
+        Ok(())
+    }
+}
+
+impl AsyncRead for MonitoredSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let start = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.socket).poll_read(context, buffer));
+        self.first_read.get_or_init(|| match (&result, &buffer.filled()[start..]) {
+            (Err(error), _) => explain(error).map_or(FirstRead::Closed, FirstRead::TlsFailure),
+            (Ok(()), []) => FirstRead::Closed,
+            (Ok(()), bytes) if bytes.starts_with(&TLS_ALERT) => FirstRead::TlsFailure(
+                "the server requires TLS; pass its CA with --ca or TRUNKLINE_CA".to_owned(),
+            ),
+            (Ok(()), _) => FirstRead::Data,
+        });
+        result?;
+        let now = Instant::now();
+        self.last_read.send_if_modified(|last| last.replace(now).is_none());
+        self.check_certificate(now).inspect_err(|_| buffer.set_filled(start))?;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MonitoredSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.check_certificate(Instant::now())?;
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check_certificate(Instant::now())?;
+        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
+
+// The timer of a client connection, which decides when an HTTP/2 ping has timed out.
+//
+// hyper ends the connection as soon as the timeout has passed, before it reads the socket, and even if other frames
+// arrive. That would end all calls to a live peer because this process has stalled, or because a queue is long.
+
+/// Extends the timeout of a ping while the peer sends anything, and after a stall of this process.
+#[derive(Clone, Debug)]
+pub(crate) struct PingTimer {
+    /// The connection's keepalive timeout.
+    pub(crate) timeout: Duration,
+    /// The time of the last read from the socket.
+    pub(crate) last_read: watch::Receiver<Option<Instant>>,
+}
+
+impl Timer for PingTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {
+        // hyper also uses this timer for the interval between pings, which only the duration reveals.
+        let duration = deadline.saturating_duration_since(self.now());
+        if duration <= KEEPALIVE_INTERVAL || duration > self.timeout {
+            return TokioTimer::new().sleep_until(deadline);
+        }
+        let deadline = Instant::from_std(deadline);
+        Box::pin(PingTimeout { connection: self.clone(), deadline, timer: PeerTimer::new(deadline) })
+    }
+
+    fn now(&self) -> std::time::Instant {
+        Instant::now().into_std()
+    }
+}
+
+struct PingTimeout {
+    connection: PingTimer,
+    deadline: Instant,
+    timer: PeerTimer,
+}
+
+impl Future for PingTimeout {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let Self { connection: PingTimer { timeout, last_read }, deadline, timer } = self.get_mut();
+        timer.poll_expired(context, || {
+            last_read.borrow().map_or(*deadline, |at| (at + *timeout).max(*deadline))
+        })
+    }
+}
+
+impl Sleep for PingTimeout {}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -193,6 +348,7 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper::service::service_fn;
     use tokio::io::duplex;
+    use tokio::time::advance;
     use tokio_util::io::InspectWriter;
     use trunkline_runtime::OsProcess;
 
@@ -229,5 +385,19 @@ mod tests {
             connection.call(request()).await.unwrap();
         }
         assert_eq!(writes.load(Ordering::Relaxed), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ping_times_out_only_if_the_peer_is_silent() {
+        // How long the sleep is not polled, whether the socket is read then, and when it ends, in milliseconds.
+        for (stall, is_read, expected) in [(100, false, 1_450), (900, true, 2_350), (3_000, false, 3_500)] {
+            let ((reads, last_read), start) = (watch::channel(None), Instant::now());
+            let timer = PingTimer { timeout: Duration::from_millis(1_450), last_read };
+            let timeout = timer.sleep(timer.timeout);
+            advance(Duration::from_millis(stall)).await;
+            reads.send_replace(is_read.then(Instant::now));
+            timeout.await;
+            assert_eq!(start.elapsed().as_millis(), expected);
+        }
     }
 }

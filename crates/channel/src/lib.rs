@@ -11,15 +11,12 @@
 //! `connection.rs`. This crate never retries a call, because only the caller knows whether that is safe.
 
 mod coalescer;
-mod codec;
 mod connection;
 mod credentials;
 mod dial;
 mod error;
 mod executor;
 mod link;
-mod monitor;
-mod ping_timer;
 mod security;
 mod socket;
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use trunkline_api::status::{deadline_exceeded, not_stored};
@@ -22,7 +23,6 @@ use trunkline_rpc::{CallOptions, Peer, Process, RawStream, Transport};
 use trunkline_tls::NodeTls;
 use trunkline_types::limits::{DEADLINE_DEFAULT, FRAME_BYTES_MAX, STREAM_QUEUE_MAX};
 
-use crate::codec::RawCodec;
 use crate::connection::Connection;
 use crate::credentials::{CallToken, Credentials, CredentialsError, Token};
 use crate::dial::Dialer;
@@ -270,4 +270,58 @@ fn with_options<T>(
         request.metadata_mut().insert("authorization", token.header.clone());
     }
     Ok(request)
+}
+
+// A tonic codec that passes raw bytes through. The layer above encodes and decodes the messages.
+
+/// Queued messages are sent together up to this size.
+const BATCH_BYTES: usize = 64 * 1024;
+/// Initial size of a call's buffer, which is enough for most messages.
+const BUFFER_BYTES: usize = 1024;
+
+/// The pass-through codec. A received frame is a slice of the receive buffer, not a copy.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, frame: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(frame.len());
+        buffer.put(frame);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+    }
 }

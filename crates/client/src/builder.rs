@@ -1,22 +1,23 @@
 //! Creates clients that connect over gRPC.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, err};
+use rand::Rng as _;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use trunkline_api::status::not_stored;
 use trunkline_api::v1::Compression;
 use trunkline_api::{Code, Status};
 use trunkline_channel::{Credentials, CredentialsError, GrpcTransport, is_tls_failure};
-use trunkline_rpc::{CallOptions, Network, Peer, Process, RawStream, Transport};
+use trunkline_rpc::{CallOptions, Network, Peer, Process, ProcessPort, RawStream, Transport};
 
 use crate::client::Client;
 use crate::endpoints::{Endpoints, InvalidEndpoints};
 use crate::options::Options;
 use crate::ping::ping_any;
-use crate::tokio_process::TokioProcess;
 
 /// The error of [`Client::connect`] and [`ClientBuilder::connect`].
 #[derive(Clone, Debug, thiserror::Error)]
@@ -212,5 +213,30 @@ impl Transport for FailingTransport {
         _: CallOptions,
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
         Box::pin(err(self.0.clone()))
+    }
+}
+
+// Runs the client's background tasks on the application's Tokio runtime.
+
+/// A [`ProcessPort`] for a library. Unlike that of a server, it never exits the process.
+pub(crate) struct TokioProcess(pub(crate) Handle);
+
+impl ProcessPort for TokioProcess {
+    fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        self.0.spawn(task)
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "this is the replacement")]
+    fn wall_clock_ms(&self) -> u64 {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn random(&self) -> u64 {
+        rand::rng().next_u64()
+    }
+
+    fn fail(&self, reason: &str) {
+        panic!("{reason}");
     }
 }

@@ -5,7 +5,6 @@ mod delivery;
 mod outcomes;
 mod outstanding;
 mod shared;
-mod stream;
 mod worker;
 
 use std::sync::Arc;

@@ -79,7 +79,6 @@ mod subscriptions;
 mod table;
 #[cfg(test)]
 mod tests;
-mod tokio_process;
 mod topics;
 mod traces;
 

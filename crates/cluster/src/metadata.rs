@@ -17,7 +17,6 @@
 //!
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
 
-mod contact;
 mod feed;
 mod lease;
 mod log;

@@ -13,11 +13,11 @@
 //!    entries that it has forwarded in `proposals`.
 //!
 //! # Other modules
-//! - `member` owns this node's state in one group, and `group` exposes it to services.
+//! - `member` owns this node's state in one group, and `node` exposes it to services.
 //!   `member/election` decides when it starts an election.
 //! - `initialize` bootstraps a group, and `membership` keeps its voters in line with the
 //!   cluster map.
-//! - `balance` returns leadership to the preferred voter, and `hand_over` transfers it during a
+//! - `balance` returns leadership to the preferred voter, and `node` transfers it during a
 //!   drain. Services need not do any of this.
 //! - `confirm` serves linearizable reads, and `read_quorum` checks that their leader still leads.
 //! - `early_commit` lets a follower commit an entry without waiting for the leader's commit index.
@@ -31,8 +31,6 @@ mod confirm;
 mod convert;
 mod early_commit;
 mod entry;
-mod group;
-mod hand_over;
 mod hashes;
 mod initialize;
 mod keys;
@@ -42,7 +40,6 @@ mod machine;
 mod member;
 mod members;
 mod membership;
-mod metrics;
 mod network;
 mod node;
 mod notices;

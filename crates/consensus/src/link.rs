@@ -8,7 +8,6 @@
 //! sooner.
 
 mod connection;
-mod pending;
 mod request;
 
 use std::sync::Arc;

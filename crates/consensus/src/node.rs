@@ -7,31 +7,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
+use prometheus_client::collector::Collector;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::{
-    Batch, Consensus, ConsensusError, Group, NodeContext, StateMachine, Storage, StorageError,
+    Batch, Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
+    Storage, StorageError,
 };
 use trunkline_rpc::Router;
 use trunkline_rpc::peer_timer::STALL_MIN;
 use trunkline_rpc::process::next_multiple;
-use trunkline_types::GroupId;
+use trunkline_runtime::metrics::collector;
+use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 use crate::balance::{LeaderBalancer, LeaderPlacement, is_under_pressure};
+use crate::confirm::confirm;
 use crate::early_commit;
-use crate::group::GroupHandle;
-use crate::hand_over::hand_over;
 use crate::initialize::keep_initializing;
 use crate::keys;
 use crate::member::{Member, NodeResources};
 use crate::members::MemberRegistry;
 use crate::membership::reconcile_membership;
-use crate::metrics::group_metrics;
 use crate::options::Options;
 use crate::peers::PeerLinks;
+use crate::propose::propose;
 use crate::rollback::RollbackGuard;
 use crate::serve;
 use crate::stats::GroupStats;
@@ -309,4 +311,138 @@ impl Consensus for RaftNode {
             }
         })
     }
+}
+
+// The [`Group`] handle through which services use a Raft group.
+
+/// The implementation of [`Group`] that services receive.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupHandle(pub(crate) Arc<Member>);
+
+impl Group for GroupHandle {
+    fn id(&self) -> GroupId {
+        self.0.id()
+    }
+
+    fn propose(
+        &self,
+        entry: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Committed, ProposeError>> {
+        let member = self.0.clone();
+        Box::pin(async move { propose(&member, entry, deadline).await })
+    }
+
+    fn confirm(&self, deadline: Instant) -> BoxFuture<'static, Result<u64, ProposeError>> {
+        let member = self.0.clone();
+        Box::pin(async move { confirm(&member, deadline).await })
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.0.leadership()
+    }
+
+    fn is_current(&self) -> bool {
+        self.0.is_current()
+    }
+
+    fn applied(&self) -> watch::Receiver<u64> {
+        self.0.applied()
+    }
+
+    fn applied_hash(&self, index: u64) -> Option<u64> {
+        self.0.hashes().at(index)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.0.hashes().is_behind()
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.0.has_diverged()
+    }
+
+    fn transfer(&self, to: NodeId) {
+        self.0.transfer(to);
+    }
+
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        self.0.prefer_datacenter(datacenter);
+    }
+
+    fn voters(&self) -> Vec<NodeId> {
+        self.0.voters()
+    }
+}
+
+// Transfers leadership to the best-ranked ready voter when this node drains.
+
+/// Transfers leadership away, and resolves once this voter no longer leads. Returns early if no other
+/// voter is reachable.
+pub(crate) async fn hand_over(member: Arc<Member>) {
+    let mut leadership = member.leadership();
+    while leadership.borrow().is_leader {
+        let ranked = other_voters_ranked(&member);
+        if !ranked.iter().any(|voter| member.peers().is_up(*voter)) {
+            return;
+        }
+        let mut wait_max = member.timing().heartbeat;
+        if let Some(to) = ranked.into_iter().find(|voter| member.is_ready(*voter)) {
+            tracing::debug!(group = %member.id(), %to, "transferring leadership before shutdown");
+            member.transfer(to);
+            wait_max = 2 * member.timing().short_timeout;
+        }
+        let transferred =
+            leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != member.node_id()));
+        if matches!(timeout(wait_max, transferred).await, Ok(Ok(_) | Err(_))) {
+            return;
+        }
+    }
+}
+
+/// Returns the other voters, ordered by their rank in the group. Voters that are being removed come last.
+fn other_voters_ranked(member: &Member) -> Vec<NodeId> {
+    let map = member.ctx().map();
+    let mut voters = member.voters();
+    let required = trunkline_placement::required_voters(&map, member.id());
+    voters.retain(|voter| *voter != member.node_id());
+    voters.sort_by_key(|voter| required.iter().position(|node| node.id == *voter).unwrap_or(usize::MAX));
+    voters
+}
+
+// The metrics of each Raft group, which are read when the registry is encoded.
+
+/// Returns the metrics of each group of a node, with the label `group`.
+pub(crate) fn group_metrics(members: Arc<MemberRegistry>) -> Box<dyn Collector> {
+    collector(move |writer| {
+        let members = members.all();
+        let series = |read: fn(&Member) -> u64| {
+            members.iter().map(move |member| ([("group", member.id().to_string())], read(member)))
+        };
+        writer.gauges(
+            "raft_is_leader",
+            "1 if this voter leads the group and has a quorum.",
+            series(|member| member.leadership().borrow().is_leader.into()),
+        )?;
+        writer.gauges(
+            "raft_has_leader",
+            "1 if this voter is in contact with a leader.",
+            series(|member| member.leadership().borrow().leader.is_some().into()),
+        )?;
+        writer.gauges(
+            "raft_term",
+            "The group's current Raft term on this voter.",
+            series(|member| member.leadership().borrow().term),
+        )?;
+        writer.counters(
+            "raft_early_commits",
+            "Times that this voter has committed entries as a follower without waiting for the leader's commit index.",
+            series(|member| member.stats().early_commits),
+        )?;
+        writer.counters(
+            "raft_leader_changes",
+            "Elections and leadership transfers that this voter has seen. The first leader after its start counts too.",
+            series(|member| member.stats().leader_changes),
+        )
+    })
 }

@@ -1,26 +1,39 @@
 //! The server side of `RaftService`: handles RPCs from other voters.
 
-mod exchange;
-mod install;
-mod request;
-
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use trunkline_api::Status;
-use trunkline_ports::NodeContext;
+use trunkline_cluster::stream::standby_timeout;
 use trunkline_ports::services::RaftService;
+use trunkline_ports::{NodeContext, StorageError};
+use trunkline_rpc::peer_timer::peer_timeout;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_runtime::respond_by;
 use trunkline_types::{GroupId, NodeId};
+use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{
-    Envelope, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse, RaftVoters, SnapshotChunk,
+    Envelope, RaftAppended, RaftFrame, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse,
+    RaftRefused, RaftTransferred, RaftVoteResponse, RaftVoters, SnapshotChunk, SnapshotHead,
     SnapshotInstalled,
 };
 
+use crate::confirm::confirm_for_peer;
+use crate::link::NO_RESPONSE_ID;
+use crate::member::Member;
 use crate::members::MemberRegistry;
 use crate::membership::has_settled;
+use crate::propose::propose_for_peer;
+use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId, Snapshot};
 use crate::rollback::RollbackGuard;
+use crate::snapshot::{SNAPSHOT_BYTES_MAX, StoredSnapshot};
+use crate::{convert, entry};
 
 /// Returns the router with all methods of `RaftService`.
 pub(crate) fn router(ctx: &NodeContext, members: &Arc<MemberRegistry>, guard: &Arc<RollbackGuard>) -> Router {
@@ -42,7 +55,7 @@ impl RaftService for RaftServer {
         requests: Receiver<RaftFrames>,
         responses: Responder<RaftFrames>,
     ) -> Result<(), Status> {
-        exchange::serve(self.ctx.clone(), self.members.clone(), self.guard.clone(), requests, responses).await
+        serve_exchange(self.ctx.clone(), self.members.clone(), self.guard.clone(), requests, responses).await
     }
 
     async fn install_snapshot(
@@ -51,7 +64,7 @@ impl RaftService for RaftServer {
         chunks: Receiver<SnapshotChunk>,
         responses: Responder<SnapshotInstalled>,
     ) -> Result<(), Status> {
-        install::serve(self.ctx.clone(), self.members.clone(), chunks, responses).await
+        install_snapshot(self.ctx.clone(), self.members.clone(), chunks, responses).await
     }
 
     async fn get_membership(
@@ -119,4 +132,286 @@ fn check_voter(ctx: &NodeContext, hello: Option<&Envelope>) -> Result<NodeId, St
     }
     let version = map.version;
     Err(Status::permission_denied(format!("node {sender} is not a {role} node in cluster map {version}")))
+}
+
+// Serves one peer's `Exchange` stream. Requests start in arrival order, and responses are batched and sent
+// in completion order.
+
+/// Maximum number of requests in flight. At this limit the stream is not read, which applies backpressure to
+/// the peer.
+const IN_FLIGHT_MAX: usize = 4_096;
+/// Maximum number of responses per message.
+const FRAMES_MAX: usize = 256;
+
+type PendingResponses = FuturesUnordered<BoxFuture<'static, RaftFrame>>;
+
+enum Event {
+    Message(Result<Option<RaftFrames>, Status>),
+    Completed(RaftFrame),
+    IdleTimeout,
+}
+
+/// Performs the handshake, then handles requests until the stream ends or times out.
+async fn serve_exchange(
+    ctx: NodeContext,
+    members: Arc<MemberRegistry>,
+    guard: Arc<RollbackGuard>,
+    mut requests: Receiver<RaftFrames>,
+    responses: Responder<RaftFrames>,
+) -> Result<(), Status> {
+    let first = requests.next().await?.unwrap_or_default();
+    let peer = check_voter(&ctx, first.hello.as_ref())?;
+    let is_member = || ctx.map.borrow().member(peer).is_some();
+    guard.check_request(&first).await?;
+    let hello = guard.hello(peer);
+    if responses.send(&hello).await.is_err() || hello.quarantined {
+        return Ok(());
+    }
+    let mut in_flight = PendingResponses::new();
+    start_requests(first, is_member(), &members, &mut in_flight);
+    loop {
+        let message = match next_event(&mut requests, &mut in_flight).await {
+            Event::Message(Ok(Some(message))) => {
+                start_requests(message, is_member(), &members, &mut in_flight)
+            }
+            Event::Message(Ok(None)) => return Ok(()),
+            Event::Message(Err(status)) => return Err(status),
+            Event::Completed(response) if response.id == NO_RESPONSE_ID => None,
+            Event::Completed(response) => Some(batch_responses(response, &mut in_flight).await),
+            Event::IdleTimeout => return Err(Status::unavailable("the caller has been idle for too long")),
+        };
+        if let Some(message) = message
+            && responses.send(&RaftFrames { writes: guard.writes(), ..message }).await.is_err()
+        {
+            return Ok(());
+        }
+    }
+}
+
+async fn next_event(requests: &mut Receiver<RaftFrames>, in_flight: &mut PendingResponses) -> Event {
+    let has_capacity = in_flight.len() < IN_FLIGHT_MAX;
+    tokio::select! {
+        biased;
+        Some(response) = in_flight.next() => Event::Completed(response),
+        message = peer_timeout(standby_timeout(), requests.next()), if has_capacity => {
+            message.map_or(Event::IdleTimeout, Event::Message)
+        }
+    }
+}
+
+/// Starts handling the requests in `message`. An empty message is a keepalive, for which an empty reply is
+/// returned.
+fn start_requests(
+    message: RaftFrames,
+    is_member: bool,
+    members: &Arc<MemberRegistry>,
+    in_flight: &mut PendingResponses,
+) -> Option<RaftFrames> {
+    let is_empty = message.frames.is_empty();
+    message.frames.into_iter().for_each(|frame| in_flight.push(handle(members, frame, is_member)));
+    is_empty.then(RaftFrames::default)
+}
+
+/// Returns a message with `first` and the other responses that are ready.
+async fn batch_responses(first: RaftFrame, in_flight: &mut PendingResponses) -> RaftFrames {
+    if !in_flight.is_empty() {
+        // Yield, so that the responses of other groups that shared the same message or fsync join this message.
+        tokio::task::yield_now().await;
+    }
+    let ready = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
+    let frames = std::iter::once(first).chain(ready.filter(|response| response.id != NO_RESPONSE_ID));
+    RaftFrames { frames: frames.take(FRAMES_MAX).collect(), ..RaftFrames::default() }
+}
+
+// Handles a single request frame and builds its response frame.
+
+/// Returns a future of the response to `request`. A proposal is rejected unless the sender `is_member` of the
+/// cluster map.
+///
+/// The futures must first be polled in request order, because that is the order in which the requests reach
+/// the group.
+fn handle(members: &MemberRegistry, request: RaftFrame, is_member: bool) -> BoxFuture<'static, RaftFrame> {
+    let (id, group) = (request.id, request.group);
+    let member =
+        GroupId::from_u32(group).and_then(|group| members.get(group)).filter(|member| !member.has_diverged());
+    let body = async move {
+        match (member, request.body) {
+            (_, Some(Body::Propose(_))) if !is_member => None,
+            (Some(member), Some(body)) => execute(&member, body).await.unwrap_or(None),
+            _ => None,
+        }
+    };
+    body.map(move |body| {
+        let body = Some(body.unwrap_or(Body::Refused(RaftRefused {})));
+        RaftFrame { id, group, body }
+    })
+    .boxed()
+}
+
+/// Executes `request` on `member`. Returns `None` if the group has stopped or the body has no response.
+async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Malformed> {
+    let raft = member.raft();
+    Ok(match request {
+        Body::Append(request) => {
+            let applied = request.applied;
+            let request = convert::to_append(request)?;
+            check_log_ids(member, &request)?;
+            check_entries(member, &request)?;
+            let leader = request.vote.leader_id;
+            let committed = request.leader_commit.as_ref().map(LogId::index);
+            applied.inspect(|applied| member.leave_if_diverged(leader.node_id, *applied));
+            if member.has_diverged() {
+                return Ok(None);
+            }
+            member.election().record_contact(leader, member.log().vote());
+            let response = raft.append_entries(request).await.ok();
+            if response.as_ref().is_some_and(|response| !matches!(response, AppendResponse::HigherVote(_))) {
+                member.record_leader_contact(committed);
+            }
+            let on_disk = member.last_durable().map(|on_disk| convert::elide_leader(on_disk, &leader));
+            response.map(|response| {
+                Body::Appended(RaftAppended { on_disk, ..convert::from_append_response(&response, &leader) })
+            })
+        }
+        Body::Vote(request) => {
+            let response = raft.vote(convert::to_vote_request(&request)?).await.ok();
+            let on_disk = member.last_durable();
+            response.map(|response| {
+                Body::Voted(RaftVoteResponse { on_disk, ..convert::from_vote_response(&response) })
+            })
+        }
+        Body::PreVote(request) => {
+            let request = convert::to_vote_request(&request)?;
+            member.election().record_candidate(request.vote.leader_id.node_id);
+            let response = raft.pre_vote(request).await.ok();
+            response.map(|response| Body::Voted(convert::from_vote_response(&response)))
+        }
+        Body::Transfer(request) => {
+            member.election().suspect();
+            let response = raft.handle_transfer_leader(convert::to_transfer(&request)?).await.ok();
+            response.map(|response| Body::Transferred(RaftTransferred { accepted: response.is_ok() }))
+        }
+        Body::Propose(request) => {
+            let deadline = deadline(request.wait_ms);
+            Some(Body::Proposed(propose_for_peer(member, request, deadline).await))
+        }
+        Body::Confirm(request) => {
+            Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
+        }
+        Body::Durable(notice) => {
+            let last = notice.last.ok_or(Malformed("durable.last"))?;
+            member.notices().record_received(convert::to_log_id(&last)?);
+            None
+        }
+        Body::Voted(_)
+        | Body::Appended(_)
+        | Body::Transferred(_)
+        | Body::Proposed(_)
+        | Body::Confirmed(_)
+        | Body::Refused(_) => None,
+    })
+}
+
+/// Rejects log IDs that cannot all be in one log. openraft compares IDs by leader first, and assumes that their indexes
+/// are in the same order.
+fn check_log_ids(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
+    let ids = || request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+    if !ids().map(LogId::committed_leader_id).chain([&request.vote.leader_id]).is_sorted() {
+        return Err(Malformed("append.runs.leader"));
+    }
+    let Some(committed) = &request.leader_commit else { return Ok(()) };
+    let is_ordered = ids().all(|id| committed.cmp(id) == committed.index().cmp(&id.index()));
+    let is_in_shared_prefix = request
+        .prev_log_id
+        .is_some_and(|previous| *committed <= previous && member.log().contains(&previous));
+    if !is_ordered || (is_in_shared_prefix && member.log().contradicts(committed)) {
+        return Err(Malformed("append.committed"));
+    }
+    Ok(())
+}
+
+/// Rejects entries that this voter could not apply. Once committed, they would stop it at every start.
+fn check_entries(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
+    for entry in &request.entries {
+        if let EntryPayload::Normal(command) = &entry.payload
+            && let Err(why) = member.validate(entry::content(command))
+        {
+            let (group, index) = (member.id(), entry.log_id.index());
+            tracing::warn!(%group, index, why, "rejected a Raft entry; check that all nodes run the same version");
+            return Err(Malformed("append.entries"));
+        }
+    }
+    Ok(())
+}
+
+fn deadline(wait_ms: u32) -> Instant {
+    Instant::now() + Duration::from_millis(wait_ms.into())
+}
+
+// Receives a snapshot from a leader, writes it to disk chunk by chunk, and installs it.
+
+async fn install_snapshot(
+    ctx: NodeContext,
+    members: Arc<MemberRegistry>,
+    mut chunks: Receiver<SnapshotChunk>,
+    responses: Responder<SnapshotInstalled>,
+) -> Result<(), Status> {
+    let first = next_chunk(&mut chunks)
+        .await?
+        .ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
+    check_voter(&ctx, first.hello.as_ref())?;
+    let head = first.head.ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
+    let member = GroupId::from_u32(head.group).and_then(|group| members.get(group));
+    let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
+    let stored = receive(&member, &head, &mut chunks).await?;
+    let description = head
+        .snapshot
+        .as_ref()
+        .ok_or_else(|| Status::invalid_argument("the snapshot header has no description"))?;
+    let meta = convert::to_snapshot_meta(description)?;
+    let vote = convert::to_vote(head.vote.as_ref())?;
+    let installed = member.raft().install_full_snapshot(vote, Snapshot { meta, snapshot: stored }).await;
+    let installed = installed.map_err(|_| Status::unavailable("the group has stopped"))?;
+    tracing::debug!(group = %member.id(), "a snapshot was installed");
+    let response = SnapshotInstalled { vote: Some(convert::from_vote(&installed.vote)) };
+    let _sent = responses.send(&response).await;
+    Ok(())
+}
+
+async fn next_chunk(chunks: &mut Receiver<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {
+    let next_chunk = tokio::time::timeout(failure_timeout(), chunks.next()).await;
+    next_chunk.unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for a snapshot chunk")))
+}
+
+/// Writes all chunks to disk, and verifies the size and the checksum against `head`.
+async fn receive(
+    member: &Member,
+    head: &SnapshotHead,
+    chunks: &mut Receiver<SnapshotChunk>,
+) -> Result<StoredSnapshot, Status> {
+    let description = head
+        .snapshot
+        .as_ref()
+        .ok_or_else(|| Status::invalid_argument("the snapshot header has no description"))?;
+    if description.size > SNAPSHOT_BYTES_MAX {
+        return Err(Status::invalid_argument("the snapshot exceeds the limit of 8 GiB"));
+    }
+    let mut writer = member.snapshots().begin();
+    let mut size = 0;
+    while let Some(chunk) = next_chunk(chunks).await? {
+        size += chunk.data.len() as u64;
+        if size > description.size {
+            return Err(Status::invalid_argument("the snapshot is larger than its header declares"));
+        }
+        writer.push(&chunk.data).await.map_err(|error| failed(&error))?;
+    }
+    let stored = writer.finish().await.map_err(|error| failed(&error))?;
+    if stored.size != description.size || stored.checksum != description.checksum {
+        return Err(Status::unavailable("the snapshot's size or checksum does not match its header"));
+    }
+    Ok(stored)
+}
+
+fn failed(error: &StorageError) -> Status {
+    Status::unavailable(error.to_string())
 }

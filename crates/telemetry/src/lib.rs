@@ -9,7 +9,6 @@
 //! Logs go to standard error, which leaves standard output to commands. Tracing is off unless an endpoint is
 //! configured. While it is off, no spans are created and no message is changed.
 
-mod audit_file;
 mod format;
 pub mod options;
 pub mod panics;

@@ -1,10 +1,12 @@
 //! Installs the global logging subscriber, and starts the exporter of traces.
 
-use std::fmt;
-use std::io::{self, IsTerminal as _};
-use std::path::Path;
-use std::sync::Arc;
+use std::fs::{File, OpenOptions};
+use std::io::{self, IsTerminal as _, Write};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use anyhow::Context as _;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
@@ -20,7 +22,6 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use trunkline_rpc::caller::AUDIT_TARGET;
 
-use crate::audit_file::AuditFile;
 use crate::format::NodeFormat;
 use crate::options::{LogFormat, Options, filter};
 use crate::trace::{BURST, Tracer};
@@ -122,7 +123,7 @@ pub fn check(options: &Options) -> anyhow::Result<()> {
     if let Some(path) = &options.audit_file {
         let has_directory =
             || std::path::absolute(path).is_ok_and(|path| path.parent().is_some_and(Path::is_dir));
-        match std::fs::File::options().append(true).open(path) {
+        match File::options().append(true).open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && has_directory() => {}
             opened => drop(opened.with_context(|| format!("telemetry.audit-file {}", path.display()))?),
         }
@@ -198,6 +199,48 @@ where
 
 fn is_audit(metadata: &Metadata<'_>) -> bool {
     metadata.target() == AUDIT_TARGET
+}
+
+// The file that receives audit records.
+
+/// An append-only file that is created again after it has been renamed or deleted, as log rotation does.
+#[derive(Debug)]
+pub(crate) struct AuditFile {
+    path: PathBuf,
+    file: Mutex<File>,
+}
+
+impl AuditFile {
+    /// Opens the file at `path` for appending. A new file is readable only by its owner and group.
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self { path: path.to_owned(), file: Mutex::new(open_for_appending(path)?) })
+    }
+
+    /// Returns the file that is now at the path. Creates it if necessary.
+    pub(crate) fn current(&self) -> io::Result<MutexGuard<'_, File>> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let inode = file.metadata()?.ino();
+        if !fs::metadata(&self.path).is_ok_and(|current| current.ino() == inode) {
+            *file = open_for_appending(&self.path)?;
+        }
+        Ok(file)
+    }
+}
+
+fn open_for_appending(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(0o640).open(path)
+}
+
+impl Write for &AuditFile {
+    /// Writes one record. If that fails, for example because the disk is full, the record goes to standard error.
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        let appended = self.current().and_then(|mut file| file.write_all(record));
+        appended.or_else(|_| io::stderr().write_all(record)).map(|()| record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

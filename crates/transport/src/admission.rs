@@ -20,7 +20,6 @@ mod audit;
 mod call;
 mod connections;
 mod credential;
-mod descriptors;
 mod limits;
 mod peer;
 mod protection;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, FusedFuture as _};
+use futures::future::{BoxFuture, FusedFuture as _, select_all};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -22,7 +22,6 @@ use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 
 mod anonymous;
-mod bound_sockets;
 mod dispatch;
 mod framing;
 mod headers;
@@ -30,14 +29,12 @@ mod health;
 mod kind;
 mod layers;
 mod plain_http;
-mod preface_timeout;
 mod read_ahead;
 mod request;
 mod request_body;
 mod serving;
 mod visitor;
 
-pub use bound_sockets::BoundSockets;
 pub use kind::{ListenerKind, Page, Pages};
 pub use visitor::Visitor;
 
@@ -264,5 +261,75 @@ async fn supervise<F: Future<Output = ()>>(
         // This branch comes first, so that no call is served before the certificate's first check.
         () = grace_over => {}
         () = serve(connection.clone(), socket, closing) => {}
+    }
+}
+
+// Several ports that one listener serves.
+
+/// Sockets whose connections share the limits of one listener.
+/// [`Connection::local_port`] tells them apart.
+#[derive(Debug)]
+pub struct BoundSockets(Vec<BoundSocket>);
+
+impl BoundSockets {
+    /// Combines `sockets`.
+    ///
+    /// # Panics
+    /// If there is none.
+    pub fn new(sockets: Vec<BoundSocket>) -> Self {
+        assert!(!sockets.is_empty(), "a listener needs a socket");
+        Self(sockets)
+    }
+}
+
+impl Accept for BoundSockets {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
+        Box::pin(async move {
+            let accepts = select_all(self.0.iter_mut().map(Accept::accept));
+            let (accepted, index, others) = accepts.await;
+            drop(others);
+            // The socket becomes the last one, so that a busy port cannot starve the others.
+            self.0.rotate_left(index + 1);
+            accepted
+        })
+    }
+
+    fn connections_max(&self) -> Option<usize> {
+        self.0.first()?.connections_max()
+    }
+
+    fn latest_port(&self) -> Option<u16> {
+        Some(self.0.last()?.address().ok()?.port())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+    use trunkline_runtime::OsProcess;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_knows_its_port() {
+        let mut sockets = Vec::new();
+        for _ in 0..3 {
+            sockets.push(BoundSocket::bind("127.0.0.1:0").await.unwrap());
+        }
+        let addresses = [1, 1, 0, 2].map(|index| sockets[index].address().unwrap());
+        let _listener = Listener::serve_protocol(
+            BoundSockets::new(sockets),
+            None,
+            Protection::default(),
+            &OsProcess::new(|_| ()).process(),
+            |connection, mut socket, _| async move {
+                socket.write_u16(connection.local_port()).await.unwrap();
+            },
+        );
+        for address in addresses {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            assert_eq!(client.read_u16().await.unwrap(), address.port());
+        }
     }
 }

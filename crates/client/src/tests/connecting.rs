@@ -10,8 +10,8 @@ use trunkline_auth::issue::Authority;
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
 
+use crate::builder::TokioProcess;
 use crate::status::is_connect_failure;
-use crate::tokio_process::TokioProcess;
 use crate::{Client, ConnectError, ConsumeOptions, Options};
 
 /// An address that refuses connections.

@@ -8,7 +8,6 @@
 //! | module | contents |
 //! |---|---|
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
-//! | `commit_window` | The limit on deliveries that no commit has confirmed. |
 //! | `copies` | Redriven copies that wait for the message that they replace. |
 //! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `errors` | The error texts of nacks. |
@@ -17,7 +16,6 @@
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 
 mod ack_tracker;
-mod commit_window;
 mod copies;
 mod errors;
 mod expired_ranges;

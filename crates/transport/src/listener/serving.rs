@@ -1,25 +1,29 @@
 //! Serves HTTP/2 or HTTP/1.1 on one accepted connection until it closes.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
+use tokio::time::{Sleep, sleep};
 use trunkline_channel::Socket;
 use trunkline_channel::http2::{FRAME_SIZE, ProcessExecutor, coalesce_writes};
 use trunkline_types::limits::{
-    CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_KEEPALIVE_INTERVAL,
-    LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
+    CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_FIRST_BYTES_TIMEOUT,
+    LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
+    STREAMS_PER_CONNECTION_MAX,
 };
 
 use crate::admission::{Connection, Peer};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::listener::framing::count_head;
-use crate::listener::preface_timeout::{PREFACE_BYTES, PrefaceTimeout};
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
@@ -105,4 +109,72 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
         .keep_alive_interval(LISTENER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
     builder
+}
+
+// Times out accepted connections that do not send their first bytes.
+
+/// Length of the HTTP/2 preface. Keepalive pings cannot detect a dead client until it has arrived.
+pub(super) const PREFACE_BYTES: usize = 24;
+
+/// A socket whose reads fail if the first bytes do not arrive in time.
+pub(super) struct PrefaceTimeout {
+    socket: Box<dyn Socket>,
+    missing_bytes: usize,
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl PrefaceTimeout {
+    pub(super) fn new(socket: Box<dyn Socket>, missing_bytes: usize) -> Self {
+        Self { socket, missing_bytes, deadline: Some(Box::pin(sleep(LISTENER_FIRST_BYTES_TIMEOUT))) }
+    }
+}
+
+impl AsyncRead for PrefaceTimeout {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let polled = Pin::new(&mut self.socket).poll_read(context, buffer);
+        let Some(deadline) = &mut self.deadline else { return polled };
+        if polled.is_pending() && deadline.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        self.missing_bytes = self.missing_bytes.saturating_sub(buffer.filled().len() - before);
+        if self.missing_bytes == 0 {
+            self.deadline = None;
+        }
+        polled
+    }
+}
+
+impl AsyncWrite for PrefaceTimeout {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
 }
