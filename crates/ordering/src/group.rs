@@ -20,44 +20,34 @@
 mod assignment;
 mod commit_time;
 mod compaction;
-mod digest;
-mod discards;
 mod encoding;
 mod entry;
 mod event;
 mod history;
-mod layout;
 mod leader;
 mod logs;
-mod predecessor;
 mod producers;
 mod replicas;
 mod report;
 mod retention;
-mod run;
 mod snapshot;
 mod state;
 mod topics;
-mod write_conflicts;
 
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
-pub use compaction::{CompactionBounds, CompactionOutcome, CompactionPolicy, CompactionStep, WrittenCopies};
-pub use digest::digest;
 pub use entry::{
-    ApplyResult, CompactEntry, Cutover, DrainedStore, Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart,
+    ApplyResult, CompactEntry, CompactionBounds, CompactionOutcome, CompactionStep, Cutover, DrainedStore,
+    Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart, WrittenCopies,
 };
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use history::{EventHistory, HistoryRead};
-pub use layout::GroupLayout;
 pub use leader::{Leader, Proposal, ProposalId, ReportOutcome};
 pub use logs::{LogDependency, LogTable, OpenLog};
-pub use predecessor::Predecessor;
 pub use producers::{LastPush, Producer, ProducerTable};
-pub use replicas::{Replica, Replicas};
-pub use report::{LogReport, Report, ReportSource, StoreProgress, TopicProgress};
-pub use retention::Retention;
-pub use run::Run;
+pub use replicas::{GroupLayout, Replica, Replicas};
+pub use report::{LogReport, Predecessor, Report, ReportSource, Run, StoreProgress, TopicProgress, digest};
+pub use retention::{CompactionPolicy, Retention};
 pub use snapshot::InvalidSnapshot;
 pub use state::GroupState;
 pub use topics::{Topic, TopicStatus, TopicTable};

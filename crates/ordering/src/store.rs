@@ -23,48 +23,40 @@
 
 mod appends;
 mod backlog;
-mod bucket_state;
 mod catalog;
 mod conditional;
-mod copy;
 mod effects;
-mod events;
+mod inputs;
 mod log;
 mod pending_payloads;
 mod producers;
-mod progress;
 mod purge;
 mod release;
 mod reports;
 mod rollover;
-mod runs;
 mod sizes;
 mod topic;
-mod topic_progress;
 mod unknown;
 
 #[cfg(test)]
 mod tests;
 
+pub use crate::group::{LogReport, OrderEvent, Report, Run};
 pub use appends::{AppendProgress, AppendStage, AppendUpdate, PendingAppends};
 pub use backlog::Backlog;
-pub use bucket_state::BucketState;
 pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use conditional::{ConditionalAppends, ConflictResults, latest_writer};
-pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
-pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
-pub use events::{EntryEvents, InconsistentEvent};
+pub use effects::{
+    BucketState, CatalogEffect, Discarded, LogProgress, RowWrite, StagedChange, StoreProgress,
+};
+pub use inputs::{CopiedIndex, CopiedLog, CopiedTopic, EntryEvents, InconsistentEvent};
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
-pub use progress::{LogProgress, StoreProgress};
 pub use purge::{MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 pub use release::{ReleaseFailover, RoundBuilder};
-pub use reports::Reporter;
+pub use reports::{Reporter, TopicProgressReporter};
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};
 pub use topic::{IndexRun, TopicIndex};
-pub use topic_progress::TopicProgressReporter;
 pub use unknown::UnknownTopics;
-
-pub use crate::group::{LogReport, OrderEvent, Report, Run};

@@ -12,8 +12,7 @@ use trunkline_types::{Bucket, BucketRole, Incarnation, LogId, NodeId, Sequence};
 
 use crate::message::{FollowerOutput, FollowerStatus, LogRequest, is_linger_over};
 use crate::selector::{SourceCandidate, SourceRequest, SourceSelector};
-use crate::topology::{PeerStore, Topology};
-use crate::view::{LogInfo, StoreView};
+use crate::topology::{LogInfo, PeerStore, StoreView, Topology};
 
 /// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;

@@ -37,12 +37,10 @@ mod queue_delay;
 mod selector;
 mod source;
 mod topology;
-mod view;
 mod window;
 
 pub use follower::{Follower, LogOwner, PeerLag, SkipClaim, SourceChange};
 pub use incarnations::IncarnationTracker;
 pub use message::{FollowerOutput, FollowerStatus, LogRequest, SourceOutput};
 pub use source::{Rollback, Source};
-pub use topology::{Holder, PeerStore, Topology};
-pub use view::{BatchCache, LogInfo, StoreView};
+pub use topology::{BatchCache, Holder, LogInfo, PeerStore, StoreView, Topology};

@@ -18,8 +18,7 @@ use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequ
 use crate::announcements::Announcements;
 use crate::message::{FollowerStatus, LogRequest, STUCK_AFTER, SourceOutput, is_linger_over};
 use crate::queue_delay::QueueDelay;
-use crate::topology::{PeerStore, Topology};
-use crate::view::{BatchCache, LogInfo, StoreView};
+use crate::topology::{BatchCache, LogInfo, PeerStore, StoreView, Topology};
 use crate::window::Window;
 
 /// A follower that is more than this many batches behind in a log is catching up on it.

@@ -21,7 +21,7 @@ use trunkline_types::{LogId, MessageId, ProducerId, Sequence};
 
 use super::commit_time::EntryTime;
 use super::encoding::log_id;
-use super::predecessor::Predecessor;
+use super::report::Predecessor;
 
 /// The Raft entry that gives stored messages their IDs.
 ///

@@ -3,15 +3,16 @@
 //! The messages that a compaction keeps are copied to the partition's compacted log, whose IDs are called *positions*. The
 //! positions of the current compaction precede those of an unfinished one.
 
-use serde::{Deserialize, Serialize};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{MessageId, NodeId, TopicId};
 
-use super::encoding::node_id;
-use super::entry::CompactEntry;
+use super::entry::{
+    CompactEntry, CompactionBounds, CompactionOutcome, CompactionStep, TrimPart, WrittenCopies,
+};
 use super::event::OrderEvent;
-use super::topics::{Topic, TopicTable};
+use super::retention::CompactionPolicy;
+use super::topics::{CompactionState, Topic, TopicTable, Unfinished};
 
 /// Another store may replace an unfinished compaction that has made no progress for this many milliseconds.
 const TAKEOVER_AFTER_MS: u64 = 60_000;
@@ -22,108 +23,7 @@ const NUMBER_SHIFT: u32 = 32;
 /// The highest serial number whose record numbers are valid producer sequence numbers.
 const SERIAL_MAX: u64 = (1 << 31) - 2;
 
-/// A topic's settings for compaction, in milliseconds of [retention time](crate#time).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompactionPolicy {
-    /// The minimum time for which a tombstone stays, counted from the first compaction that covers it. `u64::MAX` means forever.
-    pub tombstone_ms: u64,
-    /// A compaction covers only messages of at least this age.
-    pub lag_min_ms: u64,
-    /// Messages of this age should be compacted. `u64::MAX` means no limit.
-    pub lag_max_ms: u64,
-}
-
-/// The IDs that a compaction covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompactionBounds {
-    /// The first covered ID.
-    pub earliest: MessageId,
-    /// The ID after the last covered one. It is above `earliest`.
-    pub below: MessageId,
-    /// Tombstones below this ID are removed. At most `below`.
-    pub tombstones_below: MessageId,
-    /// The lower IDs are older than [`CompactionPolicy::lag_max_ms`].
-    pub overdue_below: MessageId,
-}
-
-/// A store's request to change the state of a partition's compaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompactionStep {
-    /// Sets the bounds of a compaction that this store will write. It replaces an unfinished one.
-    Begin {
-        /// The store.
-        #[serde(with = "node_id")]
-        store: NodeId,
-        /// The highest [`CompactionBounds::below`] that it accepts.
-        below_max: MessageId,
-    },
-    /// Switches readers to the copies, and trims the originals and the previous copies. Repeating it changes nothing.
-    Finish(WrittenCopies),
-}
-
-/// A store's description of the records that it has written for a compaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WrittenCopies {
-    /// As in [`CompactionOutcome::Begun`].
-    pub first_number: u64,
-    /// The number of records.
-    pub count: u64,
-    /// The messages below this ID exceed `bytes_limit`.
-    pub excess_below: MessageId,
-    /// The retention size from which the store computed `excess_below`. 0 means no limit.
-    pub bytes_limit: u64,
-}
-
-/// The result of a [`CompactionStep`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompactionOutcome {
-    /// The store may write the copies.
-    Begun {
-        /// The IDs to compact.
-        bounds: CompactionBounds,
-        /// The producer sequence number of the first record. It also identifies the compaction.
-        first_number: u64,
-    },
-    /// Readers use the copies.
-    Finished,
-    /// A datacenter still lacks some of the copies. The store should repeat the step later.
-    Waiting,
-    /// The step is not allowed, and has changed nothing.
-    Refused,
-}
-
-/// The replicated state of one partition's compactions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CompactionState {
-    current: Option<Compaction>,
-    unfinished: Option<Unfinished>,
-    /// The serial number of the compaction that began last.
-    serial: u64,
-    /// The first record number of the compaction that finished last, or 0.
-    finished_number: u64,
-    /// The `below` of up to three compactions, and the retention time at which each finished. Ascending in both.
-    finishes: Vec<(MessageId, u64)>,
-}
-
-/// A compaction that has begun.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Unfinished {
-    #[serde(with = "node_id")]
-    store: NodeId,
-    bounds: CompactionBounds,
-    /// The settings from which `bounds` were computed.
-    policy: CompactionPolicy,
-    first_number: u64,
-    first_position: MessageId,
-    /// The retention time at which it began or last got a position.
-    active_ms: u64,
-}
-
 impl CompactionState {
-    pub(super) fn current(&self) -> Option<Compaction> {
-        self.current
-    }
-
     /// Returns `false` if a value from a snapshot could overflow.
     pub(super) fn is_in_range(&self) -> bool {
         self.serial <= SERIAL_MAX
@@ -332,12 +232,7 @@ pub(super) fn record_progress(topics: &mut TopicTable, log: TopicId, now_ms: u64
 }
 
 /// Expires the compacted messages below this ID. Their positions are trimmed once all have expired.
-pub(super) fn expire(
-    topics: &mut TopicTable,
-    topic: TopicId,
-    below: MessageId,
-    events: &mut Vec<OrderEvent>,
-) {
+fn expire(topics: &mut TopicTable, topic: TopicId, below: MessageId, events: &mut Vec<OrderEvent>) {
     let Some(state) = state_mut(topics, topic) else { return };
     let Some(old) = state.current else { return };
     let compaction = (below < old.below).then_some(Compaction { earliest: below, ..old });
@@ -371,4 +266,18 @@ fn free_abandoned(topics: &mut TopicTable, topic: TopicId) {
 
 fn state_mut(topics: &mut TopicTable, topic: TopicId) -> Option<&mut CompactionState> {
     topics.get_mut(topic)?.compaction.as_deref_mut()
+}
+
+/// Removes a topic's oldest messages, compacted or not, at retention time `retention_ms`. Adds no event if the trim is rejected.
+///
+/// **Invariant** (I10): a message is trimmed by age only if it is old enough at that time. A trim is
+/// rejected if it was proposed under other topic options or extends beyond the assigned IDs.
+pub(super) fn trim(topics: &mut TopicTable, part: TrimPart, retention_ms: u64, events: &mut Vec<OrderEvent>) {
+    let is_valid = |topic: &&mut Topic| {
+        topic.config_index == part.config_index && topic.may_trim(part.below, retention_ms)
+    };
+    let Some(topic) = topics.get_mut(part.topic).filter(is_valid) else { return };
+    topic.ages.forget_below(part.below);
+    expire(topics, part.topic, part.below, events);
+    topics.drop_below(part.topic, part.below, events);
 }

@@ -11,7 +11,6 @@ use trunkline_types::{Bucket, DatacenterName, MessageId, NodeId, ProducerId, Seq
 
 use super::assignment::{self, Assignment};
 use super::commit_time::EntryTime;
-use super::compaction::{CompactionOutcome, CompactionStep};
 use super::encoding::{node_id, node_ids};
 use super::retention::Retention;
 
@@ -306,6 +305,65 @@ impl ApplyResult {
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidApplyResult> {
         postcard::from_bytes(bytes).map_err(|_| InvalidApplyResult)
     }
+}
+
+/// The IDs that a compaction covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactionBounds {
+    /// The first covered ID.
+    pub earliest: MessageId,
+    /// The ID after the last covered one. It is above `earliest`.
+    pub below: MessageId,
+    /// Tombstones below this ID are removed. At most `below`.
+    pub tombstones_below: MessageId,
+    /// The lower IDs are older than [`CompactionPolicy::lag_max_ms`](super::CompactionPolicy::lag_max_ms).
+    pub overdue_below: MessageId,
+}
+
+/// A store's request to change the state of a partition's compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CompactionStep {
+    /// Sets the bounds of a compaction that this store will write. It replaces an unfinished one.
+    Begin {
+        /// The store.
+        #[serde(with = "node_id")]
+        store: NodeId,
+        /// The highest [`CompactionBounds::below`] that it accepts.
+        below_max: MessageId,
+    },
+    /// Switches readers to the copies, and trims the originals and the previous copies. Repeating it changes nothing.
+    Finish(WrittenCopies),
+}
+
+/// A store's description of the records that it has written for a compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrittenCopies {
+    /// As in [`CompactionOutcome::Begun`].
+    pub first_number: u64,
+    /// The number of records.
+    pub count: u64,
+    /// The messages below this ID exceed `bytes_limit`.
+    pub excess_below: MessageId,
+    /// The retention size from which the store computed `excess_below`. 0 means no limit.
+    pub bytes_limit: u64,
+}
+
+/// The result of a [`CompactionStep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CompactionOutcome {
+    /// The store may write the copies.
+    Begun {
+        /// The IDs to compact.
+        bounds: CompactionBounds,
+        /// The producer sequence number of the first record. It also identifies the compaction.
+        first_number: u64,
+    },
+    /// Readers use the copies.
+    Finished,
+    /// A datacenter still lacks some of the copies. The store should repeat the step later.
+    Waiting,
+    /// The step is not allowed, and has changed nothing.
+    Refused,
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::encoding::{log_id, node_id, required, required_log_id};
-use super::predecessor::Predecessor;
+use super::report::Predecessor;
 use super::retention::Retention;
 
 /// Upper bounds on the wire size of events, excluding topic names and options.

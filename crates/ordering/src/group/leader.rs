@@ -7,41 +7,37 @@
 //! | [`sessions`] | what each store has reported |
 //! | [`assigner`] | which records get message IDs next |
 //! | [`trims`] | which messages have expired |
-//! | [`producer_expiry`] | which producers to forget |
-//! | [`history_trim`] | which order events to drop |
-//! | [`proposals`] | the proposals in flight |
+//! | [`ProducerExpiry`] | which producers to forget |
+//! | [`HistoryTrimmer`] | which order events to drop |
+//! | [`InFlight`] | the proposals in flight |
 //!
 //! None of this state is replicated, and a new leader starts empty. The group's state validates each entry
 //! when it is applied, so stale and repeated proposals are harmless.
 
 mod assigner;
-mod history_trim;
-mod producer_expiry;
-mod proposals;
 mod reported_runs;
 mod sessions;
 mod trims;
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::EVENT_RUNS_MAX;
+use trunkline_types::limits::{
+    EVENT_RUNS_KEPT, EVENT_RUNS_MAX, PRODUCERS_CHECKED_MAX, PRODUCERS_FORGOTTEN_MAX,
+};
 use trunkline_types::{DatacenterName, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use self::assigner::Assigner;
-use self::history_trim::HistoryTrimmer;
-use self::producer_expiry::ProducerExpiry;
-use self::proposals::{InFlight, ProposalKind};
-pub use self::proposals::{Proposal, ProposalId};
 use self::sessions::{SessionMatch, Sessions};
 use self::trims::TrimPlanner;
 use super::assignment::Assignment;
 use super::commit_time::EntryTime;
-use super::compaction::{self, CompactionOutcome, CompactionStep};
-use super::entry::{CompactEntry, Entry, Trim};
+use super::compaction;
+use super::entry::{CompactEntry, CompactionOutcome, CompactionStep, Entry, Trim};
 use super::logs::OpenLog;
 use super::replicas::Replicas;
-use super::report::{Report, ReportSource, StoreProgress};
+use super::report::{Report, ReportSource, Run, StoreProgress};
 use super::state::GroupState;
+use crate::group::producers::Producer;
 
 /// Maximum number of ended logs that one entry opens or closes.
 const LOGS_CLOSED_MAX: usize = 1_024;
@@ -498,6 +494,189 @@ impl Leader {
     pub fn record_acknowledged(&mut self, below: BTreeMap<TopicId, MessageId>) {
         self.trims.record_acknowledged(below);
     }
+}
+
+/// Identifies a Raft proposal among those that one leader makes during its term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProposalId(u64);
+
+/// An entry for the caller to propose to Raft. The caller must pass the outcome to
+/// [`Leader::completed`](crate::group::Leader::completed).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    /// The ID under which the caller reports the outcome.
+    pub id: ProposalId,
+    /// The entry to propose.
+    pub entry: Entry,
+}
+
+/// The kind of a proposal. Except for assignments, only one of each kind is in flight at a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ProposalKind {
+    /// An assignment that orders each of these logs up to the given exclusive end.
+    Assignment(Vec<(LogId, Sequence)>),
+    EndIncarnations(NodeId),
+    OpenEndedLogs,
+    CloseLogs,
+    Trim,
+    ForgetProducers,
+    /// The cutover for this map version.
+    Cutover(u64),
+    PreferLeader,
+}
+
+/// The proposals whose outcome is not known yet.
+#[derive(Clone, Debug, Default)]
+struct InFlight {
+    proposals: BTreeMap<ProposalId, ProposalKind>,
+    last_id: u64,
+}
+
+impl InFlight {
+    fn len(&self) -> usize {
+        self.proposals.len()
+    }
+
+    fn contains(&self, kind: &ProposalKind) -> bool {
+        self.proposals.values().any(|other| other == kind)
+    }
+
+    /// Gives `entry` the next ID, and tracks it until [`InFlight::complete`].
+    fn start(&mut self, entry: Entry, kind: ProposalKind) -> Proposal {
+        self.last_id += 1;
+        let id = ProposalId(self.last_id);
+        self.proposals.insert(id, kind);
+        Proposal { id, entry }
+    }
+
+    fn complete(&mut self, id: ProposalId) -> Option<ProposalKind> {
+        self.proposals.remove(&id)
+    }
+}
+
+/// Decides when old order events are dropped from the group's history.
+///
+/// Tracks the Raft index up to which events may be dropped, and whether that has been proposed.
+#[derive(Clone, Debug)]
+struct HistoryTrimmer {
+    /// The number of event runs to retain for lagging stores.
+    runs_kept: usize,
+    allowed: u64,
+    proposed: u64,
+}
+
+impl Default for HistoryTrimmer {
+    fn default() -> Self {
+        Self::new(EVENT_RUNS_KEPT)
+    }
+}
+
+impl HistoryTrimmer {
+    fn new(runs_kept: usize) -> Self {
+        Self { runs_kept, allowed: 0, proposed: 0 }
+    }
+
+    /// Recomputes the index from the stores' progress. Events may be dropped if they are durable on every
+    /// holder, or if they are durable in two datacenters and enough newer ones remain for lagging stores.
+    fn update(&mut self, state: &GroupState, replicas: &Replicas, sessions: &Sessions) {
+        let index = |store| sessions.event_index(store);
+        let all = replicas.buckets().map(|bucket| replicas.reached_by_all(bucket, index)).min().unwrap_or(0);
+        let two = replicas.buckets().map(|bucket| replicas.reached_by_two(bucket, index)).min().unwrap_or(0);
+        let allowed = all.min(two).max(state.history().trim_index_keeping(self.runs_kept, two));
+        self.allowed = self.allowed.max(allowed);
+    }
+
+    /// Returns the index of a trim that is due and has not been proposed yet. The caller must propose it.
+    fn take_due(&mut self, state: &GroupState) -> Option<u64> {
+        let is_due = self.allowed > self.proposed
+            && state.history().oldest().is_some_and(|oldest| oldest <= self.allowed);
+        is_due.then(|| {
+            self.proposed = self.allowed;
+            self.allowed
+        })
+    }
+
+    /// Makes the last trim due again, because the proposal that carried it may have been lost.
+    fn forget_proposed(&mut self) {
+        self.proposed = 0;
+    }
+}
+
+/// Scans the group's producers for expired ones, a limited number at a time.
+#[derive(Clone, Debug, Default)]
+struct ProducerExpiry {
+    /// The last (topic, producer number) that was checked.
+    cursor: (TopicId, u32),
+}
+
+impl ProducerExpiry {
+    /// Returns an entry that forgets expired producers of one topic, if no replica can have records from them
+    /// that still need ordering.
+    fn next_entry(
+        &mut self,
+        state: &GroupState,
+        replicas: &Replicas,
+        sessions: &Sessions,
+        assigner: &Assigner,
+        map_version: u64,
+    ) -> Option<Entry> {
+        // All replicas must confirm this, because an offline store may have records that no other store has.
+        let is_fully_sequenced = |topic: TopicId, producer: &Producer| {
+            let confirms =
+                |store| has_no_unsequenced_records(state, sessions, assigner, store, topic, producer);
+            replicas.all_confirm(topic.bucket(), confirms)
+        };
+        let now = state.time().retention_ms;
+        let (mut checked, mut forgotten) = (0, Vec::new());
+        let mut topic = None;
+        for (key, producer) in state.producers().after(self.cursor).take(PRODUCERS_CHECKED_MAX) {
+            // An entry covers one topic. The next call continues with the following topic.
+            if topic.is_some_and(|topic| topic != key.0) || forgotten.len() == PRODUCERS_FORGOTTEN_MAX {
+                break;
+            }
+            (self.cursor, checked) = (key, checked + 1);
+            if state.producers().is_expired(key.0, producer, now, state.topics().max_age_ms(key.0))
+                && is_fully_sequenced(key.0, producer)
+            {
+                topic = Some(key.0);
+                forgotten.push((key.1, producer.last.index));
+            }
+        }
+        if checked == 0 {
+            self.cursor = (TopicId(0), 0);
+        }
+        Some(Entry::ForgetProducers { map_version, topic: topic?, producers: forgotten })
+    }
+}
+
+/// Returns `true` if `store` has seen the producer's last push, the leader knows all of the store's unordered
+/// records in the topic's bucket, and none of them is from `producer`.
+fn has_no_unsequenced_records(
+    state: &GroupState,
+    sessions: &Sessions,
+    assigner: &Assigner,
+    store: NodeId,
+    topic: TopicId,
+    producer: &Producer,
+) -> bool {
+    let has_seen_last_push = sessions.event_index(store).is_some_and(|index| index >= producer.last.index);
+    if !has_seen_last_push || !sessions.is_synced(store) {
+        return false;
+    }
+    let is_from_producer = |run: &Run| {
+        run.topic.base() == topic
+            && run.producer_seq.is_some_and(|producer_seq| producer_seq.producer == producer.id)
+    };
+    let logs = sessions.logs(store).filter(|(log, _)| log.bucket == topic.bucket());
+    let mut waiting = logs.filter_map(|(log_id, durable_end)| {
+        let ordered = state.logs().first_unordered(&log_id).filter(|ordered| *ordered < durable_end)?;
+        Some((log_id, ordered, durable_end))
+    });
+    waiting.all(|(log_id, ordered, durable_end)| {
+        let runs = assigner.reported_runs(&log_id, ordered, durable_end);
+        let reported: u64 = runs.iter().map(|run| run.count).sum();
+        reported == durable_end - ordered && !runs.iter().any(is_from_producer)
+    })
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use trunkline_types::limits::OPEN_LOGS_PER_GROUP_MAX;
 use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
 
 use super::assignment::LogReference;
-use super::predecessor::Predecessor;
-use super::run::Run;
+use super::report::{Predecessor, Run};
 use crate::closed_logs::ClosedLogs;
 
 /// Whether the messages in a store's log ([origin log](crate#logs)) must wait for their IDs until those in the store's

@@ -7,10 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::{Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
-
-use super::predecessor::Predecessor;
-use super::run::Run;
+use serde::{Deserialize, Serialize};
+use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, hash64};
 
 /// The sender of a report: a store, and which start (incarnation) of that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,4 +76,133 @@ pub struct TopicProgress {
     pub excess_below: MessageId,
     /// The retention size from which the store computed `excess_below`. 0 means no limit.
     pub bytes_limit: u64,
+}
+
+/// A description of consecutive messages (records) in a store's [origin log](crate#logs), without their payloads. It
+/// has all that is needed to give them IDs.
+///
+/// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
+/// numbers. They can belong to several [batches](crate#logs), unless `batch_continues` is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// The topic of the records.
+    pub topic: TopicId,
+    /// The number of records.
+    pub count: u64,
+    /// The first record's producer ID and producer sequence number, if the records have them.
+    pub producer_seq: Option<ProducerSeq>,
+    /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
+    pub batch_continues: bool,
+    /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the topic. 0 for
+    /// other records.
+    pub seen_below: MessageId,
+}
+
+impl Run {
+    /// Returns a run of one record that ends its batch. `producer_seq` is the record's producer ID and producer
+    /// sequence number, if it has them.
+    pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
+        Self { topic, count: 1, producer_seq, batch_continues: false, seen_below: MessageId(0) }
+    }
+
+    /// Returns the producer ID and producer sequence number that the next record must have to extend this run, or
+    /// `None` if the run's records have no producer.
+    pub fn next_producer_seq(&self) -> Option<ProducerSeq> {
+        self.producer_seq.map(|first| first.plus(self.count))
+    }
+
+    /// Returns `true` if the messages of `other`, which directly follow those of `self` in the log, can be merged into
+    /// one run with them: they have the same topic, producer and `seen_below`, and the next producer sequence numbers. A run with
+    /// `batch_continues` is never merged, so that it stays within one batch.
+    pub fn continues_with(&self, other: &Self) -> bool {
+        !self.batch_continues
+            && !other.batch_continues
+            && self.topic == other.topic
+            && self.seen_below == other.seen_below
+            && self.next_producer_seq() == other.producer_seq
+    }
+
+    /// Returns the description of the same consecutive messages without the first `count`. `count` must be less than
+    /// `self.count`.
+    #[must_use]
+    pub fn skip(self, count: u64) -> Self {
+        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(count));
+        Self { count: self.count - count, producer_seq, ..self }
+    }
+
+    /// Returns the description of the first `count` messages, where `count` is 1 to `self.count`. If that cuts the run,
+    /// the result counts as the end of a batch.
+    #[must_use]
+    pub fn take(self, count: u64) -> Self {
+        Self { count, batch_continues: self.batch_continues && count == self.count, ..self }
+    }
+
+    /// Returns the description of the last message, as the end of a batch.
+    #[must_use]
+    pub fn last(self) -> Self {
+        Self { batch_continues: false, ..self.skip(self.count - 1) }
+    }
+}
+
+/// A link from a store's log of accepted messages ([origin log](crate#logs)) to the log that the store wrote just
+/// before. Both logs have the same bucket and the same *lane*: a store keeps separate logs, called lanes, for small and
+/// for large payloads.
+///
+/// The messages of the earlier log normally get their IDs first. That keeps a producer's messages in order when the
+/// store switches logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// The earlier log's ordinal, which numbers the writer's logs for this bucket and lane, starting at 1.
+    pub ordinal: u32,
+    /// The position after the earlier log's last record. Unless `overtaking` is set, no record of the new log gets an
+    /// ID until the earlier log is ordered up to here.
+    pub end: Sequence,
+    /// Whether the new log's records may get their IDs first. A store sets it after an outage, so that new messages do
+    /// not wait until the earlier log has been replicated.
+    pub overtaking: bool,
+}
+
+/// Returns a checksum (XXH3-64) of how much of each [origin log](crate#logs) a store has on disk.
+///
+/// A store reports only changes to the Raft leader. Both sides compute this checksum over the resulting state, and a
+/// difference shows that a report was lost.
+///
+/// `logs` pairs each log's ID with the position of its first record that is not on disk. It must be sorted by log ID.
+/// The checksum covers these fields of each pair, in big-endian order: bucket (2 bytes), node (8), incarnation counter
+/// (4), incarnation random (8), lane (1), ordinal (4) and sequence (8).
+pub fn digest(logs: impl IntoIterator<Item = (LogId, Sequence)>) -> u64 {
+    let mut bytes = Vec::new();
+    for (log, durable_end) in logs {
+        bytes.extend(log.bucket.0.to_be_bytes());
+        bytes.extend(log.node.0.to_be_bytes());
+        bytes.extend(log.incarnation.counter.to_be_bytes());
+        bytes.extend(log.incarnation.random.to_be_bytes());
+        bytes.extend(log.lane.0.to_be_bytes());
+        bytes.extend(log.ordinal.0.to_be_bytes());
+        bytes.extend(durable_end.0.to_be_bytes());
+    }
+    hash64(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::{Bucket, Lane, Ordinal};
+
+    use super::*;
+
+    #[test]
+    fn golden_digest() {
+        let incarnation = Incarnation { counter: 3, random: 4 };
+        let log =
+            LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(5) };
+        assert_eq!(digest([]), hash64(b""));
+        assert_eq!(
+            digest([(log, Sequence(7))]),
+            hash64(&[
+                0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5, 0, 0, 0, 0,
+                0, 0, 0, 7
+            ])
+        );
+        assert_ne!(digest([(log, Sequence(7))]), digest([(log, Sequence(8))]));
+    }
 }

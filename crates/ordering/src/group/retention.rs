@@ -8,8 +8,6 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use trunkline_types::MessageId;
 
-use super::compaction::CompactionPolicy;
-
 /// For messages within the retention age, samples are at most that age divided by this number apart.
 const RETENTION_DIVISOR: u64 = 64;
 /// Samples are also at most their own age divided by this number apart, so that a lowered retention takes
@@ -122,6 +120,17 @@ impl AgeIndex {
     pub(super) fn len(&self) -> usize {
         self.samples.len()
     }
+}
+
+/// A topic's settings for compaction, in milliseconds of [retention time](crate#time).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactionPolicy {
+    /// The minimum time for which a tombstone stays, counted from the first compaction that covers it. `u64::MAX` means forever.
+    pub tombstone_ms: u64,
+    /// A compaction covers only messages of at least this age.
+    pub lag_min_ms: u64,
+    /// Messages of this age should be compacted. `u64::MAX` means no limit.
+    pub lag_max_ms: u64,
 }
 
 #[cfg(test)]

@@ -11,18 +11,15 @@ use trunkline_types::{
 };
 
 use super::commit_time::EntryTime;
-use super::compaction::CompactionState;
-use super::discards::DiscardTracker;
 use super::encoding::log_id;
 use super::event::OrderEvent;
-use super::history::EventHistory;
-use super::layout::GroupLayout;
+use super::history::{DiscardTracker, EventHistory};
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::{LastPush, Producer, ProducerTable};
+use super::replicas::GroupLayout;
+use super::report::Run;
 use super::retention::{AgeIndex, Retention};
-use super::run::Run;
-use super::topics::{Topic, TopicTable};
-use super::write_conflicts::LastWriter;
+use super::topics::{CompactionState, LastWriter, Topic, TopicTable};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.

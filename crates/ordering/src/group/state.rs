@@ -12,16 +12,15 @@ use trunkline_types::{
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
-use super::compaction::{self, CompactionOutcome};
-use super::discards::DiscardTracker;
-use super::entry::{ApplyResult, CompactEntry, Cutover, Entry, Trim};
+use super::compaction;
+use super::entry::{ApplyResult, CompactEntry, CompactionOutcome, Cutover, Entry, Trim};
 use super::event::{OrderEvent, OrderedRun};
-use super::history::{EventHistory, HistoryRead};
-use super::layout::GroupLayout;
+use super::history::{DiscardTracker, EventHistory, HistoryRead};
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::{LastPush, ProducerTable, is_valid_range};
+use super::replicas::GroupLayout;
+use super::report::Run;
 use super::retention::Retention;
-use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{NewPartition, NewTopic, Topic, TopicStatus, TopicTable};
 
@@ -747,7 +746,7 @@ impl GroupState {
     fn trim(&mut self, trim: &Trim, events: &mut Vec<OrderEvent>) -> ApplyResult {
         self.time = self.time.advanced_to(trim.time);
         for &part in &trim.topics {
-            self.topics.trim(part, self.time.retention_ms, events);
+            compaction::trim(&mut self.topics, part, self.time.retention_ms, events);
         }
         let index = trim.durable_everywhere;
         if index <= self.applied && self.discards.advance_durable_everywhere(index) {

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
-use trunkline_types::{Bucket, MessageId, Partition, PartitionCount, PartitionLayout, TopicId};
+use trunkline_types::{Bucket, MessageId, NodeId, Partition, PartitionCount, PartitionLayout, TopicId};
 
-use super::compaction::{self, CompactionState};
-use super::entry::TrimPart;
+use super::encoding::node_id;
+use super::entry::CompactionBounds;
 use super::event::OrderEvent;
-use super::retention::{AgeIndex, Retention};
-use super::write_conflicts::LastWriter;
+use super::retention::{AgeIndex, CompactionPolicy, Retention};
 
 /// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl Topic {
 
     /// Returns the result of the partition's latest compaction, unless all its messages have expired.
     pub fn compacted(&self) -> Option<Compaction> {
-        self.compaction.as_ref()?.current()
+        self.compaction.as_ref()?.current
     }
 
     /// Returns the first ID that has not expired. Compaction may have removed its message.
@@ -115,7 +115,7 @@ impl Topic {
     }
 
     /// Returns `true` if a trim below this ID is consistent with the topic's state and options.
-    fn may_trim(&self, below: MessageId, retention_ms: u64) -> bool {
+    pub(super) fn may_trim(&self, below: MessageId, retention_ms: u64) -> bool {
         let is_expired = match &self.releases {
             Some(releases) => below <= releases.copied_below(),
             None => self.retention.bytes > 0 || below <= self.older_than(self.retention.age_ms, retention_ms),
@@ -351,20 +351,6 @@ impl TopicTable {
         self.get(id).map_or(0, |topic| topic.retention.max_age_ms())
     }
 
-    /// Removes a topic's oldest messages at retention time `retention_ms`. Adds no event if the trim is rejected.
-    ///
-    /// **Invariant** (I10): a message is trimmed by age only if it is old enough at that time. A trim is
-    /// rejected if it was proposed under other topic options or extends beyond the assigned IDs.
-    pub(super) fn trim(&mut self, part: TrimPart, retention_ms: u64, events: &mut Vec<OrderEvent>) {
-        let is_valid = |topic: &&mut Topic| {
-            topic.config_index == part.config_index && topic.may_trim(part.below, retention_ms)
-        };
-        let Some(topic) = self.by_id.get_mut(&part.topic).filter(is_valid) else { return };
-        topic.ages.forget_below(part.below);
-        compaction::expire(self, part.topic, part.below, events);
-        self.drop_below(part.topic, part.below, events);
-    }
-
     /// Lets the stores delete the records of `topic` below this ID, unless they already may.
     pub(super) fn drop_below(&mut self, topic: TopicId, below: MessageId, events: &mut Vec<OrderEvent>) {
         if let Some(found) = self.by_id.get_mut(&topic).filter(|found| below > found.earliest_id) {
@@ -419,6 +405,60 @@ impl TopicTable {
         let by_name = named.map(|topic| (topic.name.clone(), topic.id)).collect();
         let len = partitions().count();
         Self { layout, counter, by_id, by_name, len }
+    }
+}
+
+/// The replicated state of one partition's compactions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CompactionState {
+    pub(super) current: Option<Compaction>,
+    pub(super) unfinished: Option<Unfinished>,
+    /// The serial number of the compaction that began last.
+    pub(super) serial: u64,
+    /// The first record number of the compaction that finished last, or 0.
+    pub(super) finished_number: u64,
+    /// The `below` of up to three compactions, and the retention time at which each finished. Ascending in both.
+    pub(super) finishes: Vec<(MessageId, u64)>,
+}
+
+/// A compaction that has begun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Unfinished {
+    #[serde(with = "node_id")]
+    pub(super) store: NodeId,
+    pub(super) bounds: CompactionBounds,
+    /// The settings from which `bounds` were computed.
+    pub(super) policy: CompactionPolicy,
+    pub(super) first_number: u64,
+    pub(super) first_position: MessageId,
+    /// The retention time at which it began or last got a position.
+    pub(super) active_ms: u64,
+}
+
+/// Decides whether a conditional push may get IDs (ADR 41).
+///
+/// The origin log that has a partition's latest message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LastWriter {
+    /// The group's number for the log, or 0 if no message has got an ID.
+    log: u32,
+    /// All IDs from this one on belong to that log.
+    first_id: MessageId,
+}
+
+impl LastWriter {
+    /// Records that `log` has got the partition's next IDs, starting at `first_id`.
+    pub(super) fn record(&mut self, log: u32, first_id: MessageId) {
+        if self.log != log {
+            *self = Self { log, first_id };
+        }
+    }
+
+    /// Returns whether records of `log` with this [`seen_below`](super::Run::seen_below) may get IDs from `next_id` on.
+    ///
+    /// **Invariant** (I13): a conditional record gets no ID after a record of another log that its primary had not seen.
+    pub(super) fn admits(self, log: u32, seen_below: MessageId, next_id: MessageId) -> bool {
+        seen_below == MessageId(0) || seen_below >= if self.log == log { self.first_id } else { next_id }
     }
 }
 

@@ -1,8 +1,7 @@
 //! The outputs of the catalog: rows to write, changes to publish, and actions for the driver to take.
 
-use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
-use super::bucket_state::BucketState;
 use super::log::LogNo;
 use super::topic::IndexRun;
 use crate::group::OrderedRun;
@@ -242,4 +241,46 @@ pub struct Discarded {
     /// The Raft index of the entry that discarded them, or a later one. They may be deleted once every datacenter has
     /// saved the [order events](crate#events) up to this index.
     pub index: u64,
+}
+
+/// Whether a store has the data of one [bucket](crate#logs), a shard of the topics. It changes when a resize moves the
+/// bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BucketState {
+    /// The store has no data of the bucket.
+    #[default]
+    Absent,
+    /// The store accepts the bucket's messages, but is still copying their IDs from another store, and ignores new IDs.
+    Gaining,
+    /// The normal state of a replica: the store accepts the bucket's messages, and keeps its index of their IDs
+    /// current.
+    Indexed,
+    /// The cluster map no longer assigns the bucket to the store, but nothing proves that other stores have its records.
+    /// The store keeps the data unchanged.
+    Stranded,
+    /// The store has lost the bucket, and is deleting its rows.
+    Deleting,
+}
+
+/// How much of one [origin log](crate#logs), a log of one store's accepted messages, is on this store's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogProgress {
+    /// The log's ID.
+    pub log: LogId,
+    /// The position of the first record that is not on disk, which is 1 if none is.
+    pub durable_end: Sequence,
+}
+
+/// The summary that a store sends once per second to a Raft group that assigns message IDs. It states how much of the
+/// group's output ([order events](crate#events)) the store has saved. For [origin logs](crate#logs) that get no new
+/// messages, it also states how many messages the store has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreProgress {
+    /// The events up to and including this Raft index are durable in the store.
+    pub event_index: u64,
+    /// The logs whose final length is committed, and of which the store lacks records.
+    pub incomplete: Vec<LogProgress>,
+    /// The logs whose writer has stopped appending, and whose final length is not committed yet. Empty ones are listed
+    /// too, because the leader treats an omitted log as unknown.
+    pub ended: Vec<LogProgress>,
 }

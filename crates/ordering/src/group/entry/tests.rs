@@ -3,7 +3,7 @@ use trunkline_types::{Bucket, Incarnation, Lane, LogId, Ordinal, ProducerId};
 
 use super::*;
 use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
-use crate::group::predecessor::Predecessor;
+use crate::group::report::Predecessor;
 
 const RETENTION: Retention =
     Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0, is_size_strict: true, compaction: None };

@@ -12,9 +12,7 @@ use trunkline_types::{LogId, NodeId, Sequence};
 use super::reported_runs::ReportedRuns;
 use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
 use crate::group::logs::{LogDependency, dependency_of};
-use crate::group::predecessor::Predecessor;
-use crate::group::report::LogReport;
-use crate::group::run::Run;
+use crate::group::report::{LogReport, Predecessor, Run};
 use crate::group::state::GroupState;
 use crate::group::topics::TopicStatus;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use trunkline_types::Sequence;
 
-use crate::group::run::Run;
+use crate::group::report::Run;
 
 /// The runs that stores have reported for one log, merged into contiguous pieces.
 ///

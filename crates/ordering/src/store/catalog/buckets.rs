@@ -2,8 +2,7 @@
 
 use trunkline_types::Bucket;
 
-use crate::store::bucket_state::BucketState;
-use crate::store::effects::RowWrite;
+use crate::store::effects::{BucketState, RowWrite};
 
 /// The [`BucketState`] of every [bucket](crate#logs) (shard of topics) in one store: whether the store keeps it, gains
 /// it or deletes it.

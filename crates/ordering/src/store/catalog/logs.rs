@@ -11,11 +11,9 @@ use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 use super::groups::GroupCount;
 use crate::closed_logs::ClosedLogs;
 use crate::group::{Predecessor, Run};
-use crate::store::copy::CopiedLog;
-use crate::store::effects::{CatalogEffect, RowWrite};
-use crate::store::events::InconsistentEvent;
+use crate::store::effects::{CatalogEffect, LogProgress, RowWrite, StoreProgress};
+use crate::store::inputs::{CopiedLog, InconsistentEvent};
 use crate::store::log::{AcceptResult, LogNo, LogState};
-use crate::store::progress::{LogProgress, StoreProgress};
 use crate::store::purge::DurableEnds;
 
 /// The logs of one ordering group.

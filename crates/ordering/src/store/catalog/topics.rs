@@ -7,9 +7,8 @@ use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 
 use super::logs::LogCatalog;
 use crate::group::OrderedRun;
-use crate::store::copy::CopiedTopic;
 use crate::store::effects::{CatalogEffect, RowWrite};
-use crate::store::events::InconsistentEvent;
+use crate::store::inputs::{CopiedTopic, InconsistentEvent};
 use crate::store::log::LogNo;
 use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
 

@@ -1,12 +1,16 @@
-//! A group's index as copied from another store. A store needs a copy if the group no longer
+//! The inputs of the catalog: order events, and copies.
+//!
+//! A copy is a group's index as copied from another store. A store needs a copy if the group no longer
 //! retains the events that it has missed.
 
 use std::collections::BTreeMap;
 
+use thiserror::Error;
 use trunkline_types::compaction::Compaction;
-use trunkline_types::{IntervalSet, MessageId, NodeId, ProducerId, Sequence, TopicId};
+use trunkline_types::{IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::log::LogNo;
+use crate::group::{self, OrderEvent};
 
 /// How far message IDs are assigned in one [origin log](crate#logs), according to the store from which a
 /// [`CopiedIndex`] was copied.
@@ -58,4 +62,37 @@ pub struct CopiedIndex {
     pub event_index: u64,
     /// The producer sequence numbers that have message IDs, for each topic and producer.
     pub producers: BTreeMap<(TopicId, ProducerId), IntervalSet>,
+}
+
+/// The events of one Raft entry, owned by the store that has received them.
+pub type EntryEvents = group::EntryEvents<Vec<OrderEvent>>;
+
+/// The error for a result of a Raft entry (an [order event](crate#events)) that does not follow from those that the
+/// store has applied, for example because it leaves a gap in a topic's IDs. The event was not applied, but the events
+/// before it were.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum InconsistentEvent {
+    /// The event refers to a log number that no `LogOpened` event has defined.
+    #[error("an order event refers to log number {0}, which was not opened")]
+    UnknownNumber(u32),
+    /// The event's records do not start at the log's first unordered sequence.
+    #[error("an order event orders log {log} from {from}, but this store has it ordered up to {ordered}")]
+    LogGap {
+        /// The log's ID.
+        log: LogId,
+        /// The event's first sequence.
+        from: Sequence,
+        /// The first unordered sequence in this store.
+        ordered: Sequence,
+    },
+    /// The event's IDs do not start at the topic's next ID.
+    #[error("an order event assigns ID {first} in topic {topic}, but this store expects {next}")]
+    TopicGap {
+        /// The topic's ID.
+        topic: TopicId,
+        /// The event's first message ID.
+        first: MessageId,
+        /// The topic's next message ID in this store.
+        next: MessageId,
+    },
 }
