@@ -3,53 +3,26 @@
 //! It is stateless and has no disk. It crosses the WAN to store a message only after a write conflict. It contacts voters
 //! in other datacenters only about topics, such as one that is neither cached nor known locally.
 //!
-//! `push_service` and `topic_service` implement the two public services. The modules on the path of a push are:
-//! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
-//! - `validate` checks requests, and `admission` limits the messages in flight.
-//! - `producers` binds producer IDs to the caller.
-//! - `partitions` splits a request by partition, `batch` turns each part into batches, and `members` maps their records
-//!   back to the request's messages.
-//! - `tombstones` copies a tombstone to the other partitions that have its key.
-//! - `primary` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
-//!   small pushes into shared batches.
-//! - `writers` replaces that choice for a compacted partition to which another store is writing.
-//! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
-//! - `progress` decides when messages have reached their ack level, without I/O.
-//! - `spans` traces the messages, and gives them their trace context.
-//! - `replicas` and `receipt` look up a record's status by its receipt.
+//! `push_service` and `topic_service` implement the two public services.
+//! `unary`, `stream` and `receipt` handle Push, PushStream and GetReceipt. A push passes through:
+//! 1. `request`, which validates it and turns it into batches.
+//! 2. `overload`, which admits, delays or rejects them.
+//! 3. `stores`, which sends them and collects their results.
 //!
 //! Topic names are resolved by [`trunkline_cluster::topics`]. Permissions and the quotas of principals are checked
 //! with [`trunkline_cluster::access`], and stored bytes with [`trunkline_cluster::storage_quotas`].
 
-mod admission;
-mod append;
-mod batch;
-mod context;
-mod error;
-mod lanes;
-mod link;
-mod members;
-mod metrics;
-mod options;
-mod partitions;
-mod primary;
-mod producers;
-mod progress;
+mod overload;
 mod push_service;
 mod receipt;
-mod replicas;
-mod results;
-mod spans;
+mod request;
+mod shared;
+mod stores;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod tombstones;
 mod topic_service;
 mod unary;
-mod upload;
-mod validate;
-mod writers;
 
 use std::sync::Arc;
 
@@ -71,17 +44,18 @@ use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::GroupId;
 use trunkline_wire::internal::GetStatusResponse;
 
-pub use options::Options;
-
-use admission::Admission;
-use context::PushContext;
-use lanes::LaneBarriers;
-use metrics::Metrics;
-use primary::Primaries;
+use overload::admission::Admission;
 use push_service::PushHandlers;
-use replicas::Replicas;
+use request::sequences::Gaps;
+use shared::context::PushContext;
+use shared::metrics::Metrics;
+use stores::lanes::LaneBarriers;
+use stores::primary::Primaries;
+use stores::replicas::Replicas;
+use stores::writers::Writers;
 use topic_service::TopicHandlers;
-use writers::Writers;
+
+pub use shared::options::Options;
 
 /// The reason why the push service failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -117,7 +91,7 @@ pub fn start(
         let context = Arc::new(PushContext {
             writers: Writers::new(ctx.clone(), primaries.clone(), metrics.clone()),
             lanes: LaneBarriers::new(primaries.clone()),
-            gaps: stream::Gaps::new(),
+            gaps: Gaps::new(),
             replicas: Replicas::new(&ctx),
             metrics,
             authorizer: Authorizer::new(ctx.map.clone()),

@@ -17,7 +17,6 @@
 mod access;
 mod conditional;
 mod reader;
-mod sequences;
 mod submitter;
 mod whole;
 mod window;
@@ -31,13 +30,12 @@ use trunkline_api::v1::{PushStreamRequest, PushStreamResponse};
 use trunkline_rpc::{CallContext, Receiver, Responder};
 use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
 
-use crate::append::OUTCOMES_MAX;
-use crate::context::PushContext;
-use crate::error::PushError;
-use crate::spans::SendSpans;
+use crate::request::spans::SendSpans;
+use crate::shared::context::PushContext;
+use crate::shared::error::PushError;
+use crate::stores::append::OUTCOMES_MAX;
 use access::StreamAccess;
 use reader::Reader;
-pub(crate) use sequences::Gaps;
 use submitter::{Outputs, Submitter};
 use window::{RECORDS_PER_MESSAGE, StreamWindow};
 use writer::Writer;

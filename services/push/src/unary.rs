@@ -12,22 +12,20 @@ use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::{Lane, Partition, PartitionCount, TopicId};
 
-use crate::admission::{Owner, Permit, entry_bytes};
-use crate::append::{Append, AppendContent, OUTCOMES_MAX};
-use crate::batch::{Batch, CheckedBatch, Encoder};
-use crate::context::{PushContext, Recovery};
-use crate::error::{PushError, Rejection};
-use crate::members::Members;
-use crate::partitions::{self, Chooser, Part, Target, partition_id};
-use crate::primary::{Primary, ReplicaSearch};
-use crate::producers::ProducerScope;
-use crate::progress::MessageResult;
-use crate::results::{AppendProgress, Outcomes};
-use crate::spans::SendSpans;
-use crate::throttle::{Demand, Throttle};
-use crate::tombstones::{self, Copies, CopyResults};
-use crate::validate::{self, ContentSummary};
-use crate::writers::resend_deadline;
+use crate::overload::admission::{Owner, Permit, entry_bytes};
+use crate::overload::throttle::{Demand, Throttle};
+use crate::request::batch::{Batch, CheckedBatch, Encoder, Members, ProducerScope};
+use crate::request::partitions::{self, Chooser, Part, Target, partition_id};
+use crate::request::spans::SendSpans;
+use crate::request::tombstones::{self, Copies, CopyResults};
+use crate::request::validate::{self, ContentSummary};
+use crate::shared::context::{PushContext, Recovery};
+use crate::shared::error::{PushError, Rejection};
+use crate::stores::append::{Append, AppendContent, OUTCOMES_MAX};
+use crate::stores::primary::{Primary, ReplicaSearch};
+use crate::stores::progress::MessageResult;
+use crate::stores::results::{AppendProgress, Outcomes};
+use crate::stores::writers::resend_deadline;
 
 /// Maximum number of attempts to append a request's messages. An attempt does not count if its store is not a replica, if it
 /// may have failed because of another push, or if it has followed a write conflict to another store.
@@ -437,8 +435,8 @@ mod tests {
     use trunkline_types::{ClusterId, Incarnation, LogId, NodeId, Ordinal, Sequence};
 
     use super::*;
-    use crate::append::{AppendOutcome, AppendUpdate};
-    use crate::progress::BatchProgress;
+    use crate::stores::append::{AppendOutcome, AppendUpdate};
+    use crate::stores::progress::BatchProgress;
 
     fn ok() -> BatchResults {
         vec![(0..1, MessageResult::default())]

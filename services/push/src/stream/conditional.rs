@@ -22,11 +22,11 @@ use trunkline_api::v1::PushStreamResponse;
 use trunkline_rpc::{Caller, ConnectionState, Responder};
 use trunkline_types::{NodeId, TopicId};
 
-use crate::append::{Append, AppendOutcome, AppendUpdate};
-use crate::context::PushContext;
-use crate::error::PushError;
-use crate::primary::Primary;
-use crate::writers::resend_deadline;
+use crate::shared::context::PushContext;
+use crate::shared::error::PushError;
+use crate::stores::append::{Append, AppendOutcome, AppendUpdate};
+use crate::stores::primary::Primary;
+use crate::stores::writers::resend_deadline;
 
 /// Once this many partitions of a stream are stopped, all are.
 const STOPPED_MAX: usize = 1_024;

@@ -30,19 +30,17 @@ use self::whole_batches::WholeBatchReader;
 use super::access::StreamAccess;
 use super::submitter::{Submission, Submitter};
 use super::window::StreamWindow;
-use crate::admission::Owner;
-use crate::batch::{CheckedBatch, Encoder, PushTime};
-use crate::context::PushContext;
-use crate::error::PushError;
-use crate::members::Members;
-use crate::partitions::{self, Chooser, Part, Target};
-use crate::primary::Primary;
-use crate::producers::ProducerScope;
-use crate::spans::SendSpans;
-use crate::throttle::{Demand, Throttled};
-use crate::tombstones::{self, Copies};
-use crate::upload::ClientUpload;
-use crate::validate;
+use crate::overload::admission::Owner;
+use crate::overload::throttle::{Demand, Throttled};
+use crate::request::batch::{CheckedBatch, Encoder, Members, ProducerScope, PushTime};
+use crate::request::partitions::{self, Chooser, Part, Target};
+use crate::request::spans::SendSpans;
+use crate::request::tombstones::{self, Copies};
+use crate::request::validate;
+use crate::shared::context::PushContext;
+use crate::shared::error::PushError;
+use crate::stores::primary::Primary;
+use crate::stores::upload::ClientUpload;
 
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because replicating the
 /// payload is slow.

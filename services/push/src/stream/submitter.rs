@@ -18,18 +18,18 @@ use super::conditional::ConditionalBatch;
 use super::whole::WholeBatch;
 use super::window::{RECORDS_PER_MESSAGE, StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
-use crate::admission::{Owner, Permit};
-use crate::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
-use crate::context::{PushContext, Recovery};
-use crate::error::PushError;
-use crate::lanes::{await_barrier, lane_barrier};
-use crate::members::Members;
-use crate::partitions::{Part, partition_id};
-use crate::primary::{Primary, ReplicaSearch};
-use crate::results::AppendProgress;
-use crate::spans::SendSpans;
-use crate::upload::ClientUpload;
-use crate::validate;
+use crate::overload::admission::{Owner, Permit};
+use crate::request::batch::Members;
+use crate::request::partitions::{Part, partition_id};
+use crate::request::spans::SendSpans;
+use crate::request::validate;
+use crate::shared::context::{PushContext, Recovery};
+use crate::shared::error::PushError;
+use crate::stores::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
+use crate::stores::lanes::{await_barrier, lane_barrier};
+use crate::stores::primary::{Primary, ReplicaSearch};
+use crate::stores::results::AppendProgress;
+use crate::stores::upload::ClientUpload;
 
 /// Maximum number of primaries that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
@@ -88,7 +88,7 @@ type Route = BTreeMap<Bucket, Primary>;
 struct LastSent {
     stream: AppendStreamId,
     lane: Lane,
-    /// See [`Primaries::next_stream_number`](crate::primary::Primaries::next_stream_number).
+    /// See [`Primaries::next_stream_number`](crate::stores::primary::Primaries::next_stream_number).
     push_stream: u64,
 }
 

@@ -12,8 +12,8 @@ use trunkline_cluster::topics::LookupError;
 use trunkline_types::{ProducerSeq, TopicName};
 use trunkline_wire::convert::producer;
 
-use crate::error::{PushError, Rejection};
-use crate::progress::MessageResult;
+use crate::shared::error::{PushError, Rejection};
+use crate::stores::progress::MessageResult;
 
 /// The [`StoppedBatches`] of a stream. Clones share them.
 #[derive(Clone, Debug, Default)]

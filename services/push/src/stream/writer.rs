@@ -15,15 +15,15 @@ use trunkline_types::{NodeId, PartitionCount, TopicId, TopicName};
 
 use super::whole::WholeBatch;
 use super::window::WindowPermit;
-use crate::append::AppendUpdate;
-use crate::context::PushContext;
-use crate::error::{PushError, Rejection};
-use crate::members::Members;
-use crate::progress::MessageResult;
-use crate::results::{AppendProgress, Outcomes, RangeResult};
-use crate::spans::SendSpans;
-use crate::tombstones::CopyResults;
-use crate::upload::ClientUpload;
+use crate::request::batch::Members;
+use crate::request::spans::SendSpans;
+use crate::request::tombstones::CopyResults;
+use crate::shared::context::PushContext;
+use crate::shared::error::{PushError, Rejection};
+use crate::stores::append::AppendUpdate;
+use crate::stores::progress::MessageResult;
+use crate::stores::results::{AppendProgress, Outcomes, RangeResult};
+use crate::stores::upload::ClientUpload;
 
 /// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;

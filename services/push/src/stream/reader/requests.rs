@@ -9,7 +9,7 @@ use trunkline_api::v1::{Message, PushStreamRequest};
 use trunkline_rpc::Receiver;
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 
-use crate::validate;
+use crate::request::validate;
 
 /// Maximum size of the messages of joined requests.
 const JOINED_BYTES_MAX: usize = 1 << 20;

@@ -12,14 +12,14 @@ use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
 use trunkline_wire::convert::producer;
 
 use super::{LARGE_ACK_TIMEOUT, Reader};
-use crate::admission::Owner;
-use crate::batch::{CheckedBatch, Encoder, PushTime};
-use crate::error::PushError;
-use crate::partitions::{Chooser, Part, Target, partition_id};
-use crate::stream::sequences::{Key, Sequences, are_ordered};
+use crate::overload::admission::Owner;
+use crate::request::batch::{CheckedBatch, Encoder, PushTime};
+use crate::request::partitions::{Chooser, Part, Target, partition_id};
+use crate::request::sequences::{Key, Sequences, are_ordered};
+use crate::request::validate;
+use crate::shared::error::PushError;
 use crate::stream::submitter::Submission;
 use crate::stream::whole::{StoppedPartitions, WholeBatch};
-use crate::validate;
 
 /// Announced batches wait for the rate quota after this many uncompressed bytes, because their sizes do not bound that number.
 const ANNOUNCED_BYTES_MAX: usize = 64 << 20;
@@ -135,8 +135,9 @@ impl WholeBatchReader {
                 // At the lower levels, even an acknowledged predecessor may have no ID yet.
                 let keeps_order =
                     matches!(topic.effective_level(reader.level), AckLevel::Ordered | AckLevel::Everywhere);
+                let (topics, gaps) = (ctx.topics.client(), &ctx.gaps);
                 batch.producer_sequence =
-                    self.sequences.extend(ctx, key, sequence, keeps_order, deadline).await?;
+                    self.sequences.extend(topics, gaps, key, sequence, keeps_order, deadline).await?;
             }
             let fields = [Message { ttl: batch.ttl, ..Message::default() }];
             ctx.await_commit_time(&topic, &fields, deadline).await;
@@ -199,7 +200,7 @@ async fn submit<'a>(
         sleep_until(opened_at + SETTLING_TIME).await;
         let (numbers, is_cut_off) =
             (from..from + checked.count() as u64, ctx.topics.client().is_cut_off(&submission.name));
-        match are_ordered(ctx, key, numbers, is_cut_off, submission.deadline).await {
+        match are_ordered(ctx.topics.client(), key, numbers, is_cut_off, submission.deadline).await {
             Ok(false) => {}
             // A duplicate stays on the disks until it is purged, so it uses the bounded room for tombstones, or is retried.
             Ok(true) => {

@@ -15,17 +15,17 @@ use trunkline_rpc::Caller;
 use trunkline_rpc::data_access::Amount;
 use trunkline_types::{NodeId, Partition, TopicId, TopicName};
 
-use crate::admission::Admission;
-use crate::batch::PushTime;
-use crate::error::{PushError, Rejection};
-use crate::lanes::LaneBarriers;
-use crate::metrics::Metrics;
-use crate::options::Options;
-use crate::primary::{Primaries, Primary};
-use crate::replicas::Replicas;
-use crate::stream::Gaps;
-use crate::throttle::Throttle;
-use crate::writers::Writers;
+use crate::overload::admission::Admission;
+use crate::overload::throttle::Throttle;
+use crate::request::batch::PushTime;
+use crate::request::sequences::Gaps;
+use crate::shared::error::{PushError, Rejection};
+use crate::shared::metrics::Metrics;
+use crate::shared::options::Options;
+use crate::stores::lanes::LaneBarriers;
+use crate::stores::primary::{Primaries, Primary};
+use crate::stores::replicas::Replicas;
+use crate::stores::writers::Writers;
 
 /// The time after its start in which a server normally learns the commit time.
 const FIRST_TIME_REPORT: Duration = Duration::from_secs(2);

@@ -7,9 +7,9 @@ use trunkline_api::status;
 use trunkline_api::v1::{AckLevel, PushResult};
 use trunkline_types::{ClusterId, MessageId, Partition, PartitionCount, Receipt, TopicId};
 
-use crate::append::{AppendOutcome, AppendUpdate};
-use crate::error::PushError;
-use crate::members::Members;
+use crate::request::batch::Members;
+use crate::shared::error::PushError;
+use crate::stores::append::{AppendOutcome, AppendUpdate};
 
 /// The result of pushing one message, or the first of a range. A failed message reports the progress that it has made.
 #[derive(Clone, Debug, Default)]

@@ -19,8 +19,8 @@ use trunkline_rpc::{Backoff, Caller, Peer, TrafficClass, trace};
 use trunkline_types::{DatacenterName, MessageId, Receipt};
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 
-use crate::append::{AppendOutcome, AppendUpdate};
-use crate::error::PushError;
+use crate::shared::error::PushError;
+use crate::stores::append::{AppendOutcome, AppendUpdate};
 
 /// Time to wait for the replicas in one round of requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,9 +10,9 @@ use trunkline_api::v1::AckLevel;
 use trunkline_types::IntervalSet;
 use trunkline_wire::internal::AppendResult;
 
-use crate::admission::Permit;
-use crate::append::{AppendOutcome, AppendUpdate};
-use crate::error::{PushError, Rejection};
+use crate::overload::admission::Permit;
+use crate::shared::error::{PushError, Rejection};
+use crate::stores::append::{AppendOutcome, AppendUpdate};
 
 /// The recipient of the outcomes of one caller's batch.
 #[derive(Debug)]

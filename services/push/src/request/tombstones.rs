@@ -21,13 +21,13 @@ use trunkline_types::{Lane, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::producer;
 use trunkline_wire::internal::Range;
 
-use crate::admission::Owner;
-use crate::context::PushContext;
-use crate::error::PushError;
-use crate::lanes::{await_barrier, lane_barrier};
-use crate::partitions::partition_id;
-use crate::producers::ProducerScope;
-use crate::validate;
+use crate::overload::admission::Owner;
+use crate::request::batch::ProducerScope;
+use crate::request::partitions::partition_id;
+use crate::request::validate;
+use crate::shared::context::PushContext;
+use crate::shared::error::PushError;
+use crate::stores::lanes::{await_barrier, lane_barrier};
 
 /// A copy has the index of its tombstone in the call, with this bit set.
 const COPY_BIT: u64 = 1 << 63;
@@ -244,7 +244,7 @@ impl CopyResults {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::progress::MessageResult;
+    use crate::stores::progress::MessageResult;
 
     #[test]
     fn tombstone_succeeds_or_is_not_stored_only_together_with_its_copies() {

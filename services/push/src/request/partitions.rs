@@ -11,10 +11,9 @@ use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Caller;
 use trunkline_types::{Partition, PartitionCount, Partitioner, TopicId, TopicName};
 
-use crate::batch::{Batch, Encoder};
-use crate::context::PushContext;
-use crate::error::PushError;
-use crate::members::Members;
+use crate::request::batch::{Batch, Encoder, Members};
+use crate::shared::context::PushContext;
+use crate::shared::error::PushError;
 
 /// The topic that a request names.
 #[derive(Debug)]

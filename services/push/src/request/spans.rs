@@ -10,7 +10,7 @@ use trunkline_rpc::spans::{MESSAGE_ID, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Traces};
 use trunkline_types::{MessageId, Partition, PartitionedId, TopicName};
 
-use crate::members::Members;
+use crate::request::batch::Members;
 
 /// The spans of the sampled messages that have no result yet. Messages are identified by their index in the call.
 pub(crate) struct SendSpans<'a> {

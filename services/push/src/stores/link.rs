@@ -18,17 +18,16 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
 use trunkline_ports::{Batching, NodeContext, Pressure, Resource, Span};
-use trunkline_rpc::process::TaskGuard;
-use trunkline_rpc::process::next_multiple;
+use trunkline_rpc::process::{TaskGuard, next_multiple};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::{AppendRequest, AppendResponse, TaggedBatch, store_service};
 
-use crate::append::{Append, AppendContent, AppendStreamId};
-use crate::batch::Batch;
-use crate::error::{PushError, level_name};
-use crate::throttle::Throttle;
+use crate::overload::throttle::Throttle;
+use crate::request::batch::Batch;
+use crate::shared::error::{PushError, level_name};
+use crate::stores::append::{Append, AppendContent, AppendStreamId};
 use frame::Frame;
 use pending::PendingAppends;
 

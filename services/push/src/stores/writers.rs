@@ -11,10 +11,10 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_ports::NodeContext;
 use trunkline_types::{NodeId, Role, TopicId};
 
-use crate::error::{PushError, Rejection};
-use crate::link::{Link, LinkState};
-use crate::metrics::Metrics;
-use crate::primary::{Primaries, Primary};
+use crate::shared::error::{PushError, Rejection};
+use crate::shared::metrics::Metrics;
+use crate::stores::link::{Link, LinkState};
+use crate::stores::primary::{Primaries, Primary};
 
 /// Maximum age of a conditional push that is sent again. A lost connection can look open, and its client may have written a
 /// newer value elsewhere.

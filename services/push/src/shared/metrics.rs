@@ -14,8 +14,8 @@ use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_ports::Resource;
 use trunkline_runtime::metrics::collector;
 
-use crate::error::level_name;
-use crate::progress::MessageResult;
+use crate::shared::error::level_name;
+use crate::stores::progress::MessageResult;
 
 /// Histogram buckets in seconds, from well below a local fsync to the longest deadline.
 const BUCKETS: [f64; 14] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 10.0, 60.0];

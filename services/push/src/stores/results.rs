@@ -11,10 +11,10 @@ use trunkline_api::v1::AckLevel;
 use trunkline_rpc::Caller;
 use trunkline_types::ClusterId;
 
-use crate::append::{Append, AppendContent, AppendOutcome, AppendUpdate};
-use crate::batch::Batch;
-use crate::progress::{BatchProgress, MessageResult, Step};
-use crate::replicas::Replicas;
+use crate::request::batch::Batch;
+use crate::stores::append::{Append, AppendContent, AppendOutcome, AppendUpdate};
+use crate::stores::progress::{BatchProgress, MessageResult, Step};
+use crate::stores::replicas::Replicas;
 
 /// The final result of some messages: the position of their batch in its append, and their offsets in that batch.
 pub(crate) type RangeResult = (usize, Range<u32>, MessageResult);

@@ -13,7 +13,7 @@ use trunkline_cluster::storage_quotas::StorageFull;
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::{Bucket, NodeId};
 
-use crate::throttle::Throttled;
+use crate::overload::throttle::Throttled;
 
 /// Retry delay suggested to a client that admission control has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(100);

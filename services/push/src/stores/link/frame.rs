@@ -11,8 +11,8 @@ use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_wire::internal::{StoredBatch, TaggedBatch};
 
 use super::pending::{PendingAppends, Waiter};
-use crate::append::{Append, AppendContent};
-use crate::batch::{Batch, SmallPush};
+use crate::request::batch::{Batch, SmallPush};
+use crate::stores::append::{Append, AppendContent};
 
 /// Appends are added to a frame until it reaches this size. The last one may exceed it.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
@@ -189,8 +189,8 @@ pub(super) mod tests {
 
     use super::*;
     use crate::Options;
-    use crate::admission::{Admission, Owner};
-    use crate::append::AppendStreamId;
+    use crate::overload::admission::{Admission, Owner};
+    use crate::stores::append::AppendStreamId;
 
     const TOPIC: TopicId = TopicId(1 << 16);
 

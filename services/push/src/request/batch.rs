@@ -3,6 +3,8 @@
 //! The undelayed messages of a partition form one batch, and therefore get consecutive IDs (I11). Delayed messages go to
 //! its delay log, in one batch for each run of equal due times, because reading one message loads its whole batch.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use trunkline_api::batch::{RecordBatch, Records};
@@ -12,15 +14,14 @@ use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::Caller;
-use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_BYTES_MAX};
+use trunkline_types::access::Principal;
+use trunkline_types::limits::{BATCH_MESSAGES_MAX, DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_BYTES_MAX};
 use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::convert::{StoredMessage, producer, producer_seq};
 use trunkline_wire::internal::{ChunkedPayload, ProducerRun, RecordProperties, RelativeTimes, StoredBatch};
 
-use crate::error::PushError;
-use crate::members::Members;
-use crate::producers::ProducerScope;
-use crate::validate::ContentSummary;
+use crate::request::validate::ContentSummary;
+use crate::shared::error::PushError;
 
 /// A larger push is encoded and compressed in its own task, so that it does not delay a link.
 const SMALL_PUSH_BYTES_MAX: usize = 16 << 10;
@@ -364,5 +365,78 @@ impl Run {
         self.bytes += bytes + ENTRY_BYTES * (content.attributes.len() + content.headers.len());
         self.members.push((index, bytes as u64));
         self.messages.push(message);
+    }
+}
+
+/// The messages of a call that one batch holds. A message has an *offset* in its batch, and an *index* in its call.
+#[derive(Debug)]
+pub(crate) enum Members {
+    /// For each offset, the index, and the bytes to refund to the caller's quota if the message is not stored. The
+    /// client gets one result for each message.
+    Listed(Vec<(u64, u64)>),
+    /// The records of an `EncodedBatch`, whose indexes start at `first`. The client gets one result for each range.
+    Encoded { first: u64, count: u32, refund_bytes: Option<u64> },
+}
+
+impl Members {
+    /// Returns the offsets of all messages.
+    pub(crate) fn offsets(&self) -> Range<u32> {
+        match self {
+            Self::Listed(list) => 0..u32::try_from(list.len()).expect("a request has few messages"),
+            Self::Encoded { count, .. } => 0..*count,
+        }
+    }
+
+    pub(crate) fn is_encoded(&self) -> bool {
+        matches!(self, Self::Encoded { .. })
+    }
+
+    /// Returns the index of the message at `offset`.
+    pub(crate) fn index(&self, offset: u32) -> u64 {
+        match self {
+            Self::Listed(list) => list[offset as usize].0,
+            Self::Encoded { first, .. } => first + u64::from(offset),
+        }
+    }
+
+    /// Returns whether the message with this index is a member.
+    pub(crate) fn contains(&self, index: u64) -> bool {
+        match self {
+            Self::Listed(list) => list.binary_search_by_key(&index, |(index, _)| *index).is_ok(),
+            Self::Encoded { first, count, .. } => (*first..first + u64::from(*count)).contains(&index),
+        }
+    }
+
+    /// Returns the sizes to refund to the caller's quota if the messages at `offsets` are not stored.
+    pub(crate) fn refunds(&self, offsets: Range<u32>) -> impl Iterator<Item = u64> {
+        offsets.map_while(move |offset| match self {
+            Self::Listed(list) => Some(list[offset as usize].1),
+            Self::Encoded { refund_bytes, .. } => *refund_bytes,
+        })
+    }
+}
+
+/// Binds producer IDs to the principal that pushes, so that no other principal can cause or detect duplicates.
+///
+/// Translates the producer IDs of one request or stream to the IDs that the stores see. Clients never see the results.
+#[derive(Debug)]
+pub(crate) struct ProducerScope<'a> {
+    principal: Option<&'a Principal>,
+    /// Earlier results, so that each ID is hashed only once. Holds at most the IDs of one full request.
+    scoped: BTreeMap<ProducerId, ProducerId>,
+}
+
+impl<'a> ProducerScope<'a> {
+    pub(crate) fn new(caller: &'a Caller) -> Self {
+        Self { principal: caller.principal().map(AsRef::as_ref), scoped: BTreeMap::new() }
+    }
+
+    /// Returns the scoped form of `id`, or `id` itself if authentication is disabled.
+    pub(crate) fn scope(&mut self, id: ProducerId) -> ProducerId {
+        let Some(principal) = self.principal else { return id };
+        if self.scoped.len() > BATCH_MESSAGES_MAX {
+            self.scoped.clear();
+        }
+        *self.scoped.entry(id).or_insert_with(|| principal.scope_producer(id))
     }
 }

@@ -14,11 +14,11 @@ use trunkline_types::limits::LARGE_PRODUCERS_MAX;
 use trunkline_types::{Bucket, Lane, ProducerId, TopicId};
 use trunkline_wire::internal::Barrier;
 
-use crate::admission::Permit;
-use crate::append::{Append, AppendContent, AppendOutcome, AppendStreamId, OUTCOMES_MAX};
-use crate::batch::Batch;
-use crate::error::PushError;
-use crate::primary::{Primaries, Primary};
+use crate::overload::admission::Permit;
+use crate::request::batch::Batch;
+use crate::shared::error::PushError;
+use crate::stores::append::{Append, AppendContent, AppendOutcome, AppendStreamId, OUTCOMES_MAX};
+use crate::stores::primary::{Primaries, Primary};
 
 type ProducerKey = (TopicId, ProducerId);
 

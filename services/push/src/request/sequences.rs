@@ -13,11 +13,10 @@ use std::sync::{Mutex, PoisonError};
 use lru::LruCache;
 use tokio::time::Instant;
 use trunkline_api::status::{invalid, reason, unavailable};
-use trunkline_cluster::topics::LookupError;
+use trunkline_cluster::topics::{LookupError, TopicClient};
 use trunkline_types::{ProducerId, ProducerOwner, TopicId};
 
-use crate::context::PushContext;
-use crate::error::PushError;
+use crate::shared::error::PushError;
 
 const PERIOD: u64 = 1 << 31;
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
@@ -25,14 +24,14 @@ const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 const GAPS_MAX: usize = 262_144;
 
 /// A partition, and a producer's ID as the stores see it.
-pub(super) type Key = (TopicId, ProducerId);
+pub(crate) type Key = (TopicId, ProducerId);
 
 /// For each producer of one stream, the sequence number that follows its last batch.
 #[derive(Debug)]
-pub(super) struct Sequences(LruCache<Key, u64>);
+pub(crate) struct Sequences(LruCache<Key, u64>);
 
 impl Sequences {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(LruCache::sparse(CACHED_MAX))
     }
 
@@ -40,9 +39,10 @@ impl Sequences {
     ///
     /// # Errors
     /// With `keeps_order`, [`PushError::RejectedToKeepOrder`] if its predecessor may be in flight elsewhere.
-    pub(super) async fn extend(
+    pub(crate) async fn extend(
         &mut self,
-        ctx: &PushContext,
+        topics: &TopicClient,
+        gaps: &Gaps,
         key: Key,
         sequence: u64,
         keeps_order: bool,
@@ -57,21 +57,21 @@ impl Sequences {
             return Ok(nearest(sequence, next));
         }
         // Any voter will do. The highest number may be too low by up to 2^30, and a false gap costs one retry.
-        let lookup = ctx.topics.client().find_with_producer(key.0, key.1, deadline);
+        let lookup = topics.find_with_producer(key.0, key.1, deadline);
         let ranges = Box::pin(lookup).await.map_err(LookupError::Failed)?.producer_sequences;
         // With this default, streams agree on both sides of the wrap even before the first message is ordered.
         let highest = next.or(ranges.last().map(|range| range.to.saturating_sub(1))).unwrap_or(PERIOD);
         let extended = nearest(sequence, highest);
         let is_first = sequence == 1 && ranges.is_empty();
         let follows = ranges.iter().any(|range| (range.from..=range.to).contains(&extended));
-        if keeps_order && !is_first && !follows && !ctx.gaps.is_retry(key, extended) {
+        if keeps_order && !is_first && !follows && !gaps.is_retry(key, extended) {
             return Err(PushError::RejectedToKeepOrder);
         }
         Ok(extended)
     }
 
     /// Records a batch that has its place in the stream. `end` follows its last full number.
-    pub(super) fn record(&mut self, key: Key, end: u64) {
+    pub(crate) fn record(&mut self, key: Key, end: u64) {
         self.0.put(key, end);
     }
 }
@@ -108,14 +108,14 @@ impl Gaps {
 ///
 /// # Errors
 /// A retryable error if only some have, or if this datacenter `is_cut_off` and may therefore hold them without IDs.
-pub(super) async fn are_ordered(
-    ctx: &PushContext,
+pub(crate) async fn are_ordered(
+    topics: &TopicClient,
     key: Key,
     numbers: Range<u64>,
     is_cut_off: bool,
     deadline: Instant,
 ) -> Result<bool, PushError> {
-    let lookup = ctx.topics.client().find_with_producer(key.0, key.1, deadline);
+    let lookup = topics.find_with_producer(key.0, key.1, deadline);
     let ranges = Box::pin(lookup).await.map_err(LookupError::Failed)?.producer_sequences;
     let overlaps =
         ranges.iter().map(|range| range.to.min(numbers.end).saturating_sub(range.from.max(numbers.start)));

@@ -22,10 +22,10 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::Backoff;
 use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
 
-use crate::append::AppendStreamId;
-use crate::error::PushError;
-use crate::link::{Link, LinkState};
-use crate::throttle::Throttle;
+use crate::overload::throttle::Throttle;
+use crate::shared::error::PushError;
+use crate::stores::append::AppendStreamId;
+use crate::stores::link::{Link, LinkState};
 
 /// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
