@@ -54,7 +54,7 @@ const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 /// The modules whose INFO lines are shown. All others log only warnings, to keep the terminal readable.
 const INFO_TARGETS: &str = "trunkline_node::dev=info,trunkline_node::events=info,\
-                            trunkline_message_store::catchup=info,trunkline_push::topic_service=info,\
+                            trunkline_message_store::recovery::catchup=info,trunkline_push::topic_service=info,\
                             trunkline_message_id::leader::location=info,trunkline_kafka::metrics=info";
 
 const EXAMPLES: &str = "Examples:

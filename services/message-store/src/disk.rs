@@ -8,11 +8,11 @@
 
 pub(crate) mod keys;
 pub(crate) mod loader;
+pub(crate) mod log_batch;
 pub(crate) mod payloads;
 pub(crate) mod recent;
 pub(crate) mod recover;
 pub(crate) mod rows;
-pub(crate) mod saved_roles;
 pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod tails;

@@ -3,37 +3,22 @@
 //! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
 //! and the subscription-position service tracks acknowledgements.
 //!
-//! A store writes, replicates, repairs and returns whole batches of records (`log_batch`). Only `delay` and `compaction`
-//! open them.
+//! A store writes, replicates, repairs and returns whole batches of records. Only `hidden_logs` opens them.
 //!
 //! One task, the `worker`, owns all mutable state. It is divided into components, each of which has its own
-//! inputs (`input.rs`) and its own network tasks. A record passes through them in this order:
+//! inputs and its own network tasks.
 //!
-//! | component | responsibility |
+//! | module | responsibility |
 //! |---|---|
-//! | `append` | Appends records from push servers to origin logs, and acknowledges the pushes. |
-//! | `replication` | Sends records to followers, and accepts records from sources. |
-//! | `sequencing` | Reports durable records to a voter, and indexes the order events that assign their IDs. |
+//! | `service` | Implements the RPCs. |
+//! | `write` | Appends and replicates records, and indexes their IDs. |
 //! | `read` | Serves reads from pop servers. |
-//! | `retention` | Measures topics, records the results in `usage`, and deletes trimmed records from disk. |
+//! | `retention` | Measures topics, and deletes trimmed records from disk. |
+//! | `hidden_logs` | Releases delayed messages, and compacts partitions. |
+//! | `recovery` | Copies missing or corrupt data from other stores. |
+//! | `disk` | Defines, reads and writes the on-disk format. |
 //!
-//! The other components handle less common cases:
-//!
-//! | component | responsibility |
-//! |---|---|
-//! | `large` | Transfers large payloads in chunks, before their records are written. |
-//! | `catchup` | Copies the index and closed logs from other stores, for a new bucket or after a long absence. |
-//! | `change` | Reports to the reconciler whether the store is complete, and how much it has copied. |
-//! | `compaction` | Indexes the keys of compacted partitions, and copies their newest messages to the compacted log. |
-//! | `delay` | Copies delayed messages from their delay log to their topic when they are due. |
-//! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
-//! | `scrub` | Verifies all stored data in the background, and has `repair` replace what is corrupt. |
-//!
-//! The store's role in each bucket follows from the cluster map (`layout`), and can change while it runs
-//! (`worker::roles`). `copy_limit` limits what it sends to the learners of a bucket.
-//!
-//! The components share `state`, which holds the catalog and gives access to the `disk`. `service` implements
-//! the RPCs, which reach the worker through its `handle`.
+//! The store's role in each bucket follows from the cluster map, and can change while it runs (`worker::roles`).
 //!
 //! **Invariant** (I1, I2): a record is acknowledged or reported as durable only after `Storage::write` has
 //! resolved.
@@ -42,40 +27,15 @@
 //! beyond a log's committed end. Chunks are deleted with their record, or if they never had one. A whole bucket is
 //! deleted only if a committed map no longer assigns it to the store, and the store was a learner or a drained leaver.
 
-mod append;
-mod catchup;
-mod change;
-mod compaction;
-mod contacts;
-mod convert;
-mod copies;
-mod copy_limit;
-mod delay;
 mod disk;
-mod diverged;
-mod error;
-mod flush_timer;
-mod handle;
-mod identity;
-mod large;
-mod layout;
-mod log_batch;
-mod metrics;
-mod options;
-mod publish;
+mod hidden_logs;
 mod read;
-mod repair;
-mod replication;
+mod recovery;
 mod retention;
-mod rpc_context;
-mod scrub;
-mod sequencing;
 mod service;
-mod state;
-mod stats;
-mod stream_queue;
-mod usage;
+mod shared;
 mod worker;
+mod write;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,26 +49,27 @@ use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown, replaced};
 use trunkline_wire::internal::GetStatusResponse;
 
-pub use disk::keys::COLUMN_FAMILIES;
-pub use error::StartError;
-pub use options::Options;
-
-use copy_limit::CopyLimit;
-use delay::Schedulers;
-use disk::saved_roles::SavedRoles;
+use disk::recover::SavedRoles;
 use disk::space::MessageSpace;
-use diverged::DivergedGroups;
-use handle::WorkerHandle;
-use large::chunks::ChunkDisk;
-use layout::Layout;
-use metrics::Metrics;
-use read::compacted::BatchSpans;
-use repair::Repairer;
-use rpc_context::RpcContext;
-use scrub::Scrubber;
-use stats::StoreStats;
-use usage::TopicUsage;
+use hidden_logs::compaction;
+use hidden_logs::delay::Schedulers;
+use read::compacted::spans::BatchSpans;
+use recovery::copy_limit::CopyLimit;
+use recovery::repair::Repairer;
+use recovery::scrub::Scrubber;
+use retention::usage::TopicUsage;
+use shared::diverged::DivergedGroups;
+use shared::handle::WorkerHandle;
+use shared::layout::Layout;
+use shared::metrics::Metrics;
+use shared::rpc_context::RpcContext;
+use worker::status::StoreStats;
 use worker::{Worker, WorkerInit};
+use write::large::chunks::ChunkDisk;
+
+pub use disk::keys::COLUMN_FAMILIES;
+pub use shared::error::StartError;
+pub use shared::options::Options;
 
 /// How long draining waits for pending pushes to get their results.
 const DRAIN_MAX: Duration = Duration::from_secs(5);

@@ -11,10 +11,8 @@
 pub(crate) mod cold;
 pub(crate) mod compacted;
 pub(crate) mod describe;
-mod disk_permits;
-pub(crate) mod input;
+pub(crate) mod disk_permits;
 mod lookup;
-mod queue;
 pub(crate) mod stream;
 pub(crate) mod times;
 pub(crate) mod timestamps;
@@ -35,16 +33,15 @@ use trunkline_wire::internal::{ReadRequest, TaggedRead};
 
 use self::compacted::CompactedTopics;
 use self::disk_permits::DiskReadPermits;
-use self::input::{PreparedRead, ReadInput, ReadLookup};
 use self::lookup::read_limits;
-use self::queue::{PendingRead, ReadQueue};
 use self::timestamps::OpenBlocks;
-use self::waiting::WaitingReads;
-use crate::diverged::DivergedGroups;
-use crate::error::StoreError;
-use crate::metrics::Metrics;
-use crate::state::StoreState;
-use crate::stream_queue::StreamTx;
+use self::waiting::{PendingRead, ReadQueue, WaitingReads};
+use crate::shared::diverged::DivergedGroups;
+use crate::shared::error::StoreError;
+use crate::shared::input::{PreparedRead, ReadInput, ReadLookup};
+use crate::shared::metrics::Metrics;
+use crate::shared::state::StoreState;
+use crate::shared::stream_queue::StreamTx;
 
 /// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
 /// reads from memory.

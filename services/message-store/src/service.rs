@@ -17,14 +17,15 @@ use trunkline_wire::internal::{
     StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
-use crate::change::input::ChangeInput;
-use crate::compaction::Supervisor;
 use crate::disk::rows;
-use crate::error::StoreError;
-use crate::read::input::{MeasureInput, ReadInput, ReadLookup};
+use crate::hidden_logs::compaction::Supervisor;
 use crate::read::{self, cold, describe, times, timestamps};
-use crate::rpc_context::RpcContext;
-use crate::{append, catchup, convert, large, replication};
+use crate::recovery::catchup;
+use crate::shared::convert;
+use crate::shared::error::StoreError;
+use crate::shared::input::{ChangeInput, MeasureInput, ReadInput, ReadLookup};
+use crate::shared::rpc_context::RpcContext;
+use crate::write::{append, large, replication};
 
 /// Returns a router for all services of the store.
 pub(crate) fn router(rpc: RpcContext, compaction: Arc<Supervisor>) -> Router {

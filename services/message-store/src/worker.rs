@@ -7,8 +7,8 @@
 //! This file makes no decisions. It routes inputs, disk completions and [`Effect`]s, and fixes the order of the
 //! flush and of the periodic steps.
 
-mod buckets;
 mod roles;
+pub(crate) mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,45 +16,41 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
-use trunkline_ports::{NodeContext, Resource, Storage};
+use trunkline_ports::{Batching, NodeContext, Resource, Storage};
 use trunkline_rpc::process::align_timer;
 use trunkline_runtime::Shutdown;
 use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
-use crate::append::Primary;
-use crate::catchup::CatchUp;
-use crate::catchup::input::CatchUpInput;
-use crate::catchup::progress::CatchUpLog;
-use crate::change::ChangeProgress;
-use crate::copy_limit::CopyLimit;
-use crate::delay::Schedulers;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::space::MessageSpace;
 use crate::disk::write_batcher::BatchCompletion;
-use crate::diverged::DivergedGroups;
-use crate::flush_timer::FlushTimer;
-use crate::handle::{Input, WorkerHandle};
-use crate::large::LargePayloads;
-use crate::large::chunks::ChunkDisk;
-use crate::large::fetch::PayloadFetcher;
-use crate::layout::Layout;
-use crate::metrics::Metrics;
-use crate::options::Options;
-use crate::publish;
+use crate::hidden_logs::delay::Schedulers;
 use crate::read::{Readers, describe};
-use crate::repair::{self, Repairer};
-use crate::replication::Replication;
-use crate::replication::input::ReplicationInput;
+use crate::recovery::catchup::CatchUp;
+use crate::recovery::catchup::progress::CatchUpLog;
+use crate::recovery::change::ChangeProgress;
+use crate::recovery::copy_limit::CopyLimit;
+use crate::recovery::repair::{self, Repairer};
 use crate::retention::deleter::BucketDeleter;
-use crate::retention::measure::measure;
 use crate::retention::purge::Purger;
-use crate::retention::sizes::TopicSizes;
-use crate::sequencing::Sequencer;
-use crate::state::{Effect, StoreState};
-use crate::stats::StoreStats;
-use crate::usage::TopicUsage;
+use crate::retention::sizes::{TopicSizes, measure};
+use crate::retention::usage::TopicUsage;
+use crate::shared::diverged::DivergedGroups;
+use crate::shared::handle::{Input, WorkerHandle};
+use crate::shared::input::{CatchUpInput, ReplicationInput};
+use crate::shared::layout::Layout;
+use crate::shared::metrics::Metrics;
+use crate::shared::options::Options;
+use crate::shared::state::{Effect, StoreState};
+use crate::worker::status::StoreStats;
+use crate::write::append::Primary;
+use crate::write::large::LargePayloads;
+use crate::write::large::chunks::ChunkDisk;
+use crate::write::large::fetch::PayloadFetcher;
+use crate::write::replication::Replication;
+use crate::write::sequencing::Sequencer;
 
 /// The maximum number of inputs received in one batch.
 const INPUT_BATCH_MAX: usize = 256;
@@ -504,6 +500,45 @@ impl Worker {
 
     fn publish(&mut self) {
         let Self { store, replication, catch_up, catch_up_log, .. } = self;
-        publish::publish(store, replication, catch_up, catch_up_log, &self.stats, &self.metrics);
+        status::publish(store, replication, catch_up, catch_up_log, &self.stats, &self.metrics);
+    }
+}
+
+/// Decides when the worker flushes the sends and writes that no `LOCAL` push waits for.
+///
+/// A store that is not busy flushes them in every iteration. A busy one flushes them at the ticks of its
+/// [`Batching`] policy. Reports and records from other datacenters that follow a pause do not wait for this timer.
+///
+/// A timer for the node's ticks, which is armed only while something is waiting for one.
+#[derive(Debug)]
+struct FlushTimer {
+    batching: Batching,
+    next: Option<Instant>,
+}
+
+impl FlushTimer {
+    fn new(batching: Batching) -> Self {
+        Self { batching, next: None }
+    }
+
+    /// Arms the timer for the next tick.
+    fn arm(&mut self, now: Instant) {
+        self.next.get_or_insert_with(|| self.batching.next_tick(now));
+    }
+
+    fn next(&self) -> Option<Instant> {
+        self.next
+    }
+
+    /// Returns whether batched messages must be sent now. Disarms the timer if it has expired.
+    fn take_due(&mut self, now: Instant) -> bool {
+        self.next.take_if(|next| *next <= now).is_some() || !self.batching.is_busy()
+    }
+
+    /// Returns when to start a write that is not urgent. On a busy store, that is a quarter of an interval before
+    /// a tick, so that the write normally completes in time to be reported at that tick.
+    fn write_at(&self, now: Instant) -> Instant {
+        let lead = self.batching.interval() / 4;
+        if self.batching.is_busy() { self.batching.next_tick(now + lead) - lead } else { now }
     }
 }

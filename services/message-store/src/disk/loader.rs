@@ -16,10 +16,10 @@ use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 
 use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow, TailMarker};
+use crate::disk::log_batch::LogBatch;
 use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
 use crate::disk::selection::IndexPage;
 use crate::disk::tails::{self, Tail};
-use crate::log_batch::LogBatch;
 
 const LOADS_MAX: usize = 32;
 /// The approximate maximum size of one read that measures a topic.

@@ -12,7 +12,7 @@ use trunkline_ordering::store::LogNo;
 use trunkline_types::{Bucket, Sequence, TopicId};
 
 use crate::disk::keys;
-use crate::log_batch::LogBatch;
+use crate::disk::log_batch::LogBatch;
 
 /// How long a store keeps the batches of a bucket whose reads it does not serve.
 const FRESH_FOR: Duration = Duration::from_secs(5);
@@ -191,7 +191,7 @@ impl RecentBatches {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log_batch::test_batch;
+    use crate::disk::log_batch::test_batch;
 
     const TOPIC: TopicId = TopicId(1 << 16);
 

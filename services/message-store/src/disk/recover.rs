@@ -2,8 +2,10 @@
 //! comes from the runs of its last write.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use trunkline_ordering::store::{BucketState, Catalog, CatalogEffect, LogNo};
 use trunkline_ports::{Batch, ScanLimit, Storage};
 use trunkline_replication::IncarnationTracker;
@@ -13,8 +15,8 @@ use trunkline_wire::internal::AppliedHash;
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
 use crate::disk::payloads;
 use crate::disk::rows::{PAGE_LIMIT, RowScanner};
-use crate::error::StartError;
-use crate::layout::Layout;
+use crate::shared::error::StartError;
+use crate::shared::layout::Layout;
 
 /// The state loaded from disk at startup.
 #[derive(Debug)]
@@ -261,10 +263,44 @@ async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, Star
     Ok(seq + run.count)
 }
 
+/// The row in which a store saves its roles, so that a restart never returns it to those of an older cluster map.
+///
+/// The row contains the whole map, because the node's own map can be older: the store may have learned of the switch
+/// from a peer.
+///
+/// The map whose roles the store applies, and how far it has come in leaving buckets.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedRoles {
+    /// The map, without its access policy.
+    pub(crate) map: ClusterMap,
+    /// The ID of the latest change in which the store was drained, or 0.
+    pub(crate) drained_in: u64,
+}
+
+impl SavedRoles {
+    /// Adds the row to `batch`.
+    pub(crate) fn put(batch: &mut Batch, map: &ClusterMap, drained_in: u64) {
+        let row = Self { map: map.without_policy(), drained_in };
+        batch.put(keys::META, keys::roles_key(), serde_json::to_vec(&row).expect("a map is valid JSON"));
+    }
+
+    /// Returns the map with which the store must recover its state, and `drained_in`. A new store uses `node_map`.
+    ///
+    /// # Errors
+    /// Returns a [`StartError`] if the row is unreadable.
+    pub(crate) async fn load(
+        storage: &dyn Storage,
+        node_map: Arc<ClusterMap>,
+    ) -> Result<(Arc<ClusterMap>, u64), StartError> {
+        let Some(value) = storage.get(keys::META, keys::roles_key()).await? else { return Ok((node_map, 0)) };
+        let saved: Self = serde_json::from_slice(&value).map_err(|_| StartError::Corrupt("meta"))?;
+        let map = if saved.map.version == node_map.version { node_map } else { Arc::new(saved.map) };
+        Ok((map, saved.drained_in))
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use trunkline_ports::ColumnFamily;
     use trunkline_testkit::{MapBuilder, MemoryStorage};
     use trunkline_types::{Role, TopicId};

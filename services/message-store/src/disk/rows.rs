@@ -12,7 +12,7 @@ use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
 use trunkline_types::{MessageId, Sequence, TopicId};
 
 use crate::disk::keys::{self, SequenceRow};
-use crate::log_batch::LogBatch;
+use crate::disk::log_batch::LogBatch;
 
 /// The maximum number of rows per read.
 pub(crate) const ROWS_MAX: usize = 512;

@@ -8,8 +8,8 @@ use trunkline_ports::{Storage, StorageError};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{ChunkedPayload, SelectedBatch};
 
+use crate::disk::log_batch::LogBatch;
 use crate::disk::rows::{self, ROWS_MAX};
-use crate::log_batch::LogBatch;
 
 /// The records of one batch that have consecutive IDs.
 #[derive(Debug)]
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
     use crate::disk::keys;
-    use crate::log_batch::test_batch;
+    use crate::disk::log_batch::test_batch;
 
     const TOPIC: TopicId = TopicId(1 << 16);
 

@@ -88,7 +88,7 @@ mod tests {
     use trunkline_testkit::storage::Damage;
 
     use super::*;
-    use crate::log_batch::test_batch;
+    use crate::disk::log_batch::test_batch;
 
     const TOPIC: TopicId = TopicId(1 << 16);
     const LOG: LogNo = LogNo(1);

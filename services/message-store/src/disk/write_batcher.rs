@@ -24,8 +24,8 @@ use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Seque
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, PayloadNo, PeerProgress, SequenceRow};
+use crate::disk::log_batch::LogBatch;
 use crate::disk::payloads::{self, PayloadRef};
-use crate::log_batch::LogBatch;
 
 /// The maximum number of batches in flight. Further writes accumulate in the next batch.
 const WRITES_MAX: usize = 4;

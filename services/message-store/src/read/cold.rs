@@ -13,11 +13,11 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, Resolv
 
 use crate::disk::selection::IndexPage;
 use crate::disk::{keys, rows};
-use crate::error::{RepairError, StoreError};
-use crate::handle::WorkerHandle;
-use crate::read::input::{LogLocation, ReadInput};
 use crate::read::lookup::{cold_rows, read_limits};
-use crate::repair::Repairer;
+use crate::recovery::repair::Repairer;
+use crate::shared::error::{RepairError, StoreError};
+use crate::shared::handle::WorkerHandle;
+use crate::shared::input::{LogLocation, ReadInput};
 
 /// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
 const INDEX_RETRY_DELAY: Duration = Duration::from_millis(10);

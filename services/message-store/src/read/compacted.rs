@@ -4,36 +4,20 @@
 //! store's own tasks a view of a partition that includes its compacted part.
 
 mod log;
-mod spans;
+pub(crate) mod spans;
 
-use std::sync::Arc;
-
-use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 pub(crate) use self::log::CompactedLog;
-pub(crate) use self::spans::BatchSpans;
-use crate::error::StoreError;
-use crate::read::input::{ExpiryInput, ReadInput, SizeInput};
-use crate::rpc_context::RpcContext;
-use crate::state::StoreState;
-
-/// The state of a partition at this store.
-#[derive(Clone, Debug)]
-pub(crate) struct PartitionView {
-    /// The first ID that has not expired.
-    pub(crate) earliest: MessageId,
-    /// The first ID that is not readable.
-    pub(crate) readable_end: MessageId,
-    pub(crate) compaction: Option<Compaction>,
-    pub(crate) options: Arc<TopicOptions>,
-}
-
-/// A partition, its first ID that is not readable, its latest compaction, and a number that changes with its options.
-pub(crate) type CompactedPartition = (TopicId, MessageId, Option<Compaction>, u64);
+use crate::shared::error::StoreError;
+use crate::shared::input::{
+    CompactedPartition, ExpiryInput, PartitionView, ReadInput, ReadLookup, SizeInput,
+};
+use crate::shared::rpc_context::RpcContext;
+use crate::shared::state::StoreState;
 
 impl RpcContext {
     /// Returns `None` if the partition is unknown or deleted, or if this store is not one of its replicas.
@@ -67,6 +51,34 @@ impl RpcContext {
         self.check_read(&request)?;
         let lookup = self.look_up(request).await?;
         self.complete_read(&request, lookup).await
+    }
+
+    /// Completes the worker's lookup, reading the records from disk if necessary. Starts again if a compaction has moved
+    /// them since.
+    pub(crate) async fn complete_read(
+        &self,
+        request: &ReadRequest,
+        mut lookup: ReadLookup,
+    ) -> Result<ReadResponse, StoreError> {
+        loop {
+            let source = lookup.source();
+            let result = match lookup {
+                ReadLookup::Ready(response) => return Ok(response),
+                ReadLookup::Compacted { response, compaction } => {
+                    CompactedLog::new(self, TopicId(request.topic_id), compaction)
+                        .read(request, response)
+                        .await
+                }
+                cold @ ReadLookup::Cold { .. } => Ok(self.complete_in_own_log(request, cold).await?),
+            };
+            if result.as_ref().is_ok_and(|response| response.lost || !response.batches.is_empty()) {
+                return result;
+            }
+            lookup = self.look_up(*request).await?;
+            if lookup.source() == source {
+                return result;
+            }
+        }
     }
 
     /// Rejects a read that is invalid, or whose ordering group has diverged.

@@ -7,15 +7,15 @@ use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
 
-use crate::delay::Schedulers;
-use crate::error::{StoreError, WorkerStopped};
+use crate::hidden_logs::delay::Schedulers;
 use crate::read::compacted::CompactedLog;
-use crate::read::input::{DescribeInput, DescribedTopic};
 use crate::read::lookup::last_restored;
 use crate::read::times::CommitTimes;
 use crate::retention::sizes::TopicSizes;
-use crate::rpc_context::RpcContext;
-use crate::state::StoreState;
+use crate::shared::error::{StoreError, WorkerStopped};
+use crate::shared::input::{DescribeInput, DescribedTopic};
+use crate::shared::rpc_context::RpcContext;
+use crate::shared::state::StoreState;
 
 /// Handles the call. The worker describes the topics, and this task reads the older commit times from disk.
 pub(crate) async fn serve(

@@ -6,10 +6,10 @@ use trunkline_types::limits::{READ_AHEAD_MESSAGES_MAX, READ_BYTES_MAX};
 use trunkline_types::{LogId, MessageId, ProducerSeq, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse};
 
-use crate::error::StoreError;
-use crate::metrics::Metrics;
-use crate::read::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
-use crate::state::StoreState;
+use crate::shared::error::StoreError;
+use crate::shared::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
+use crate::shared::metrics::Metrics;
+use crate::shared::state::StoreState;
 
 /// The maximum number of index runs, and of batches, with which a read from disk starts.
 const COLD_ROWS_MAX: usize = 1_000;
@@ -68,7 +68,7 @@ pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> 
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
 }
 
-/// Handles [`ReadInput::CountSequenced`](super::input::ReadInput::CountSequenced).
+/// Handles [`ReadInput::CountSequenced`](crate::shared::input::ReadInput::CountSequenced).
 pub(super) fn count_sequenced(
     store: &mut StoreState,
     topic: TopicId,

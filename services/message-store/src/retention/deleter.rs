@@ -15,12 +15,12 @@ use trunkline_ports::{Batch, ColumnFamily, NodeContext, Pacer, ScanLimit, Storag
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::Bucket;
 
-use crate::change::input::ChangeInput;
 use crate::disk::keys::{self, LogRow};
 use crate::disk::payloads;
 use crate::disk::rows::{self, PAGE_LIMIT, ROWS_MAX, RowScanner};
-use crate::handle::WorkerHandle;
-use crate::state::StoreState;
+use crate::shared::handle::WorkerHandle;
+use crate::shared::input::ChangeInput;
+use crate::shared::state::StoreState;
 
 /// The number of operations at which a batch is written.
 const BATCH_CHANGES_MAX: usize = 1_024;

@@ -12,13 +12,16 @@ use std::ops::Range;
 
 use trunkline_api::v1::TopicStats;
 use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
+use trunkline_types::access::AccessPolicy;
 use trunkline_types::{Bucket, MessageId, TopicId};
-use trunkline_wire::internal::BucketSize;
+use trunkline_wire::internal::{BucketSize, MeasureStorageResponse};
 
 use crate::disk::keys;
 use crate::disk::write_batcher::WriteBatcher;
-use crate::state::{Effect, StoreState};
-use crate::usage::{TopicUsage, Volume};
+use crate::retention::usage::{TopicUsage, Volume};
+use crate::shared::error::StoreError;
+use crate::shared::state::{Effect, StoreState};
+use crate::write::large::LargePayloads;
 
 /// The maximum number of cached batches of one topic that are counted at a time.
 const COUNTED_MAX: usize = 200_000;
@@ -168,7 +171,7 @@ impl TopicSizes {
         Some(retained? + self.compacted(store, id).bytes + store.uncounted.bytes(id))
     }
 
-    /// Handles [`SizeInput`](crate::read::input::SizeInput).
+    /// Handles [`SizeInput`](crate::shared::input::SizeInput).
     pub(crate) fn bytes_from(&mut self, store: &mut StoreState, id: TopicId, from: MessageId) -> u64 {
         self.refresh(store, id);
         let Some((state, topic)) = self.topics.get(&id).zip(store.catalog.topic(id)) else { return 0 };
@@ -176,7 +179,7 @@ impl TopicSizes {
         compacted + state.sizes.bytes_from(from.max(topic.earliest()))
     }
 
-    /// Handles [`ExpiryInput`](crate::read::input::ExpiryInput).
+    /// Handles [`ExpiryInput`](crate::shared::input::ExpiryInput).
     pub(crate) fn permit_expiry(&mut self, store: &mut StoreState, id: TopicId, below: MessageId) {
         if let Some(state) = self.topics.get_mut(&id) {
             state.expirable_below = below;
@@ -385,4 +388,55 @@ fn readable_ids(topic: &TopicIndex) -> Range<MessageId> {
 fn delete_chunks(batcher: &mut WriteBatcher, topic: TopicId, below: MessageId) {
     let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, below));
     batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
+}
+
+/// Measures the topics of `buckets` for the prefix quotas in `policy`. `is_copying` returns whether the index of an
+/// ordering group is being copied to this store.
+///
+/// Serves `MeasureStorage`: the bytes that count toward the storage quotas of topic prefixes.
+pub(crate) fn measure(
+    store: &mut StoreState,
+    sizes: &mut TopicSizes,
+    payloads: &LargePayloads,
+    is_copying: impl Fn(u16) -> bool,
+    policy: &AccessPolicy,
+    buckets: &BTreeSet<Bucket>,
+) -> Result<MeasureStorageResponse, StoreError> {
+    for &bucket in buckets {
+        if !store.layout.is_replica(bucket) {
+            return Err(StoreError::NotReplica);
+        }
+        if !store.catalog.is_indexed(bucket) || is_copying(store.catalog.groups().group_of(bucket)) {
+            return Err(StoreError::CopyingIndex);
+        }
+        // A full store lacks the messages that the other replicas still accept.
+        if store.is_full && !store.layout.is_only_replica(bucket) && !store.is_paused_elsewhere(bucket) {
+            return Err(StoreError::DiskFull);
+        }
+    }
+    let mut uploads: BTreeMap<TopicId, u64> = BTreeMap::new();
+    for (topic, bytes) in payloads.uploading() {
+        *uploads.entry(topic).or_default() += bytes;
+    }
+    let mut response = MeasureStorageResponse::default();
+    for (prefix, quota) in &policy.prefix_quotas {
+        let topics = store.catalog.topics().with_prefix(prefix.as_str());
+        let topics: Vec<TopicId> = topics.filter(|topic| buckets.contains(&topic.bucket())).collect();
+        let mut total = 0;
+        for topic in topics {
+            let mut bytes_of = |id: TopicId| {
+                let stored = sizes.stored_bytes(store, id).ok_or(StoreError::LoadingSizes);
+                stored.map(|stored| stored + uploads.get(&id).copied().unwrap_or(0))
+            };
+            let delayed = bytes_of(topic.delay_log())?;
+            total += bytes_of(topic)? + delayed;
+            if delayed > 0 && quota.retention_bytes.is_some() {
+                response.delay_logs.insert(topic.0, delayed);
+            }
+        }
+        if total > 0 {
+            response.prefixes.insert(prefix.to_string(), total);
+        }
+    }
+    Ok(response)
 }

@@ -143,7 +143,7 @@ pub(crate) enum Meta {
     Bucket { bucket: Bucket, state: BucketState, copied_index: u64 },
     /// The state of the scrubber, which decodes the row itself.
     Scrub,
-    /// The [saved roles](crate::disk::saved_roles), which are read before the other rows.
+    /// The [saved roles](crate::disk::recover), which are read before the other rows.
     Roles,
 }
 

@@ -1,0 +1,332 @@
+//! The sending side of an index copy: takes a snapshot of the catalog, then streams the rows on disk that lie
+//! between the receiver's cursors and the snapshot.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use trunkline_api::Message;
+use trunkline_api::v1::Topic;
+use trunkline_ordering::group::OrderedRun;
+use trunkline_ordering::store::LogNo;
+use trunkline_ports::{Storage, StorageError};
+use trunkline_rpc::{Receiver, Responder};
+use trunkline_types::limits::PAGE_BYTES_MAX;
+use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
+use trunkline_wire::convert::{Malformed, from_producer_seq};
+use trunkline_wire::internal::{
+    self, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest,
+    CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
+};
+
+use crate::disk::keys::{self, LogRow, SequenceRow};
+use crate::disk::rows::{self, RowScanner};
+use crate::recovery::catchup::cursors::Cursors;
+use crate::shared::convert;
+use crate::shared::error::StoreError;
+use crate::shared::input::{CatchUpInput, IndexSnapshot};
+use crate::shared::rpc_context::{RpcContext, first_request};
+use crate::shared::state::StoreState;
+
+/// The maximum number of index rows per message. A row takes about 40 bytes.
+const ROWS_MAX: usize = 2_000;
+
+/// Returns the catalog's state for `buckets`. The snapshot holds `guard` until it has been sent.
+pub(super) fn snapshot(
+    store: &StoreState,
+    group: u16,
+    buckets: &BTreeSet<Bucket>,
+    guard: watch::Receiver<()>,
+) -> IndexSnapshot {
+    let event_index = store.catalog.groups().events_from(group) - 1;
+    let open = store.catalog.logs().unfinished_in(group).map(|log_no| (log_no, store.catalog.log(log_no)));
+    let selected = open.filter(|(_, log)| buckets.contains(&log.log_id.bucket) && log.is_known_to_group());
+    let logs = selected.map(|(log_no, log)| CopiedLog {
+        number: log_no.0,
+        log: Some(log.log_id.into()),
+        predecessor: convert::to_predecessor(log.predecessor),
+        group_number: log.number().unwrap_or(0),
+        ordered: log.staged_end().0,
+        closed: log.closed.is_some(),
+    });
+    let topics = store.catalog.topics().iter().filter(|(id, _)| buckets.contains(&id.bucket()));
+    let topics: Vec<_> = topics.collect();
+    let mut producers = Vec::new();
+    for &(id, _) in &topics {
+        let known = store.catalog.producers().of_topic(id).filter(|(_, numbers)| !numbers.is_empty());
+        producers.extend(known.map(|(producer, numbers)| CopiedProducer {
+            topic_id: id.0,
+            producer_id: Bytes::copy_from_slice(&producer.0),
+            ranges: convert::pack_ranges(numbers),
+        }));
+    }
+    let topics = topics.into_iter().map(|(id, topic)| CopiedTopic {
+        topic: Some(Topic {
+            name: topic.name.clone(),
+            topic_id: id.0,
+            options: Some(topic.options().as_ref().clone()),
+        }),
+        deleted_at: if topic.deleted { topic.deleted_at.max(1) } else { 0 },
+        next_id: topic.staged_next.0,
+        earliest: topic.earliest().0,
+        compaction: topic.compaction.map(Into::into),
+    });
+    // Include fully purged topics, because the logs' ordered runs may still refer to them.
+    let purged =
+        store.catalog.topics().purged().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
+            topic: Some(Topic { topic_id: id.0, ..Topic::default() }),
+            deleted_at: 1,
+            next_id: 1,
+            earliest: 1,
+            compaction: None,
+        });
+    let ended = store.catalog.logs().incarnations_ended(group);
+    let ended = ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter });
+    IndexSnapshot {
+        event_index,
+        logs: logs.collect(),
+        in_memory: store.catalog.logs().unfinished_in(group).collect(),
+        topics: topics.chain(purged).collect(),
+        producers,
+        incarnations_ended: ended.collect(),
+        everywhere: store.catalog.groups().durable_everywhere(group),
+        next_log: store.catalog.logs().next_log(),
+        guard,
+    }
+}
+
+/// Handles a `COPY_INDEX` call.
+pub(crate) async fn serve(
+    rpc: &RpcContext,
+    mut requests: Receiver<CopyIndexRequest>,
+    responses: Responder<CopyIndexResponse>,
+) -> Result<(), StoreError> {
+    let request = first_request(&mut requests).await?;
+    rpc.ctx.check_sender(request.envelope.as_ref())?;
+    let group = convert::ordering_group(request.group)?;
+    let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));
+    let buckets = request.buckets.iter().map(bucket).collect::<Result<BTreeSet<_>, _>>()?;
+    let cursors = request.cursors.as_ref().map(Cursors::parse).transpose()?.unwrap_or_default();
+    let (requested, storage) = (buckets.clone(), &*rpc.storage);
+    let snapshot =
+        rpc.handle.request(|reply| CatchUpInput::CopySnapshot { group, buckets: requested, reply }).await??;
+    let IndexSnapshot { mut logs, in_memory, topics, producers, next_log, guard, .. } = snapshot;
+    // The receiver has no cursor for a log that it has completely, so the whole order would be sent and counted again.
+    logs.retain(|log| !convert::log_id(log.log).is_ok_and(|log| cursors.has_closed(&log)));
+    let first = CopyIndexResponse {
+        event_index: snapshot.event_index,
+        incarnations_ended: snapshot.incarnations_ended,
+        durable_everywhere: snapshot.everywhere,
+        incremental: request.cursors.is_some(),
+        ..CopyIndexResponse::default()
+    };
+    send(&responses, first).await?;
+    for bucket in buckets {
+        let is_in_snapshot = |log| log < next_log && !in_memory.contains(&log);
+        logs.extend(closed_logs(storage, bucket, &cursors, is_in_snapshot).await?);
+    }
+    let mut orders = Vec::new();
+    for log in &logs {
+        orders.push((LogNo(log.number), cursors.log(&convert::log_id(log.log)?)..Sequence(log.ordered)));
+    }
+    let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
+    let next_ids: Vec<(TopicId, MessageId)> =
+        topics.iter().map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id))).collect();
+    for topics in pages(topics, PAGE_BYTES_MAX) {
+        send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
+    }
+    for logs in pages(logs, PAGE_BYTES_MAX) {
+        send(&responses, CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
+    }
+    for (topic, next_id) in next_ids {
+        let cursor = cursors.topic(topic);
+        send_sequences(&responses, storage, topic, cursor.sequences_from..next_id).await?;
+        send_times(&responses, storage, topic, cursor.times_from..next_id).await?;
+    }
+    for (log, range) in orders {
+        send_orders(&responses, storage, log, range).await?;
+    }
+    for producers in pages(producers, PAGE_BYTES_MAX) {
+        send(&responses, CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
+    }
+    // The rows of a dropped bucket may have been deleted during the copy.
+    if guard.has_changed().unwrap_or(true) {
+        return Err(StoreError::NotReplica);
+    }
+    send(&responses, CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await
+}
+
+/// Reads the closed and complete logs of `bucket` that the receiver lacks. Such logs are kept only on disk.
+/// `is_in_snapshot` returns whether a log was already complete when the snapshot was taken.
+async fn closed_logs(
+    storage: &dyn Storage,
+    bucket: Bucket,
+    cursors: &Cursors,
+    is_in_snapshot: impl Fn(LogNo) -> bool,
+) -> Result<Vec<CopiedLog>, StorageError> {
+    let prefix = bucket.0.to_be_bytes();
+    let after = [&prefix[..], &[0xff; 32]].concat();
+    let mut scanner = RowScanner::within(keys::CLOSED, Bytes::copy_from_slice(&prefix), after.into());
+    let mut closed = Vec::new();
+    while let Some((key, value)) = scanner.next(storage).await? {
+        let row = keys::decode_log_id_key(&key).zip(keys::decode_closed(&value));
+        let (name, (log, end)) = row.ok_or_else(|| rows::corrupt("closed"))?;
+        if cursors.has_closed(&name) || !is_in_snapshot(log) {
+            continue;
+        }
+        let row = storage.get(keys::LOGS, keys::log_key(log)).await?;
+        let row: LogRow = row.as_deref().and_then(keys::decode).ok_or_else(|| rows::corrupt("logs"))?;
+        closed.push(CopiedLog {
+            number: log.0,
+            log: Some(name.into()),
+            predecessor: convert::to_predecessor(row.predecessor),
+            group_number: 0,
+            ordered: end.0,
+            closed: true,
+        });
+    }
+    Ok(closed)
+}
+
+/// Splits entries into pages of at most `bytes_max`. A larger entry gets a page of its own.
+pub(super) fn pages<M: Message>(entries: Vec<M>, bytes_max: usize) -> Vec<Vec<M>> {
+    let mut pages: Vec<Vec<M>> = Vec::new();
+    let mut bytes = 0;
+    for entry in entries {
+        let more = entry.encoded_len();
+        bytes += more;
+        match pages.last_mut() {
+            Some(page) if bytes <= bytes_max => page.push(entry),
+            _ => {
+                bytes = more;
+                pages.push(vec![entry]);
+            }
+        }
+    }
+    pages
+}
+
+/// Sends the commit times of a topic's messages `ids`.
+async fn send_times(
+    responses: &Responder<CopyIndexResponse>,
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+) -> Result<(), StoreError> {
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let from = rows::commit_time(storage, topic, ids.start).await?.map_or(ids.start, |(first, _)| first);
+    let mut rows = RowScanner::within(keys::TIMES, keys::id_key(topic, from), keys::id_key(topic, ids.end));
+    let mut times = Vec::new();
+    while let Some((key, value)) = rows.next(storage).await? {
+        let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
+        let ((_, id), commit_time_ms) = row.ok_or_else(|| rows::corrupt("times"))?;
+        times.push(CopiedTime { topic_id: topic.0, id: id.0, commit_time_ms });
+        if times.len() == ROWS_MAX {
+            let times = std::mem::take(&mut times);
+            send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?;
+        }
+    }
+    if times.is_empty() {
+        return Ok(());
+    }
+    send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await
+}
+
+/// Sends the ordered runs of a log's records `range`.
+async fn send_orders(
+    responses: &Responder<CopyIndexResponse>,
+    storage: &dyn Storage,
+    log: LogNo,
+    range: Range<Sequence>,
+) -> Result<(), StoreError> {
+    let mut from = range.start;
+    while from < range.end {
+        let page = rows::orders(storage, log, from).await?;
+        let (mut runs, mut next) = (Vec::new(), from);
+        let unsent = page.runs.iter().skip_while(|(seq, run)| *seq + run.count <= from);
+        for &(seq, run) in unsent.take_while(|(seq, _)| *seq < range.end) {
+            if seq.max(from) != next {
+                return Err(StoreError::IndexGap);
+            }
+            let discard_index = page.discarded_runs.get(&seq).map_or(0, |discarded| discarded.index);
+            // The receiver's cursor can lie inside a row, because each store merges its trimmed rows on its own.
+            let rest = convert::ordered_run(&without_first(run, next - seq));
+            runs.push(internal::OrderedRun { discard_index, ..rest });
+            next = seq + run.count;
+        }
+        if next == from {
+            return Err(StoreError::IndexGap);
+        }
+        let ordered = vec![RecordsOrdered { number: log.0, from: from.0, runs }];
+        send(responses, CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
+        from = next;
+    }
+    Ok(())
+}
+
+/// Returns `run` without its first `count` records.
+fn without_first(run: OrderedRun, count: u64) -> OrderedRun {
+    OrderedRun {
+        first_id: if run.is_discarded() { run.first_id } else { run.first_id + count },
+        count: run.count - count,
+        producer_seq: run.producer_seq.map(|key| key.plus(count)),
+        ..run
+    }
+}
+
+/// Sends the producer sequence numbers of a topic's messages `ids`.
+async fn send_sequences(
+    responses: &Responder<CopyIndexResponse>,
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+) -> Result<(), StoreError> {
+    let copied = |row: SequenceRow| {
+        let (producer_id, producer_sequence) = from_producer_seq(Some(row.first));
+        let (topic_id, first_id, count) = (topic.0, row.first_id.0, row.count);
+        CopiedSequences { topic_id, producer_id, producer_sequence, first_id, count }
+    };
+    let mut next = Some(ids.start);
+    while let Some(from) = next.filter(|from| *from < ids.end) {
+        let page;
+        (page, next) = rows::sequences_from(storage, topic, from, ids.end, ROWS_MAX).await?;
+        // An empty page in the middle is sent too, so that the receiver does not time out.
+        if !page.is_empty() || next.is_some() {
+            let sequences = page.into_iter().map(copied).collect();
+            send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse) -> Result<(), StoreError> {
+    Ok(responses.send(&frame).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::v1::TopicOptions;
+
+    use super::*;
+
+    #[test]
+    fn large_topics_span_several_pages() {
+        let labels = [("team".to_owned(), "x".repeat(16_000))].into();
+        let options = Some(TopicOptions { labels, ..TopicOptions::default() });
+        let topic = |topic_id| CopiedTopic {
+            topic: Some(Topic { name: format!("t{topic_id}"), topic_id, options: options.clone() }),
+            ..CopiedTopic::default()
+        };
+        let paged = pages((0..550).map(topic).collect(), PAGE_BYTES_MAX);
+        assert!(paged.len() > 8);
+        for page in &paged {
+            assert!(page.iter().map(Message::encoded_len).sum::<usize>() <= PAGE_BYTES_MAX);
+        }
+        assert_eq!(paged.concat().len(), 550);
+        let large = vec![Topic { name: "x".repeat(2 * PAGE_BYTES_MAX), ..Topic::default() }; 2];
+        assert_eq!(pages(large, PAGE_BYTES_MAX).len(), 2, "an oversized entry gets its own page");
+    }
+}

@@ -1,0 +1,105 @@
+//! The resources that RPC handlers share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+use trunkline_api::Message;
+use trunkline_cluster::stream::StreamError;
+use trunkline_ports::{NodeContext, Storage, StorageError};
+use trunkline_rpc::Receiver;
+use trunkline_types::limits::CONNECT_TIMEOUT;
+use trunkline_types::{LogId, MessageId};
+use trunkline_wire::internal::{ReadRequest, ReadResponse};
+
+use crate::disk::space::MessageSpace;
+use crate::read::cold;
+use crate::read::compacted::spans::BatchSpans;
+use crate::recovery::copy_limit::CopyLimit;
+use crate::recovery::repair::Repairer;
+use crate::recovery::scrub::Scrubber;
+use crate::shared::diverged::DivergedGroups;
+use crate::shared::error::{StoreError, WorkerStopped};
+use crate::shared::handle::WorkerHandle;
+use crate::shared::input::{LogLocation, ReadInput, ReadLookup};
+use crate::shared::metrics::Metrics;
+use crate::write::large::chunks::ChunkDisk;
+
+/// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
+#[derive(Clone)]
+pub(crate) struct RpcContext {
+    pub(crate) ctx: NodeContext,
+    pub(crate) handle: WorkerHandle,
+    pub(crate) diverged: DivergedGroups,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) chunk_disk: ChunkDisk,
+    pub(crate) space: MessageSpace,
+    /// Limits the number of concurrent disk reads.
+    pub(crate) cold_reads: Arc<Semaphore>,
+    /// The number of disk reads that all `Reads` streams have finished.
+    pub(crate) finished_reads: Arc<AtomicU64>,
+    pub(crate) batch_spans: BatchSpans,
+    pub(crate) copy_limit: CopyLimit,
+    pub(crate) repairer: Repairer,
+    pub(crate) scrubber: Scrubber,
+    pub(crate) metrics: Metrics,
+}
+
+impl RpcContext {
+    /// Stops the process after a failed write, because the state of the disk is unknown. Returns the error
+    /// for the caller. A chunk that was rejected for lack of space was not written, and does not stop the process.
+    pub(crate) fn on_write_error(&self, error: StorageError) -> StoreError {
+        if matches!(error, StorageError::Full(_)) {
+            return StoreError::DiskFull.not_stored();
+        }
+        tracing::error!(%error, "a write failed");
+        self.ctx.process.fail(&format!("the store cannot write: {error}"));
+        StoreError::WriteFailed(error)
+    }
+
+    /// Looks up a read in the worker's memory.
+    pub(crate) async fn look_up(&self, request: ReadRequest) -> Result<ReadLookup, StoreError> {
+        self.handle.request(|reply| ReadInput::Read { request, reply }).await?
+    }
+
+    /// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted.
+    pub(crate) async fn read_own_log(&self, request: ReadRequest) -> Result<ReadResponse, StoreError> {
+        let lookup = self.look_up(request).await?;
+        self.complete_in_own_log(&request, lookup).await
+    }
+
+    /// Like [`Self::read_own_log`], after the lookup.
+    pub(crate) async fn complete_in_own_log(
+        &self,
+        request: &ReadRequest,
+        lookup: ReadLookup,
+    ) -> Result<ReadResponse, StoreError> {
+        match lookup {
+            ReadLookup::Ready(response) => Ok(response),
+            ReadLookup::Cold { response: found, runs } => {
+                let _permit = self.acquire_disk_permit().await?;
+                cold::read(&*self.storage, &self.repairer, *request, found, runs).await
+            }
+            ReadLookup::Compacted { .. } => Err(StoreError::NotIndexed(MessageId(request.from))),
+        }
+    }
+
+    /// Waits for a permit to read from disk.
+    pub(crate) async fn acquire_disk_permit(&self) -> Result<SemaphorePermit<'_>, StoreError> {
+        self.cold_reads.acquire().await.map_err(|_| WorkerStopped.into())
+    }
+
+    /// Looks up a log in the catalog, or among the closed logs on disk.
+    pub(crate) async fn locate(&self, log: LogId) -> Result<Option<LogLocation>, StoreError> {
+        match self.handle.request(|reply| ReadInput::Locate { log, reply }).await? {
+            Some(location) => Ok(Some(location)),
+            None => cold::locate_closed(&*self.storage, &log).await,
+        }
+    }
+}
+
+/// Waits for the request that opens a streaming call.
+pub(crate) async fn first_request<Q: Message + Default>(requests: &mut Receiver<Q>) -> Result<Q, StoreError> {
+    Ok(timeout(CONNECT_TIMEOUT, requests.next()).await??.ok_or(StreamError::Closed)?)
+}

@@ -1,0 +1,810 @@
+//! The primary role: appends batches from push servers to the current origin log of their bucket, and
+//! sends a result at each ack level that they reach.
+
+mod delays;
+mod stopped;
+pub(crate) mod stream;
+mod wan_linger;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Status, status};
+use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::store::{
+    AppendProgress, AppendStage, AppendUpdate, ConditionalAppends, ConflictResults, LogNo, LogRollover,
+    PendingAppends, Run, latest_writer,
+};
+use trunkline_ports::{NodeContext, Span};
+use trunkline_runtime::Shutdown;
+use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
+use trunkline_wire::convert::{Malformed, producer};
+use trunkline_wire::internal::{
+    Accepted, AppendResponse, AppendResult, Barrier, Conflict, Duplicate, Everywhere, Ordered, Stored,
+    StoredBatch, TaggedBatch, append_result,
+};
+
+use self::delays::Delays;
+use self::stopped::{Flow, StoppedFlows, producer_flow};
+use self::wan_linger::WanLinger;
+use crate::disk::log_batch::LogBatch;
+use crate::shared::convert;
+use crate::shared::diverged::DivergedGroups;
+use crate::shared::error::StoreError;
+use crate::shared::input::AppendInput;
+use crate::shared::layout::Layout;
+use crate::shared::metrics::Metrics;
+use crate::shared::state::{Effect, StoreState};
+use crate::shared::stream_queue::StreamTx;
+use crate::write::large::LargePayloads;
+
+/// The maximum number of batches waiting for a result. Further ones are rejected.
+const WAITING_MAX: usize = 1 << 18;
+/// The maximum number of unsent results per stream. A stream that exceeds it is closed.
+const UNSENT_RESULTS_MAX: usize = 1 << 17;
+
+/// Identifies a push (one batch or barrier) by its stream ID and its first tag in that stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PushId {
+    stream: u64,
+    tag: u64,
+}
+
+#[derive(Debug)]
+struct AppendStream {
+    tx: StreamTx<AppendResponse>,
+    results: Vec<AppendResult>,
+    /// For each bucket, the highest `push_stream` of which a record was rejected because this store was not a replica.
+    /// Later records of that client stream would overtake the rejected one (I8).
+    rejected: BTreeMap<Bucket, u64>,
+    stopped: StoppedFlows,
+}
+
+/// The primary's origin logs and the pushes that are waiting for results.
+#[derive(Debug)]
+pub(crate) struct Primary {
+    ctx: NodeContext,
+    shutdown: Shutdown,
+    diverged: DivergedGroups,
+    metrics: Metrics,
+    /// This incarnation's current lane 0 log of each bucket.
+    current: Vec<Option<LogNo>>,
+    /// This incarnation's lane 1 log of each bucket.
+    current_large: BTreeMap<Bucket, LogNo>,
+    /// The last log, and its end, of each bucket and lane in which this incarnation has stopped being a replica. If it
+    /// becomes one again, it continues the ordinals, because a log ID must never be used twice (I3).
+    ended: BTreeMap<(Bucket, Lane), (LogId, Sequence)>,
+    /// Decides, for each bucket, when to start an overtaking log.
+    rollovers: Vec<LogRollover>,
+    appends: BTreeMap<LogNo, PendingAppends<PushId>>,
+    /// A client stream is identified by its Append stream and its flow.
+    conditional: ConditionalAppends<PushId, (u64, Flow)>,
+    foreign: ForeignWrites,
+    streams: BTreeMap<u64, AppendStream>,
+    /// Streams that have unsent results, or lack the count of foreign writes.
+    streams_with_results: BTreeSet<u64>,
+    waiting: usize,
+    spans: PushSpans<PushId>,
+    delays: Delays,
+    wan_linger: WanLinger,
+}
+
+impl Primary {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        shutdown: Shutdown,
+        diverged: DivergedGroups,
+        metrics: Metrics,
+        buckets: usize,
+    ) -> Self {
+        Self {
+            wan_linger: WanLinger::new(&ctx.batching),
+            ctx,
+            shutdown,
+            diverged,
+            metrics,
+            current: vec![None; buckets],
+            current_large: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            rollovers: vec![LogRollover::default(); buckets],
+            appends: BTreeMap::new(),
+            conditional: ConditionalAppends::default(),
+            foreign: ForeignWrites::default(),
+            streams: BTreeMap::new(),
+            streams_with_results: BTreeSet::new(),
+            waiting: 0,
+            spans: PushSpans::new(),
+            delays: Delays::default(),
+        }
+    }
+
+    pub(crate) fn on_input(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        input: AppendInput,
+    ) {
+        match input {
+            AppendInput::Opened { stream, tx } => {
+                let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
+                self.streams.insert(stream, AppendStream { tx, results: Vec::new(), rejected, stopped });
+                if self.foreign.count() > 0 {
+                    self.streams_with_results.insert(stream);
+                }
+            }
+            AppendInput::Append { stream, batches, permit } => {
+                self.append(store, payloads, stream, batches, permit)
+            }
+            AppendInput::BeginUpload { header, reply } => {
+                let admitted = self.admit(store, header.topic);
+                let _ = reply.send(admitted.and_then(|()| payloads.begin_upload(header)));
+            }
+        }
+    }
+
+    /// Ends the current logs of the buckets of which this store is no longer a replica. Their waiting pushes still get
+    /// their results, for the replicas and datacenters of the new layout.
+    pub(crate) fn on_layout_changed(&mut self, store: &StoreState, before: &Layout) {
+        let layout = &store.layout;
+        for bucket in layout.topology.buckets() {
+            let index = usize::from(bucket.0);
+            if !layout.is_replica(bucket) || layout.datacenters == 1 {
+                self.rollovers[index] = LogRollover::default();
+            }
+            if !layout.is_replica(bucket) {
+                for log in
+                    [self.current[index].take(), self.current_large.remove(&bucket)].into_iter().flatten()
+                {
+                    let log = store.catalog.log(log);
+                    self.ended.insert((bucket, log.log_id.lane), (log.log_id, log.accepted_end()));
+                }
+            }
+        }
+        let is_counted = |name| before.map.datacenter(name).is_some();
+        if !layout.map.datacenters.iter().all(|datacenter| is_counted(&datacenter.name)) {
+            self.appends.values_mut().for_each(PendingAppends::reset_everywhere);
+        }
+    }
+
+    /// Returns the number of pushes that are waiting for a result. It is at least 1 while records linger, so that a
+    /// shutdown does not leave them in this datacenter.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.max(self.wan_linger.due().is_some().into())
+    }
+
+    /// Returns whether the limit on waiting pushes has been reached.
+    fn is_full(&self) -> bool {
+        self.waiting >= WAITING_MAX
+    }
+
+    /// Returns whether a push is waiting for a record of this log below `end`.
+    pub(crate) fn waits_below(&self, log: LogNo, end: Sequence) -> bool {
+        self.appends.get(&log).is_some_and(|appends| appends.has_pending_below(end))
+    }
+
+    fn append(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        stream: u64,
+        batches: Vec<TaggedBatch>,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let now = store.now();
+        let is_urgent = !store.layout.has_wan
+            || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
+        self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
+        for append in batches {
+            let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
+            let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
+            let (flow, of_producer) = (Flow::of(&append), producer_flow(&append));
+            if let Err(rejection) = self.append_one(store, payloads, push, append, span.as_ref(), now) {
+                if let Some(open) = self.streams.get_mut(&stream) {
+                    if !open.stopped.record_producer(of_producer, &rejection) {
+                        open.stopped.record(flow);
+                    }
+                    if open.stopped.is_full() {
+                        self.streams.remove(&stream);
+                    }
+                }
+                self.metrics.rejected.inc_by(count);
+                let error: Status = rejection.not_stored().into();
+                if let Some(span) = &span {
+                    span.fail(&error);
+                }
+                self.queue_result(push, 0..count, append_result::Kind::Rejected(status::to_message(&error)));
+            }
+        }
+        store.batcher.expedite();
+        store.batcher.hold_permit(permit);
+    }
+
+    fn append_one(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        push: PushId,
+        append: TaggedBatch,
+        span: Option<&Span>,
+        now: Duration,
+    ) -> Result<(), StoreError> {
+        let level = match AckLevel::try_from(append.level) {
+            Ok(AckLevel::None) => None,
+            Ok(AckLevel::Unspecified | AckLevel::Local) => Some(AppendStage::Stored),
+            Ok(AckLevel::Ordered) => Some(AppendStage::Ordered),
+            Ok(AckLevel::Everywhere) => Some(AppendStage::Everywhere),
+            Err(_) => return Err(StoreError::Invalid("level", "is unknown")),
+        };
+        if level.is_some_and(|level| self.waiting >= waiting_max(level)) {
+            return Err(StoreError::Overloaded("too many pushes are waiting for this ack level"));
+        }
+        if let Some(barrier) = append.barrier {
+            return self.barrier(store, push, barrier, append.timeout_ms);
+        }
+        if let Some(open) = self.streams.get_mut(&push.stream) {
+            open.stopped.check(Flow::of(&append))?;
+            open.stopped.check_producer(producer_flow(&append))?;
+            // A batch that is acknowledged without an ID can be overtaken anyway, from another stream.
+            if matches!(level, Some(AppendStage::Ordered | AppendStage::Everywhere)) {
+                open.stopped.keep_in_one_log(Flow::of(&append))?;
+            }
+        }
+        let flow = Flow::of_conditional(&append);
+        let mut stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
+        let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
+        self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
+        self.admit(store, topic)?;
+        stored.seen_below = 0;
+        if append.conditional {
+            if level < Some(AppendStage::Ordered) || append.upload > 0 {
+                return Err(StoreError::Invalid(
+                    "conditional",
+                    "needs at least the level ORDERED, and no upload",
+                ));
+            }
+            if self.foreign.has_one_after(topic, append.foreign_writes) {
+                self.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
+                self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
+                return Ok(());
+            }
+            stored.seen_below = self.prepare_conditional(store, push.stream, topic, flow, now)?.0;
+        }
+        let runs = convert::batch_runs(&stored)?;
+        let (log, first, duplicates) =
+            self.append_batch(store, payloads, stored, &runs, append.upload, now)?;
+        if append.conditional {
+            self.conditional.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
+        }
+        self.metrics.appended.inc_by(count);
+        match level {
+            None => {
+                span.inspect(|span| span.event("accepted"));
+                self.queue_result(push, 0..count, append_result::Kind::Accepted(Accepted {}));
+            }
+            Some(level) => {
+                let deadline = deadline(now, append.timeout_ms);
+                self.wait_for(log, first..first + count, push, level, deadline, &duplicates);
+                if let Some(span) = span {
+                    self.spans.begin(push, count, span.clone(), level, deadline);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the `seen_below` of a conditional batch that is about to be appended. Fails if the batch could overtake an earlier
+    /// one of its flow.
+    fn prepare_conditional(
+        &mut self,
+        store: &mut StoreState,
+        stream: u64,
+        topic: TopicId,
+        flow: Option<Flow>,
+        now: Duration,
+    ) -> Result<MessageId, StoreError> {
+        if self.conditional.run_count() >= waiting_max(AppendStage::Ordered) {
+            return Err(StoreError::Overloaded("too many conditional pushes are waiting for their IDs"));
+        }
+        let log = self.current_log(store, topic.bucket(), now);
+        let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
+        self.stop_flows(stopped);
+        self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
+        Ok(seen_below)
+    }
+
+    /// Rejects the further batches of these flows, each of which comes with its Append stream.
+    fn stop_flows(&mut self, flows: Vec<(u64, Flow)>) {
+        for (stream, flow) in flows {
+            if let Some(open) = self.streams.get_mut(&stream) {
+                open.stopped.stop(flow);
+            }
+        }
+    }
+
+    /// Appends a batch with these `runs` to its bucket's current log. `upload` is as in [`TaggedBatch`]. Returns the log,
+    /// the first sequence, and the offsets of the known duplicates.
+    fn append_batch(
+        &mut self,
+        store: &mut StoreState,
+        payloads: &mut LargePayloads,
+        stored: StoredBatch,
+        runs: &[Run],
+        upload: u64,
+        now: Duration,
+    ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
+        let bucket = TopicId(stored.topic_id).bucket();
+        let payload = (upload > 0).then(|| payloads.find_upload(upload, &stored)).transpose()?;
+        // This records the batch's keys, so no check may follow it.
+        let duplicates = store.catalog.producers_mut().try_append(runs)?;
+        let log = match payload {
+            None => self.current_log(store, bucket, now),
+            Some(_) => self.current_large_log(store, bucket),
+        };
+        let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
+        store.catalog.logs_mut().accept(log, batch.first, runs);
+        if let Some(payload_ref) = payload {
+            payloads.add_record(store, log, &batch, runs[0], payload_ref);
+            self.metrics.payloads_uploaded.inc();
+        } else {
+            store.add_batch(log, &batch, runs, now);
+            self.delays.on_appended(store, log, batch.first, now);
+            if store.layout.datacenters > 1 {
+                self.rollovers[usize::from(bucket.0)].appended(now);
+            }
+        }
+        Ok((log, batch.first, duplicates))
+    }
+
+    /// Handles a barrier. It completes when all records in the current log of its bucket and lane are
+    /// sequenced, or immediately if it names a producer that has no unsequenced records.
+    fn barrier(
+        &mut self,
+        store: &StoreState,
+        push: PushId,
+        barrier: Barrier,
+        timeout_ms: u32,
+    ) -> Result<(), StoreError> {
+        let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
+        let (lane, log) = match u8::try_from(barrier.lane).map(Lane) {
+            Ok(Lane::SMALL) => (Lane::SMALL, self.current.get(usize::from(bucket.0)).copied().flatten()),
+            Ok(Lane::LARGE) => (Lane::LARGE, self.current_large.get(&bucket).copied()),
+            _ => return Err(Malformed("barrier.lane").into()),
+        };
+        let log = log.or_else(|| store.catalog.logs().find(&self.ended.get(&(bucket, lane))?.0));
+        let producer_id =
+            (!barrier.producer_id.is_empty()).then(|| producer(&barrier.producer_id)).transpose()?;
+        let waits =
+            |producer_id| store.catalog.producers().has_unsequenced(TopicId(barrier.topic_id), &producer_id);
+        let log = log.filter(|_| producer_id.is_none_or(waits));
+        let open = log.and_then(|log| Some((log, store.catalog.logs().get(log)?)));
+        match open {
+            Some(_) if self.is_full() => {
+                return Err(StoreError::Overloaded("too many pushes are waiting for results"));
+            }
+            Some((log, state)) if state.ordered_end() < state.accepted_end() => {
+                let (end, deadline) = (state.accepted_end(), deadline(store.now(), timeout_ms));
+                self.wait_for(log, end - 1..end, push, AppendStage::Ordered, deadline, &IntervalSet::new());
+            }
+            _ => self.queue_result(push, 0..1, append_result::Kind::Ordered(Ordered { message_id: 0 })),
+        }
+        Ok(())
+    }
+
+    /// Registers a push that waits for the records `seqs` to reach `level`.
+    fn wait_for(
+        &mut self,
+        log: LogNo,
+        seqs: Range<Sequence>,
+        push: PushId,
+        level: AppendStage,
+        deadline: Duration,
+        duplicates: &IntervalSet,
+    ) {
+        let appends = self.appends.entry(log).or_default();
+        let before = appends.len();
+        appends.push(seqs, push, level, deadline, duplicates);
+        self.waiting += appends.len() - before;
+    }
+
+    /// Checks that this store has been a replica of `bucket` for all earlier records of a client stream.
+    fn check_push_stream(
+        &mut self,
+        store: &StoreState,
+        stream: u64,
+        bucket: Bucket,
+        push_stream: u64,
+    ) -> Result<(), StoreError> {
+        if push_stream == 0 {
+            return Ok(());
+        }
+        // The rejections of a closed stream are forgotten, and its results are not sent.
+        let rejected = &mut self.streams.get_mut(&stream).ok_or(StoreError::SlowCaller)?.rejected;
+        if !store.layout.is_replica(bucket) {
+            let highest = rejected.entry(bucket).or_default();
+            *highest = push_stream.max(*highest);
+        }
+        if rejected.get(&bucket).is_some_and(|highest| push_stream <= *highest) {
+            return Err(StoreError::NotReplica);
+        }
+        Ok(())
+    }
+
+    /// Checks that a batch of this topic may be appended. An unknown topic is allowed, because its order
+    /// event may still be on its way.
+    fn admit(&self, store: &StoreState, topic: TopicId) -> Result<(), StoreError> {
+        if self.shutdown.is_draining() {
+            return Err(StoreError::Draining);
+        }
+        let bucket = topic.bucket();
+        if topic.counter() == 0 || !store.layout.is_replica(bucket) || !store.catalog.holds(bucket) {
+            return Err(StoreError::NotReplica);
+        }
+        self.diverged.check(bucket)?;
+        if store.catalog.topics().is_deleted(topic.base()) {
+            return Err(StoreError::TopicDeleted);
+        }
+        if !store.space.allows_new(store.batcher.pending_bytes()) || store.is_paused_elsewhere(bucket) {
+            return Err(StoreError::DiskFull);
+        }
+        if self.is_full() {
+            return Err(StoreError::Overloaded("too many pushes are waiting for results"));
+        }
+        Ok(())
+    }
+
+    /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
+    fn current_log(&mut self, store: &mut StoreState, bucket: Bucket, now: Duration) -> LogNo {
+        let index = usize::from(bucket.0);
+        let current = self.current[index];
+        let overtaking = self.rollovers[index].take_due(now);
+        let predecessor = match current {
+            Some(log) if !overtaking => return log,
+            Some(log) => {
+                let (ordinal, end) =
+                    (store.catalog.log(log).log_id.ordinal.0, store.catalog.log(log).accepted_end());
+                Some(Predecessor { ordinal, end, overtaking })
+            }
+            None => self.take_ended(bucket, Lane::SMALL),
+        };
+        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
+        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
+        let name = LogId { bucket, node, incarnation, lane: Lane(0), ordinal };
+        let log = store.open_log(name, predecessor);
+        self.current[index] = Some(log);
+        store.emit(Effect::OriginLogOpened { log, replaced: current });
+        // The first push may come long after the outage, when the backlog has its IDs.
+        if current.map(|old| store.catalog.log(old)).is_some_and(|old| old.ordered_end() < old.accepted_end())
+        {
+            tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
+        }
+        log
+    }
+
+    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. An outage does not start a new
+    /// one.
+    fn current_large_log(&mut self, store: &mut StoreState, bucket: Bucket) -> LogNo {
+        if let Some(&log) = self.current_large.get(&bucket) {
+            return log;
+        }
+        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
+        let predecessor = self.take_ended(bucket, Lane::LARGE);
+        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
+        let log =
+            store.open_log(LogId { bucket, node, incarnation, lane: Lane::LARGE, ordinal }, predecessor);
+        self.current_large.insert(bucket, log);
+        store.emit(Effect::OriginLogOpened { log, replaced: None });
+        log
+    }
+
+    /// Returns the predecessor of the first log in a bucket that this store has regained. The new log need not wait
+    /// for it, because it was ordered to its end before the store was drained.
+    fn take_ended(&mut self, bucket: Bucket, lane: Lane) -> Option<Predecessor> {
+        let (log, end) = self.ended.remove(&(bucket, lane))?;
+        Some(Predecessor { ordinal: log.ordinal.0, end, overtaking: true })
+    }
+
+    /// Sends `Stored` and `Everywhere` results for the records of `log` below these ends.
+    pub(crate) fn on_replica_progress(
+        &mut self,
+        store: &StoreState,
+        log: LogNo,
+        stored_end: Sequence,
+        everywhere_end: Sequence,
+    ) {
+        let results = self.step(log, |appends, results| {
+            appends.stored(stored_end, results);
+            appends.everywhere(everywhere_end, results);
+        });
+        self.queue_results(store, log, results);
+    }
+
+    /// Notes that more of one of this store's logs is durable in another datacenter.
+    pub(crate) fn on_remote_progress(&mut self, store: &StoreState, log: LogNo, is_caught_up: bool) {
+        let bucket = usize::from(store.catalog.log(log).log_id.bucket.0);
+        if self.current.get(bucket) == Some(&Some(log)) {
+            self.rollovers[bucket].progressed(store.now(), is_caught_up);
+        }
+    }
+
+    /// Sends `Ordered`, `Duplicate` and `Conflict` results for records that have been sequenced.
+    pub(crate) fn on_records_ordered(
+        &mut self,
+        store: &mut StoreState,
+        log: LogNo,
+        from: Sequence,
+        runs: &[OrderedRun],
+    ) {
+        let ConflictResults { stopped, conflicts } =
+            self.conditional.ordered(&mut store.catalog, log, from, runs);
+        self.stop_flows(stopped);
+        if store.catalog.logs().get(log).is_none_or(|log| log.log_id.node != self.ctx.identity.node) {
+            self.on_foreign_writes(store, runs.iter().filter(|run| !run.is_discarded()).map(|run| run.topic));
+        }
+        let results = self.step(log, |appends, results| appends.ordered(from, runs, &conflicts, results));
+        self.queue_results(store, log, results);
+    }
+
+    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one has conditional pushes.
+    pub(crate) fn on_foreign_writes(&mut self, store: &StoreState, topics: impl Iterator<Item = TopicId>) {
+        let before = self.foreign.count();
+        for id in topics.filter(|id| !id.is_hidden()) {
+            if store.catalog.topic(id).is_some_and(|topic| topic.options().has_conditional_pushes()) {
+                self.foreign.add(id);
+            }
+        }
+        if self.foreign.count() > before {
+            self.streams_with_results.extend(self.streams.keys());
+        }
+    }
+
+    /// Drops the state of a topic that has been purged.
+    pub(crate) fn forget(&mut self, topic: TopicId) {
+        self.foreign.forget(topic);
+    }
+
+    /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
+    /// on disk up to its end.
+    pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
+        let results = self.step(log, |appends, results| appends.everywhere(Sequence::MAX, results));
+        self.queue_results(store, log, results);
+        let waiting = self.appends.remove(&log).map_or(0, |appends| appends.len());
+        self.waiting -= waiting;
+    }
+
+    fn queue_results(&mut self, store: &StoreState, log: LogNo, results: Vec<AppendUpdate<PushId>>) {
+        let name = store.catalog.log(log).log_id;
+        for result in results {
+            self.spans.on_result(&result);
+            let kind = match result.progress {
+                AppendProgress::Stored { seq, duplicate } => {
+                    append_result::Kind::Stored(Stored { log: Some(name.into()), sequence: seq.0, duplicate })
+                }
+                AppendProgress::Ordered(id) => append_result::Kind::Ordered(Ordered { message_id: id.0 }),
+                AppendProgress::Duplicate => append_result::Kind::Duplicate(Duplicate {}),
+                AppendProgress::Conflict { writer } => conflict(writer),
+                AppendProgress::Everywhere => {
+                    let datacenters =
+                        store.layout.map.datacenters.iter().map(|dc| dc.name.0.clone()).collect();
+                    append_result::Kind::Everywhere(Everywhere { datacenters })
+                }
+            };
+            self.queue_result(result.push, result.offsets, kind);
+        }
+    }
+
+    /// Notes that a follower in another datacenter has connected, which may end an outage.
+    pub(crate) fn on_remote_follower(&mut self, store: &StoreState, node: NodeId) {
+        let now = store.now();
+        for (bucket, rollover) in (0u16..).zip(self.rollovers.iter_mut()) {
+            if store.topology().is_replica(node, Bucket(bucket)) && rollover.follower_connected(now) {
+                self.streams.values_mut().for_each(|open| open.stopped.end_log(Bucket(bucket)));
+            }
+        }
+    }
+
+    /// Returns when [`Self::flush`] must be called even if nothing happens.
+    pub(crate) fn due(&self, store: &StoreState) -> Option<Instant> {
+        let measure_at = self.delays.due().map(|due| Instant::now() + due.saturating_sub(store.now()));
+        measure_at.into_iter().chain(self.wan_linger.due()).min()
+    }
+
+    /// See [`WanLinger::poll`].
+    pub(crate) fn poll_wan_linger(&mut self, now: Instant) -> bool {
+        self.wan_linger.poll(now)
+    }
+
+    /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
+    pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
+        self.delays.measure(store, wan_delay, &self.ctx.load);
+        let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
+        self.streams_with_results.retain(|id| {
+            let Some(stream) = streams.get_mut(id) else { return false };
+            if stream.tx.is_closed() || stream.results.len() > UNSENT_RESULTS_MAX {
+                streams.remove(id);
+                return false;
+            }
+            if !stream.tx.has_capacity() {
+                return true;
+            }
+            let results = std::mem::take(&mut stream.results);
+            stream.tx.send(AppendResponse { results, foreign_writes, ..AppendResponse::default() });
+            false
+        });
+    }
+
+    /// Drops pushes that have timed out or whose stream has closed.
+    pub(crate) fn each_second(&mut self, store: &mut StoreState) {
+        let stopped = self.conditional.drop_missed(&mut store.catalog);
+        self.stop_flows(stopped);
+        let now = store.now();
+        self.streams.retain(|_, stream| !stream.tx.is_closed());
+        let streams = &self.streams;
+        for appends in self.appends.values_mut() {
+            appends.expire(now, |push| !streams.contains_key(&push.stream));
+        }
+        self.spans.expire(now, |push| !streams.contains_key(&push.stream));
+        self.appends.retain(|_, appends| !appends.is_empty());
+        self.waiting = self.appends.values().map(PendingAppends::len).sum();
+    }
+
+    /// Queues one result for the records at `offsets` of a push.
+    fn queue_result(&mut self, push: PushId, offsets: Range<u64>, kind: append_result::Kind) {
+        if let Some(stream) = self.streams.get_mut(&push.stream) {
+            let count =
+                u32::try_from(offsets.end - offsets.start).expect("a batch counts its records in 32 bits");
+            stream.results.push(AppendResult {
+                tag: push.tag.wrapping_add(offsets.start),
+                count,
+                kind: Some(kind),
+            });
+            self.streams_with_results.insert(push.stream);
+        }
+    }
+
+    /// Applies `step` to the pushes waiting for one log, and returns the results that it produces.
+    fn step(
+        &mut self,
+        log: LogNo,
+        step: impl FnOnce(&mut PendingAppends<PushId>, &mut Vec<AppendUpdate<PushId>>),
+    ) -> Vec<AppendUpdate<PushId>> {
+        let mut results = Vec::new();
+        if let Some(appends) = self.appends.get_mut(&log) {
+            let before = appends.len();
+            step(appends, &mut results);
+            self.waiting = self.waiting + appends.len() - before;
+        }
+        results
+    }
+}
+
+fn conflict(writer: Option<NodeId>) -> append_result::Kind {
+    append_result::Kind::Conflict(Conflict { writer: writer.map_or(0, |node| node.0) })
+}
+
+/// Returns the number of waiting pushes at which pushes at `level` are rejected. The levels that stall when
+/// other datacenters are unreachable are rejected earlier, so that their backlog leaves capacity for the lower
+/// levels (I7).
+fn waiting_max(level: AppendStage) -> usize {
+    match level {
+        AppendStage::Stored => WAITING_MAX,
+        AppendStage::Ordered => WAITING_MAX / 4 * 3,
+        AppendStage::Everywhere => WAITING_MAX / 2,
+    }
+}
+
+/// Returns the deadline of a push. A timeout of 0 selects the maximum.
+fn deadline(now: Duration, timeout_ms: u32) -> Duration {
+    match timeout_ms {
+        0 => now + DEADLINE_MAX,
+        ms => now + Duration::from_millis(ms.into()).min(DEADLINE_MAX),
+    }
+}
+
+/// Detects conflicts of the writes that were in transit to this store (I13), for example in its socket while it was paused.
+///
+/// `seen_below` would cover a later write that the store learns of before it reads such a batch. The store therefore
+/// numbers the writes of other stores, and each batch names the last number that its push server had received.
+#[derive(Debug, Default)]
+struct ForeignWrites {
+    count: u64,
+    /// The number of the last one in each partition.
+    last: BTreeMap<TopicId, u64>,
+}
+
+impl ForeignWrites {
+    fn count(&self) -> u64 {
+        self.count
+    }
+
+    fn add(&mut self, topic: TopicId) {
+        self.count += 1;
+        self.last.insert(topic, self.count);
+    }
+
+    /// Returns whether `topic` has had a write since the count was `known`.
+    fn has_one_after(&self, topic: TopicId, known: u64) -> bool {
+        self.last.get(&topic).is_some_and(|last| *last > known)
+    }
+
+    fn forget(&mut self, topic: TopicId) {
+        self.last.remove(&topic);
+    }
+}
+
+#[derive(Debug)]
+struct OpenSpan {
+    span: Span,
+    level: AppendStage,
+    deadline: Duration,
+    /// The number of records that have not had their final result.
+    unfinished: u64,
+}
+
+/// The spans of pushes that still wait for their final result, by push. Empty while tracing is off.
+#[derive(Debug)]
+struct PushSpans<P> {
+    waiting: BTreeMap<P, OpenSpan>,
+}
+
+impl<P: Ord> PushSpans<P> {
+    fn new() -> Self {
+        Self { waiting: BTreeMap::new() }
+    }
+
+    /// Keeps `span` open until the push's `count` records reach `level`, or `deadline` passes.
+    fn begin(&mut self, push: P, count: u64, span: Span, level: AppendStage, deadline: Duration) {
+        self.waiting.insert(push, OpenSpan { span, level, deadline, unfinished: count });
+    }
+
+    /// Adds a result to the push's span as an event. The final result ends the span.
+    fn on_result(&mut self, result: &AppendUpdate<P>) {
+        let Some(waiting) = self.waiting.get_mut(&result.push) else { return };
+        let (level, event) = match result.progress {
+            AppendProgress::Stored { .. } => (AppendStage::Stored, "stored"),
+            AppendProgress::Ordered(_) => (AppendStage::Ordered, "ordered"),
+            AppendProgress::Everywhere => (AppendStage::Everywhere, "everywhere"),
+            AppendProgress::Duplicate => (AppendStage::Everywhere, "duplicate"),
+            AppendProgress::Conflict { .. } => (AppendStage::Everywhere, "conflict"),
+        };
+        waiting.span.event(event);
+        if level >= waiting.level {
+            waiting.unfinished = waiting.unfinished.saturating_sub(result.offsets.end - result.offsets.start);
+        }
+        if waiting.unfinished == 0 {
+            self.waiting.remove(&result.push);
+        }
+    }
+
+    /// Fails the spans of pushes that have timed out or whose stream has closed.
+    fn expire(&mut self, now: Duration, is_closed: impl Fn(&P) -> bool) {
+        self.waiting.retain(|push, waiting| {
+            let is_waiting = waiting.deadline > now && !is_closed(push);
+            if !is_waiting {
+                waiting.span.fail(&status::cancelled());
+            }
+            is_waiting
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn higher_levels_are_rejected_first() {
+        let full = |waiting: usize| {
+            [AppendStage::Stored, AppendStage::Ordered, AppendStage::Everywhere]
+                .map(|level| waiting >= waiting_max(level))
+        };
+        assert_eq!(full(131_071), [false, false, false]);
+        assert_eq!(full(131_072), [false, false, true]);
+        assert_eq!(full(196_608), [false, true, true]);
+        assert_eq!(full(262_144), [true, true, true]);
+    }
+}
