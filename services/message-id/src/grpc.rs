@@ -28,15 +28,15 @@ use trunkline_wire::internal::{
     ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
 };
 
-use crate::clocks::Clocks;
-use crate::compaction::CompactionServer;
-use crate::error::{MapError, PeerError};
-use crate::forward::ForwardServer;
-use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy, upgrade};
-use crate::member::Members;
-use crate::releases::ReleaseServer;
-use crate::session::SessionServer;
+use crate::groups::member::Members;
+use crate::map::{MapGroup, Poller, changes, check_cluster, policy, upgrade};
+use crate::reports::forward::ForwardServer;
+use crate::reports::session::SessionServer;
+use crate::shared::clocks::Clocks;
+use crate::shared::error::{MapError, PeerError};
 use crate::topics::Topics;
+use crate::topics::compaction::CompactionServer;
+use crate::topics::releases::ReleaseServer;
 
 /// The components that serve requests. Only the handlers in this file use the fields.
 pub(crate) struct Server {
@@ -233,7 +233,7 @@ impl OrderService for Server {
         request: OrderDeclareDatacenterRequest,
     ) -> Result<OrderDeclareDatacenterResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(lost::declare(self.map_group()?, response_deadline(&context), request).await?)
+        Ok(changes::declare_lost(self.map_group()?, response_deadline(&context), request).await?)
     }
 }
 

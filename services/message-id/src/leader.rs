@@ -1,7 +1,6 @@
 //! Drives the leader logic of one ordering group while this node leads it: feeds it the stores' reports, and
 //! proposes the resulting entries.
 
-mod commit_clock;
 mod location;
 
 use std::collections::BTreeMap;
@@ -14,26 +13,24 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::group::{
-    CompactionOutcome, CompactionStep, Entry, GroupLayout, GroupState, Leader, Proposal, ProposalId,
-    ReportOutcome, ReportSource,
+    CommitClock, CompactionOutcome, CompactionStep, Entry, EntryTime, GroupLayout, GroupState, Leader,
+    Proposal, ProposalId, ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Committed, FlushSchedule, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
-use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
+use trunkline_types::{ClusterMap, GroupId, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
-use self::commit_clock::GroupClock;
 use self::location::LeaderLocation;
-use crate::clocks::Clocks;
-use crate::convert;
-use crate::member::Member;
-use crate::metrics::{GaugeContribution, Metrics};
-use crate::options::Options;
-use crate::positions;
-use crate::routing::{RestartRequest, RoutedReport};
-use crate::topology::replicas;
+use crate::groups::member::Member;
+use crate::groups::topology::replicas;
+use crate::reports::routing::{RestartRequest, RoutedReport};
+use crate::shared::clocks::Clocks;
+use crate::shared::metrics::{GaugeContribution, Metrics};
+use crate::shared::options::Options;
+use crate::shared::{convert, positions};
 
 /// Timeout of a proposal, after which it is proposed again. A late commit of the original is harmless,
 /// because entries are idempotent.
@@ -377,7 +374,7 @@ impl LeaderDriver {
         let Some((term, _)) = self.leading else { return };
         let entry = entry.encode();
         #[cfg(feature = "trial-format")]
-        let entry = crate::trial_format::encode_entry(self.ctx.map().features, entry);
+        let entry = crate::groups::trial_format::encode_entry(self.ctx.map().features, entry);
         self.metrics.entry_bytes.inc_by(entry.len() as u64);
         let proposed = self.member.raft().propose(entry.into(), Instant::now() + PROPOSAL_DEADLINE);
         let mut completion = proposed.map(move |outcome| (term, id, outcome)).boxed();
@@ -409,6 +406,66 @@ fn apply_message(
             ReportOutcome::Accepted
         }
     })
+}
+
+/// Drives one group's `CommitClock` with the voters' wall clocks, and reports clock jumps.
+///
+/// The source of the commit time and the retention time that one group's leader puts into its entries.
+struct GroupClock {
+    clocks: Arc<Clocks>,
+    group: GroupId,
+    clock: CommitClock,
+    /// This group's contribution to the gauge `message_id_commit_clock_stalled`.
+    stalled: GaugeContribution,
+    was_stalled: bool,
+}
+
+impl GroupClock {
+    fn new(clocks: Arc<Clocks>, group: GroupId, metrics: &Metrics) -> Self {
+        let stalled = GaugeContribution::new(&metrics.commit_clock_stalled);
+        Self { clocks, group, clock: CommitClock::default(), stalled, was_stalled: false }
+    }
+
+    /// Records the times in the group's applied state.
+    fn applied(&mut self, time: EntryTime) {
+        self.clock.applied(time, self.clocks.elapsed());
+    }
+
+    /// Returns the current times and updates the gauge. The leader calls it at least once a second.
+    ///
+    /// Returns `None` until this node has known the clocks of a majority, because its own clock may be wrong.
+    fn now(&mut self) -> Option<EntryTime> {
+        let voters = self.clocks.range(self.group)?;
+        let now = self.clock.now(voters, self.clocks.own_ms(), self.clocks.elapsed());
+        self.report();
+        Some(now)
+    }
+
+    /// Accepts a jump of the clocks, because an operator has confirmed them.
+    fn confirm(&mut self) {
+        if self.clock.confirm() {
+            tracing::info!(group = %self.group, "an operator has confirmed the clocks");
+        }
+    }
+
+    /// Resets the state that belongs to a term of leadership.
+    fn resign(&mut self) {
+        self.clock.resign();
+        self.report();
+    }
+
+    fn report(&mut self) {
+        let is_stalled = self.clock.has_unaccepted_jump();
+        self.stalled.set(is_stalled.into());
+        if is_stalled && !self.was_stalled {
+            tracing::warn!(
+                group = %self.group,
+                "the voters' clocks have jumped by more than a minute, or the group was down for that long; \
+                 retention ignores the jump. Correct the clocks, or run `trunkline commit-time confirm` if they are right"
+            );
+        }
+        self.was_stalled = is_stalled;
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@
 pub(crate) mod changes;
 mod decision;
 mod group;
-pub(crate) mod lost;
 pub(crate) mod policy;
 mod poll;
 mod progress;

@@ -1,38 +1,43 @@
-//! Starts the groups and the background tasks of a message-id node.
+//! Starts the groups and the background tasks of a message-id node, and reports its status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
-use trunkline_placement::all_voters;
+use trunkline_ordering::group::GroupState;
+use trunkline_placement::{all_voters, required_voters};
 use trunkline_ports::services::{BrokerService, MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
 use trunkline_rpc::Router;
+use trunkline_runtime::metrics::{collector, computed_gauge};
 use trunkline_runtime::{Service, Shutdown, replaced};
-use trunkline_types::{ClusterMap, GroupId};
+use trunkline_types::{BACKUP_STATUS_TOPIC, ClusterMap, GroupId};
+use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
-use crate::clocks::Clocks;
-use crate::compaction::CompactionServer;
-use crate::error::StartError;
-use crate::forward::ForwardServer;
 use crate::gateways::GatewayServer;
+use crate::groups::machine::OrderingMachine;
+use crate::groups::member::{Member, Members};
+use crate::groups::topology::layout;
 use crate::grpc::Server;
 use crate::leader::LeaderDriver;
-use crate::machine::OrderingMachine;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller, upgrade};
-use crate::member::{Member, Members};
-use crate::metrics::Metrics;
-use crate::options::Options;
-use crate::releases::ReleaseServer;
-use crate::routing::ReportRouter;
-use crate::session::SessionServer;
+use crate::reports::forward::ForwardServer;
+use crate::reports::link;
+use crate::reports::routing::ReportRouter;
+use crate::reports::session::SessionServer;
+use crate::shared::clocks::Clocks;
+use crate::shared::convert;
+use crate::shared::error::StartError;
+use crate::shared::metrics::Metrics;
+use crate::shared::options::Options;
 use crate::topics::Topics;
-use crate::topology::layout;
-use crate::{link, status};
+use crate::topics::compaction::CompactionServer;
+use crate::topics::releases::ReleaseServer;
 
 /// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
 #[derive(Debug)]
@@ -106,8 +111,8 @@ pub fn start(
             clocks: clocks.clone(),
             stalled_groups: metrics.commit_clock_stalled.clone(),
         });
-        status::register_gauges(registry, &members, router);
-        status::register_backup_gauges(registry, &members, clocks);
+        register_gauges(registry, &members, router);
+        register_backup_gauges(registry, &members, clocks);
         let status_members = members.clone();
         let service = Service {
             internal: OrderService::into_router(server.clone())
@@ -115,8 +120,8 @@ pub fn start(
                 .merge(BrokerService::into_router(Arc::new(GatewayServer::new(ctx.clone()))))
                 .merge(feed.router(&ctx)),
             public: Router::new(),
-            status: Arc::new(move || status::status(&status_members, map_group.as_ref())),
-            ready: Arc::new(move || status::is_ready(&ctx, &members, &shutdown)),
+            status: Arc::new(move || status(&status_members, map_group.as_ref())),
+            ready: Arc::new(move || is_ready(&ctx, &members, &shutdown)),
             drained: Box::pin(async move { consensus.transfer_all().await }),
         };
         Ok(RunningService { service, map: committed_map })
@@ -148,7 +153,8 @@ async fn start_members(
         let (machine, view) =
             OrderingMachine::new(layout(map, number), ctx.clone(), metrics.clone(), feed.clone());
         #[cfg(feature = "trial-format")]
-        let machine = crate::trial_format::Machine::new(machine, ctx.process.clone(), metrics.trial.clone());
+        let machine =
+            crate::groups::trial_format::Machine::new(machine, ctx.process.clone(), metrics.trial.clone());
         let raft = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
         feed.attach(&raft);
         members.push(Arc::new(Member::new(number, raft, view)));
@@ -198,4 +204,109 @@ fn spawn_ordering_tasks(
         ctx.process.spawn("leader", driver.run(reports));
     }
     (router, CompactionServer::new(ctx.clone(), members.clone(), clocks.clone(), drivers))
+}
+
+/// Adds the gauges that are computed whenever `registry` is read.
+fn register_gauges(registry: &mut Registry, members: &Arc<Members>, router: Arc<ReportRouter>) {
+    let registry = registry.sub_registry_with_prefix("message_id");
+    let links_up = computed_gauge(move || router.links_up() as u64);
+    registry.register(
+        "voter_links_up",
+        "Connected streams on which this voter forwards stores' reports to other voters",
+        links_up,
+    );
+    let mut register = |name: &str, help: &str, read: fn(&Members) -> u64| {
+        let members = members.clone();
+        registry.register(name, help, computed_gauge(move || read(&members)));
+    };
+    register("groups_led", "Ordering groups that this node leads", |members| {
+        members.iter().filter(|member| member.leadership().is_leader).count() as u64
+    });
+    register("topics", "Topics in this node's groups, counting each partition", |members| {
+        sum(members, |state| state.topics().len())
+    });
+    register("logs_open", "Origin logs whose end is not final yet, in this node's groups", |members| {
+        sum(members, |state| state.logs().open_count())
+    });
+    register(
+        "event_history_runs",
+        "Size of the order event history from which disconnected stores catch up, in runs of consecutive \
+         records",
+        |members| sum(members, |state| state.history().size_in_runs()),
+    );
+    let members = members.clone();
+    registry.register_collector(collector(move |writer| {
+        let times = members.iter().map(|member| member.read(GroupState::time).commit_ms);
+        writer.gauge(
+            "commit_timestamp_seconds",
+            "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, as Unix time.",
+            Duration::from_millis(times.max().unwrap_or(0)).as_secs_f64(),
+        )
+    }));
+}
+
+/// Adds the gauges that describe the last backup. They are 0 unless a group of this voter has the status topic.
+fn register_backup_gauges(registry: &mut Registry, members: &Arc<Members>, clocks: Arc<Clocks>) {
+    let registry = registry.sub_registry_with_prefix("message_id");
+    for (name, help, label, divisor) in [
+        ("backup_number", "The number of the last backup, or 0 if none is recorded", "number", 1),
+        ("backup_bytes", "The size of the last backup", "bytes", 1),
+        (
+            "backup_age_max_seconds",
+            "The age at which the last backup counts as overdue, or 0 if backups are not monitored",
+            "age-max-ms",
+            1_000,
+        ),
+    ] {
+        let members = members.clone();
+        registry.register(
+            name,
+            help,
+            computed_gauge(move || backup_label(&members, label).unwrap_or(0) / divisor),
+        );
+    }
+    let members = members.clone();
+    let age_ms = move || Some(clocks.cluster_ms().saturating_sub(backup_label(&members, "started-ms")?));
+    let help = "Time since the last successful backup started or, if there is none, since the first attempt";
+    registry.register("backup_age_seconds", help, computed_gauge(move || age_ms().unwrap_or(0) / 1_000));
+}
+
+/// Returns a numeric label of [`BACKUP_STATUS_TOPIC`], limited to the range of a gauge.
+fn backup_label(members: &Members, label: &str) -> Option<u64> {
+    let find = |state: &GroupState| state.topics().find(BACKUP_STATUS_TOPIC).map(convert::topic);
+    let topic = members.iter().find_map(|member| member.read(find))?;
+    topic.options?.labels.get(label)?.parse::<i64>().ok()?.try_into().ok()
+}
+
+fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {
+    members.iter().map(|member| member.read(count) as u64).sum()
+}
+
+/// Returns the status of this voter's groups. The caller fills in the node's identity and the map version.
+fn status(members: &Members, map_group: Option<&MapGroup>) -> GetStatusResponse {
+    let groups = map_group.map(MapGroup::raft).into_iter().chain(members.iter().map(|member| member.raft()));
+    GetStatusResponse { groups: groups.map(group_status).collect(), ..GetStatusResponse::default() }
+}
+
+fn group_status(group: &dyn Group) -> GroupStatus {
+    let leadership = *group.leadership().borrow();
+    GroupStatus {
+        group: group.id().to_u32(),
+        leader: leadership.leader.map_or(0, |leader| leader.0),
+        term: leadership.term,
+        applied: *group.applied().borrow(),
+        voters: u32::try_from(group.voters().len()).unwrap_or(u32::MAX),
+    }
+}
+
+/// Returns whether the node is not draining, and keeps up with a leader in each of its ordering groups.
+///
+/// A group has no leader for a node that has yet to join it or has left it, so such a group does not count.
+fn is_ready(ctx: &NodeContext, members: &Members, shutdown: &Shutdown) -> bool {
+    let map = ctx.map();
+    let is_required = |group| required_voters(&map, group).iter().any(|voter| voter.id == ctx.identity.node);
+    !shutdown.is_draining()
+        && members
+            .iter()
+            .all(|member| member.keeps_up() || (map.change.is_some() && !is_required(member.id())))
 }

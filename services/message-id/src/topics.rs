@@ -1,29 +1,36 @@
 //! Creates, updates, deletes, trims, finds, lists and restores topics.
 
-mod backlog;
+pub(crate) mod compaction;
+pub(crate) mod releases;
 mod restore;
 mod update;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use futures::future::join_all;
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::{Message as _, v1};
 use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic, TopicTable};
+use trunkline_placement::replicas;
 use trunkline_ports::NodeContext;
-use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX, TOPIC_QUERIES_MAX};
 use trunkline_types::{MessageId, PartitionCount, ProducerId, TopicId, TopicName};
+use trunkline_wire::internal::store_service::DESCRIBE_TOPICS;
 use trunkline_wire::internal::{
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
-    OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderTrimPartitionRequest, OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    PartitionRange, Range,
+    DescribeTopicsRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
+    OrderListTopicsResponse, OrderTrimPartitionRequest, OrderTrimPartitionResponse, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, PartitionRange, Range, TopicQuery,
 };
 
-use crate::clocks::Clocks;
-use crate::convert::{options_bytes, partition_options_bytes, retention, topic, topic_message};
-use crate::error::{GroupError, InvalidField, TopicError};
-use crate::member::{Member, Members};
+use crate::groups::member::{Member, Members};
+use crate::shared::clocks::Clocks;
+use crate::shared::convert::{options_bytes, partition_options_bytes, retention, topic, topic_message};
+use crate::shared::error::{GroupError, InvalidField, TopicError};
+use crate::shared::positions::acknowledged;
 
 /// Number of attempts at a deletion, which is retried if the topic was deleted concurrently and may have been
 /// created again.
@@ -227,7 +234,7 @@ impl Topics {
             let Some((topic, config_index)) = found else { continue };
             check_seen(&request.name, config_index, request.index_seen)?;
             if request.if_drained {
-                match Box::pin(backlog::exists(&self.ctx, member, topic, deadline)).await {
+                match Box::pin(has_backlog(&self.ctx, member, topic, deadline)).await {
                     Some(false) => {}
                     Some(true) => return Err(TopicError::HasBacklog(request.name)),
                     None => return Err(TopicError::BacklogUnknown(request.name)),
@@ -449,4 +456,80 @@ fn producer_sequences(producers: &ProducerTable, topic: TopicId, id: &[u8]) -> V
     let number = id.try_into().ok().and_then(|id| producers.number(topic, &ProducerId(id)));
     let Some(producer) = number.and_then(|number| producers.get(topic, number)) else { return Vec::new() };
     producer.sequences.iter().map(|range| Range { from: range.start, to: range.end }).collect()
+}
+
+/// The first unacknowledged ID of a partition without a subscription or a committed offset.
+const NO_CONSUMER: MessageId = MessageId(u64::MAX);
+/// Timeout of a call to a store, in addition to the round trip.
+const STORE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns whether `topic` has messages that a consumer has yet to acknowledge,
+/// or `None` if too few nodes respond. Every push that was acknowledged at LOCAL or
+/// above before the call counts.
+async fn has_backlog(ctx: &NodeContext, member: &Member, topic: TopicId, deadline: Instant) -> Option<bool> {
+    let partitions: Vec<_> =
+        member.read(|state| state.topics().partitions(topic).map(|one| (one.id, NO_CONSUMER)).collect());
+    let mut unread = BTreeMap::<TopicId, MessageId>::new();
+    for some in partitions.chunks(POSITION_QUERIES_MAX) {
+        unread.extend(timeout_at(deadline, acknowledged(ctx.clone(), some.to_vec())).await.ok()?);
+    }
+    let consumed = Vec::from_iter(unread.keys().copied().filter(|id| unread[id] != NO_CONSUMER));
+    // The stores come first, so that a message that gets its ID meanwhile is found in one of the two places.
+    let has_unordered = has_unordered(ctx, &consumed, deadline).await;
+    member.confirm(deadline).await.ok()?;
+    member.read(|state| {
+        for partition in state.topics().partitions(topic) {
+            let first = *unread.get(&partition.id)?;
+            let awaits_delayed = first != NO_CONSUMER && state.topics().delayed_messages(partition.id) > 0;
+            if awaits_delayed || first.max(partition.first_readable_id()) < partition.next_id {
+                return Some(true);
+            }
+        }
+        has_unordered
+    })
+}
+
+/// Returns whether a store has messages of `partitions` that have no ID yet. An acknowledged message is on two stores (I1), so
+/// one replica of each partition need not respond.
+async fn has_unordered(ctx: &NodeContext, partitions: &[TopicId], deadline: Instant) -> Option<bool> {
+    let map = ctx.map();
+    let (mut by_store, mut needed) =
+        (BTreeMap::<&str, Vec<TopicQuery>>::new(), BTreeMap::<u64, usize>::new());
+    for id in partitions {
+        let mut stores = replicas(&map, id.bucket());
+        stores.retain(|store| map.datacenter(&store.datacenter).is_some_and(|datacenter| !datacenter.lost));
+        needed.insert(id.0, stores.len().max(2) - 1);
+        for store in stores {
+            by_store
+                .entry(store.address.as_str())
+                .or_default()
+                .push(TopicQuery { topic_id: id.0, message_id: 0 });
+        }
+    }
+    let (until, mut calls) =
+        (deadline.min(Instant::now() + STORE_TIMEOUT + map.round_trip_worst()), Vec::new());
+    for (address, queries) in by_store {
+        for some in queries.chunks(TOPIC_QUERIES_MAX) {
+            let peer = Peer::new(address, TrafficClass::Calls);
+            let request = DescribeTopicsRequest {
+                envelope: Some(ctx.envelope()),
+                queries: some.to_vec(),
+                with_unordered: true,
+            };
+            calls.push(async move {
+                let response =
+                    ctx.network.call(&peer, DESCRIBE_TOPICS, &request, CallOptions::until(until)).await;
+                request.queries.into_iter().zip(response.unwrap_or_default().topics)
+            });
+        }
+    }
+    for (query, found) in join_all(calls).await.into_iter().flatten() {
+        if found.has_unordered {
+            return Some(true);
+        }
+        needed
+            .entry(query.topic_id)
+            .and_modify(|count| *count = count.saturating_sub(usize::from(!found.unavailable)));
+    }
+    needed.values().all(|count| *count == 0).then_some(false)
 }

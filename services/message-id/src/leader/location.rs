@@ -11,8 +11,8 @@ use trunkline_placement::{LeaderChooser, LeaderMove, may_prefer};
 use trunkline_types::limits::PROGRESS_INTERVAL;
 use trunkline_types::{ClusterMap, DatacenterName, GroupId, NodeId};
 
-use crate::member::Member;
-use crate::metrics::Metrics;
+use crate::groups::member::Member;
+use crate::shared::metrics::Metrics;
 
 /// Drives one group's [`LeaderChooser`], and keeps the consensus layer up to date with the committed choice.
 pub(super) struct LeaderLocation {

@@ -6,9 +6,9 @@ use trunkline_types::{GroupId, Role};
 use trunkline_wire::internal::ForwardedReport;
 
 use super::*;
-use crate::machine::OrderingMachine;
-use crate::routing::ReturnPath;
-use crate::topology::layout;
+use crate::groups::machine::OrderingMachine;
+use crate::groups::topology::layout;
+use crate::reports::routing::ReturnPath;
 
 /// Returns the driver of a single-voter group whose report queue is full.
 async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::Receiver<RoutedReport>) {

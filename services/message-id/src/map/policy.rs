@@ -9,8 +9,8 @@ use trunkline_wire::internal::{
 };
 
 use super::group::{MapGroup, check_cluster};
-use crate::clocks::Clocks;
-use crate::error::{InvalidField, MapError};
+use crate::shared::clocks::Clocks;
+use crate::shared::error::{InvalidField, MapError};
 
 /// Handles `ChangePolicy`.
 pub(crate) async fn change(

@@ -24,7 +24,7 @@ use trunkline_wire::internal::{
     RaftGetMembershipRequest, RaftGetMembershipResponse,
 };
 
-use crate::member::Members;
+use crate::groups::member::Members;
 
 /// Timeout of a query to one node. It covers the round trip to a Raft leader and the leader's round trip to a quorum.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

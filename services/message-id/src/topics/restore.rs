@@ -16,9 +16,9 @@ use trunkline_wire::internal::{
 
 use super::update::with_implied_retention;
 use super::{Topics, UPDATE_ATTEMPTS, check_options};
-use crate::convert::{options_bytes, partition_options_bytes, retention, topic_message};
-use crate::error::{GroupError, InvalidField, TopicError};
-use crate::member::Member;
+use crate::groups::member::Member;
+use crate::shared::convert::{options_bytes, partition_options_bytes, retention, topic_message};
+use crate::shared::error::{GroupError, InvalidField, TopicError};
 
 /// The highest topic counter of a source topic. It leaves half of the counters for later topics.
 const SOURCE_COUNTER_MAX: u64 = 1 << 35;

@@ -14,9 +14,9 @@ use trunkline_wire::internal::{
     ReleaseResponse,
 };
 
-use crate::clocks::Clocks;
-use crate::error::{GroupError, InvalidField, TopicError};
-use crate::member::{Member, Members};
+use crate::groups::member::{Member, Members};
+use crate::shared::clocks::Clocks;
+use crate::shared::error::{GroupError, InvalidField, TopicError};
 
 /// The longest wait for the leader's time, or for its state, to reach that of a round. A store takes both from the nearest
 /// voter, which can be slightly ahead.

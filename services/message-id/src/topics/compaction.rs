@@ -13,10 +13,10 @@ use trunkline_types::{MessageId, NodeId, TopicId};
 use trunkline_wire::internal::compact_request::Step;
 use trunkline_wire::internal::{CompactRequest, CompactResponse, CompactionPlan};
 
-use crate::clocks::Clocks;
-use crate::error::{GroupError, InvalidField};
+use crate::groups::member::{Member, Members};
 use crate::leader::CompactionQuery;
-use crate::member::{Member, Members};
+use crate::shared::clocks::Clocks;
+use crate::shared::error::{GroupError, InvalidField};
 
 /// Serves the `Compact` requests for this node's ordering groups.
 pub(crate) struct CompactionServer {

@@ -29,7 +29,7 @@ pub(crate) struct Metrics {
     /// Number of (store, closed log) pairs for which the store lacks records, in the groups led here.
     pub(crate) incomplete_logs: Gauge,
     #[cfg(feature = "trial-format")]
-    pub(crate) trial: crate::trial_format::Counters,
+    pub(crate) trial: TrialCounters,
 }
 
 /// One group's contribution to a gauge that sums over all groups.
@@ -93,5 +93,21 @@ impl Metrics {
         #[cfg(feature = "trial-format")]
         metrics.trial.register(registry);
         metrics
+    }
+}
+
+/// Counts the uses of the trial formats. Clones share the values.
+#[cfg(feature = "trial-format")]
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TrialCounters {
+    pub(crate) entries: Counter,
+    pub(crate) snapshots: Counter,
+}
+
+#[cfg(feature = "trial-format")]
+impl TrialCounters {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register("trial_entries", "Entries applied in the trial format", self.entries.clone());
+        registry.register("trial_snapshots", "Snapshots taken in the trial format", self.snapshots.clone());
     }
 }

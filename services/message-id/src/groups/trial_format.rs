@@ -10,15 +10,14 @@
 //! The previous formats start with a lower number, so a binary without the feature rejects these.
 
 use bytes::Bytes;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::registry::Registry;
 use trunkline_ordering::group::Entry;
 use trunkline_ports::StateMachine;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_rpc::Process;
 use trunkline_types::{FeatureState, FeatureVersion, SupportedVersions, checksum};
 
-use crate::machine::OrderingMachine;
+use crate::groups::machine::OrderingMachine;
+use crate::shared::metrics::TrialCounters;
 
 /// The feature version that introduces these formats.
 const VERSION: FeatureVersion = SupportedVersions::TRIAL.max;
@@ -44,20 +43,6 @@ fn decode(bytes: &[u8]) -> Result<(&[u8], bool), String> {
     }
 }
 
-/// Counts the uses of the new formats. Clones share the values.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Counters {
-    entries: Counter,
-    snapshots: Counter,
-}
-
-impl Counters {
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register("trial_entries", "Entries applied in the trial format", self.entries.clone());
-        registry.register("trial_snapshots", "Snapshots taken in the trial format", self.snapshots.clone());
-    }
-}
-
 /// The state machine of an ordering group, extended by the new formats.
 ///
 /// It never reads the cluster map. A voter can receive an entry in the new format before the map that activates it, and
@@ -68,11 +53,11 @@ pub(crate) struct Machine {
     /// the new format too.
     is_upgraded: bool,
     process: Process,
-    counters: Counters,
+    counters: TrialCounters,
 }
 
 impl Machine {
-    pub(crate) fn new(inner: OrderingMachine, process: Process, counters: Counters) -> Self {
+    pub(crate) fn new(inner: OrderingMachine, process: Process, counters: TrialCounters) -> Self {
         Self { inner, is_upgraded: false, process, counters }
     }
 }
@@ -123,8 +108,8 @@ mod tests {
     use trunkline_types::Role;
 
     use super::*;
-    use crate::metrics::Metrics;
-    use crate::topology::layout;
+    use crate::groups::topology::layout;
+    use crate::shared::metrics::Metrics;
 
     #[tokio::test]
     async fn previous_version_reads_everything_until_the_new_one_is_active() {
@@ -134,7 +119,7 @@ mod tests {
         let old = || {
             OrderingMachine::new(layout(&map, 0), voter.ctx.clone(), Metrics::default(), Feed::default()).0
         };
-        let new = || Machine::new(old(), voter.ctx.process.clone(), Counters::default());
+        let new = || Machine::new(old(), voter.ctx.process.clone(), TrialCounters::default());
         let (mut machine, required) = (new(), FeatureState { required: VERSION, ..map.features });
         for (index, features, is_old) in [(1, required, true), (2, FeatureState::finalized(VERSION), false)] {
             let entry = encode_entry(features, Entry::PreferLeader { datacenter: None }.encode());

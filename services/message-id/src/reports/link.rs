@@ -21,13 +21,14 @@ use trunkline_types::limits::{
 };
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::alias::AliasEncoder;
+use trunkline_wire::internal::forwarded_report::Kind;
 use trunkline_wire::internal::order_service::FORWARD_REPORTS;
 use trunkline_wire::internal::{
-    ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart, forwarded_report::Kind,
+    ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
 };
 
-use crate::clocks::{ClockExchange, Clocks};
-use crate::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
+use crate::reports::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
+use crate::shared::clocks::{ClockExchange, Clocks};
 
 /// A stream on standby sends this node's wall clock early if it has jumped by more than this many milliseconds.
 const CLOCK_JUMP_MS: u128 = 100;

@@ -31,12 +31,12 @@ use trunkline_wire::internal::{
 };
 
 use self::responses::ResponseBatcher;
-use crate::error::{GroupError, InvalidField, PeerError};
-use crate::member::{Member, Members, unpack};
-use crate::routing::{
+use crate::groups::member::{Member, Members, unpack};
+use crate::groups::topology::check_role;
+use crate::reports::routing::{
     ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, session_ended_frame,
 };
-use crate::topology::check_role;
+use crate::shared::error::{GroupError, InvalidField, PeerError};
 
 /// Serves the sessions of stores.
 pub(crate) struct SessionServer {

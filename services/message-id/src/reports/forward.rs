@@ -12,18 +12,18 @@ use trunkline_rpc::{Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;
+use trunkline_wire::internal::forwarded_report::Kind;
 use trunkline_wire::internal::{
     ClockReading, Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
-    forwarded_report::Kind,
 };
 
-use crate::clocks::{ClockExchange, Clocks};
-use crate::error::PeerError;
-use crate::member::Members;
-use crate::routing::{
+use crate::groups::member::Members;
+use crate::groups::topology::check_role;
+use crate::reports::routing::{
     ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, group_of, session_ended_frame,
 };
-use crate::topology::check_role;
+use crate::shared::clocks::{ClockExchange, Clocks};
+use crate::shared::error::PeerError;
 
 /// Serves the forwarding streams of other voters.
 pub(crate) struct ForwardServer {

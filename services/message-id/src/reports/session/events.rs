@@ -14,14 +14,14 @@ use trunkline_ports::{Load, NodeContext, Pacer};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, NodeId};
+use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{
     self, AppliedHash, CheckpointCompared, EventsUnavailable, GroupCursor, OrderEvents,
-    session_response::Kind,
 };
 
 use super::responses::ResponseBatcher;
-use crate::convert::{encode_event, entry_events};
-use crate::member::Member;
+use crate::groups::member::Member;
+use crate::shared::convert::{encode_event, entry_events};
 
 /// The age from which events are a backlog. A wrong clock affects only the pace.
 const BACKLOG_AGE_MS: u64 = 10_000;
