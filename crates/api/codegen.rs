@@ -51,6 +51,8 @@ pub(crate) fn generate(
 ) -> Result<(), Box<dyn Error>> {
     write(&format!("{package}.bin"), descriptors.encode_to_vec())?;
     write(&format!("{package}.methods.rs"), method_constants(&descriptors, package)?)?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     builder
         .build_client(false)
         .build_server(false)
@@ -58,7 +60,7 @@ pub(crate) fn generate(
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .emit_rerun_if_changed(false)
-        .compile_fds(descriptors)?;
+        .compile_fds_with_config(descriptors, config)?;
     Ok(())
 }
 

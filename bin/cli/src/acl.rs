@@ -1,7 +1,7 @@
 //! `trunkline acl` grants, revokes and lists permissions. `trunkline whoami` shows those of the caller.
 
 use clap::ValueEnum;
-use serde::Serialize;
+use trunkline_json::to_json;
 use trunkline_types::TopicName;
 use trunkline_types::access::{Grantee, Permission};
 use trunkline_wire::convert::permission;
@@ -225,34 +225,14 @@ fn grant_request(
     })
 }
 
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    principal: &'a str,
-    permission: String,
-    prefix: &'a str,
-    exact: bool,
-    /// The names to which the grant applies, as text.
-    #[serde(skip)]
-    applies_to: String,
-}
-
-impl<'a> Line<'a> {
-    fn new(grant: &'a AccessGrant) -> Self {
-        let applies_to = match (grant.prefix.as_str(), permission(grant.permission)) {
-            (_, Some(granted)) if granted.is_cluster_wide() => "(the cluster)".to_owned(),
-            ("", Some(Permission::Group)) => "(all consumer groups)".to_owned(),
-            ("", _) => "(all topics)".to_owned(),
-            (name, _) if grant.exact => name.to_owned(),
-            (prefix, _) => format!("{prefix}*"),
-        };
-        let permission = permission_name(grant.permission);
-        Self {
-            principal: &grant.principal,
-            permission,
-            prefix: &grant.prefix,
-            exact: grant.exact,
-            applies_to,
-        }
+/// Formats the names to which `grant` applies.
+fn applies_to(grant: &AccessGrant) -> String {
+    match (grant.prefix.as_str(), permission(grant.permission)) {
+        (_, Some(granted)) if granted.is_cluster_wide() => "(the cluster)".to_owned(),
+        ("", Some(Permission::Group)) => "(all consumer groups)".to_owned(),
+        ("", _) => "(all topics)".to_owned(),
+        (name, _) if grant.exact => name.to_owned(),
+        (prefix, _) => format!("{prefix}*"),
     }
 }
 
@@ -267,47 +247,26 @@ async fn list(
     note_stale(context, response.stale);
     let mut table = Listing::new(&["principal", "permission", "applies to"], &[]);
     for grant in &response.grants {
-        context.out.add_row(&mut table, &Line::new(grant), |line| {
-            vec![line.principal.to_owned(), line.permission.clone(), line.applies_to.clone()]
-        })?;
+        let cells = vec![grant.principal.clone(), permission_name(grant.permission), applies_to(grant)];
+        context.out.add_row(&mut table, || to_json(grant), cells)?;
     }
     Ok(context.out.print_listing(&table)?)
-}
-
-/// The result of `trunkline whoami`.
-#[derive(Debug, Serialize)]
-struct Identity<'a> {
-    /// Empty if the call needed no credential.
-    principal: &'a str,
-    superuser: bool,
-    identity_groups: &'a [String],
-    grants: Vec<Line<'a>>,
 }
 
 pub(crate) async fn whoami(args: WhoamiArgs, context: &mut Context) -> Result<(), Failure> {
     let caller =
         call(context, &args.connection, access_service::DESCRIBE_CALLER, &DescribeCallerRequest {}).await?;
-    let identity = Identity {
-        principal: &caller.principal,
-        superuser: caller.superuser,
-        identity_groups: &caller.identity_groups,
-        grants: caller.grants.iter().map(Line::new).collect(),
+    let mut text = match caller.principal.as_str() {
+        "" => "anonymous: this connection needs no credential, and may make every call".to_owned(),
+        name if caller.superuser => format!("{name} is a superuser, and may make every call"),
+        name => name.to_owned(),
     };
-    context.out.print(&identity, |identity, out| {
-        match identity.principal {
-            "" => writeln!(out, "anonymous: this connection needs no credential, and may make every call")?,
-            name if identity.superuser => writeln!(out, "{name} is a superuser, and may make every call")?,
-            name => writeln!(out, "{name}")?,
-        }
-        for name in identity.identity_groups {
-            writeln!(out, "  is a member of {name}")?;
-        }
-        for Line { principal, permission, applies_to, .. } in &identity.grants {
-            writeln!(out, "  has {permission} on {applies_to}, granted to {principal}")?;
-        }
-        Ok(())
-    })?;
-    Ok(())
+    text.extend(caller.identity_groups.iter().map(|name| format!("\n  is a member of {name}")));
+    for grant in &caller.grants {
+        let permission = permission_name(grant.permission);
+        text += &format!("\n  has {permission} on {}, granted to {}", applies_to(grant), grant.principal);
+    }
+    Ok(context.out.print_line(to_json(&caller), &text)?)
 }
 
 fn permission_name(number: i32) -> String {

@@ -1,11 +1,10 @@
 //! The commands `cut`, `heal`, `stop` and `start`, and helpers for calling AdminService.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
@@ -101,17 +100,9 @@ pub(crate) async fn start(args: NodeArgs, context: &mut Context) -> Result<(), F
     print_result(context, "started", &args.node, "is started")
 }
 
-/// The JSON form of a change in `trunkline dev`, such as `{"cut": "sea", "message": "sea is cut off from the others"}`.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    #[serde(flatten)]
-    change: BTreeMap<&'a str, &'a str>,
-    message: String,
-}
-
 fn print_result(context: &mut Context, change: &str, name: &str, description: &str) -> Result<(), Failure> {
-    let line = Line { change: BTreeMap::from([(change, name)]), message: format!("{name} {description}") };
-    Ok(context.out.print(&line, |line, out| writeln!(out, "{}", line.message))?)
+    let message = format!("{name} {description}");
+    Ok(context.out.print_line(json!({ change: name, "message": message }), &message)?)
 }
 
 /// Calls `method` on the first reachable admin address of `connection`.

@@ -9,12 +9,13 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
+use serde_json::json;
 use trunkline_backup::{
     Error, Gap, IdRange, Keys, Location, PolicyPlan, Progress, PruneOptions, PruneReport, RestoreOptions,
     RestoreReport, RestoredTopic, Stage, VerifyReport,
 };
-use trunkline_types::{ByteSize, MessageId, Partition, PartitionCount, PartitionedId};
+use trunkline_json::{report_to_json, with_fields};
+use trunkline_types::{ByteSize, MessageId, PartitionCount, PartitionedId};
 
 use crate::args::{Admin, Connection, duration, size};
 use crate::confirm::Confirm;
@@ -257,31 +258,18 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
     let mut table =
         Listing::new(&["backup", "started", "topics", "messages", "size", "new", "state"], &[0, 2, 3, 4, 5]);
     for backup in &backups {
-        context.out.add_row(&mut table, backup, |backup| {
-            vec![
-                backup.number.to_string(),
-                humantime::format_rfc3339_seconds(backup.started).to_string(),
-                backup.topics.to_string(),
-                backup.messages.to_string(),
-                ByteSize(backup.bytes).to_string(),
-                ByteSize(backup.new_bytes).to_string(),
-                state(&backup.missing).to_owned(),
-            ]
-        })?;
+        let cells = vec![
+            backup.number.to_string(),
+            humantime::format_rfc3339_seconds(backup.started).to_string(),
+            backup.topics.to_string(),
+            backup.messages.to_string(),
+            ByteSize(backup.bytes).to_string(),
+            ByteSize(backup.new_bytes).to_string(),
+            state(&backup.missing).to_owned(),
+        ];
+        context.out.add_row(&mut table, || report_to_json(backup), cells)?;
     }
     Ok(context.out.print_listing(&table)?)
-}
-
-/// One partition of a saved topic.
-#[derive(Debug, Serialize)]
-struct TopicLine<'a> {
-    topic: &'a str,
-    topic_id: u64,
-    /// `None` if the topic has only one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition: Option<Partition>,
-    #[serde(flatten)]
-    ids: IdRange,
 }
 
 async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
@@ -290,17 +278,13 @@ async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Res
     note_gaps(context, backup, &summary.missing);
     for topic in &topics {
         for (partition, &ids) in PartitionCount::MAX.partitions().zip(&topic.partitions) {
-            let partition = (topic.partitions.len() > 1).then_some(partition);
-            let line = TopicLine { topic: &topic.name, topic_id: topic.topic_id, partition, ids };
-            context.out.add_row(&mut table, &line, |line| {
-                let id = |id: u64| match line.ids.count() {
-                    0 => "-".to_owned(),
-                    _ => PartitionedId { partition: line.partition.unwrap_or_default(), id: MessageId(id) }
-                        .to_string(),
-                };
-                let name = output::escape(line.topic).into_owned();
-                vec![name, line.topic_id.to_string(), id(line.ids.first_id), id(line.ids.last_id)]
-            })?;
+            let id = |id: u64| {
+                output::or_dash((ids.count() > 0).then_some(PartitionedId { partition, id: MessageId(id) }))
+            };
+            let (name, topic_id) = (output::escape(&topic.name).into_owned(), topic.topic_id.to_string());
+            let place = json!({"topic": topic.name, "topicId": topic_id, "partition": partition.get()});
+            let cells = vec![name, topic_id, id(ids.first_id), id(ids.last_id)];
+            context.out.add_row(&mut table, || with_fields(report_to_json(&ids), place), cells)?;
         }
     }
     Ok(context.out.print_listing(&table)?)
@@ -425,7 +409,7 @@ fn print_restore(
     report: &RestoreReport,
 ) -> io::Result<()> {
     for topic in &report.topics {
-        context.out.print(&RestoredLine::new(Some(report.backup), topic), RestoredLine::write_text)?;
+        print_restored(context, Some(report.backup), topic)?;
     }
     let changed: Vec<_> = report.topics.iter().filter(|topic| !topic.already_restored).collect();
     let verb = if dry_run { "would restore" } else { "restored" };
@@ -474,100 +458,34 @@ fn note_omissions(context: &mut Context, report: &RestoreReport) {
     note_gaps(context, number, &report.missing);
 }
 
-/// The JSON form of a restored or imported topic.
-#[derive(Debug, Serialize)]
-struct RestoredLine<'a> {
-    topic: &'a str,
-    /// `None` for an import.
-    backup: Option<u64>,
-    /// `None` in a dry run.
-    topic_id: Option<u64>,
-    source_topic_id: u64,
-    #[serde(flatten)]
-    ids: Ids<'a>,
-    has_delayed: bool,
-    subscriptions: u64,
-    skipped_consumers: &'a [String],
-    consumer_groups: u64,
-    skipped_consumer_groups: &'a [String],
-    already_restored: bool,
+/// Prints a topic that was restored from `backup`, or imported.
+fn print_restored(context: &mut Context, backup: Option<u64>, topic: &RestoredTopic) -> io::Result<()> {
+    // A dry run creates no topic.
+    let topic_id = (topic.topic_id > 0).then(|| topic.topic_id.to_string());
+    let mut text = match (topic.has_delayed, topic.partitions.iter().all(|range| range.count() == 0)) {
+        (true, true) => "only delayed messages".to_owned(),
+        (true, false) => describe_ids(&topic.partitions) + " and delayed messages",
+        (false, _) => describe_ids(&topic.partitions),
+    };
+    text += &format!(", {}", count(topic.subscriptions, "subscription"));
+    if topic.consumer_groups > 0 {
+        text += &format!(", offsets of {}", count(topic.consumer_groups, "consumer group"));
+    }
+    text.extend(topic_id.iter().map(|id| format!(", new topic ID {id}")));
+    let text =
+        if topic.already_restored { "already restored, so nothing was changed" } else { text.as_str() };
+    let fields = json!({"backup": report_to_json(&backup), "topicId": topic_id});
+    let line = with_fields(report_to_json(topic), fields);
+    context.out.print_line(line, &format!("{}: {text}", output::escape(&topic.name)))
 }
 
-impl<'a> RestoredLine<'a> {
-    fn new(backup: Option<u64>, topic: &'a RestoredTopic) -> Self {
-        Self {
-            topic: &topic.name,
-            backup,
-            topic_id: Some(topic.topic_id).filter(|&id| id > 0),
-            source_topic_id: topic.source_topic_id,
-            ids: Ids::new(&topic.partitions),
-            has_delayed: topic.has_delayed,
-            subscriptions: topic.subscriptions,
-            skipped_consumers: &topic.skipped_consumers,
-            consumer_groups: topic.consumer_groups,
-            skipped_consumer_groups: &topic.skipped_consumer_groups,
-            already_restored: topic.already_restored,
-        }
+/// Returns a phrase such as `messages 1 to 900` or `900 messages in 3 partitions`.
+fn describe_ids(partitions: &[IdRange]) -> String {
+    match (partitions, partitions.iter().map(|range| range.count()).sum::<u64>()) {
+        ([_], 0) => "no messages".to_owned(),
+        ([only], _) => format!("messages {} to {}", only.first_id, only.last_id),
+        (_, messages) => format!("{} in {} partitions", count(messages, "message"), partitions.len()),
     }
-
-    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let name = output::escape(self.topic);
-        if self.already_restored {
-            return writeln!(out, "{name}: already restored, so nothing was changed");
-        }
-        let identity = self.topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
-        let messages = self.ids.describe();
-        let messages = match (self.has_delayed, self.ids.message_count() == 0) {
-            (true, true) => "only delayed messages".to_owned(),
-            (true, false) => messages + " and delayed messages",
-            (false, _) => messages,
-        };
-        let offsets = match self.consumer_groups {
-            0 => String::new(),
-            number => format!(", offsets of {}", count(number, "consumer group")),
-        };
-        writeln!(out, "{name}: {messages}, {}{offsets}{identity}", count(self.subscriptions, "subscription"))
-    }
-}
-
-/// The JSON form of the message IDs of a whole topic.
-#[derive(Debug, Serialize)]
-struct Ids<'a> {
-    /// Those of partition 0.
-    #[serde(flatten)]
-    first: IdRange,
-    #[serde(skip_serializing_if = "is_single")]
-    partitions: &'a [IdRange],
-}
-
-fn is_single(partitions: &[IdRange]) -> bool {
-    partitions.len() == 1
-}
-
-impl<'a> Ids<'a> {
-    fn new(partitions: &'a [IdRange]) -> Self {
-        Self { first: partitions[0], partitions }
-    }
-
-    fn message_count(&self) -> u64 {
-        self.partitions.iter().map(|range| range.count()).sum()
-    }
-
-    /// Returns a phrase such as `messages 1 to 900` or `900 messages in 3 partitions`.
-    fn describe(&self) -> String {
-        match (self.partitions.len(), self.message_count()) {
-            (1, 0) => "no messages".to_owned(),
-            (1, _) => format!("messages {} to {}", self.first.first_id, self.first.last_id),
-            (partitions, messages) => format!("{} in {partitions} partitions", count(messages, "message")),
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct PruneLine {
-    #[serde(flatten)]
-    report: PruneReport,
-    dry_run: bool,
 }
 
 async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
@@ -588,15 +506,10 @@ async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
             )),
             error => error.into(),
         })?;
-    context.out.print(
-        &PruneLine { report, dry_run: args.dry_run },
-        |PruneLine { report, dry_run }, out| {
-            let verb = if *dry_run { "would delete" } else { "deleted" };
-            let retained = count(report.retained.len() as u64, "backup");
-            writeln!(out, "{verb} {}; {retained} retained", describe_prune(report))
-        },
-    )?;
-    Ok(())
+    let verb = if args.dry_run { "would delete" } else { "deleted" };
+    let retained = count(report.retained.len() as u64, "backup");
+    let line = with_fields(report_to_json(&report), json!({"dryRun": args.dry_run}));
+    Ok(context.out.print_line(line, &format!("{verb} {}; {retained} retained", describe_prune(&report)))?)
 }
 
 /// Returns a phrase such as `2 backups (4, 5) and 1.5 GiB of data`.

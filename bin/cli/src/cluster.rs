@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
@@ -14,7 +14,7 @@ use crate::args::AdminConnection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::resize::report::{Outcome, Progress, Report};
+use crate::resize::report::{Outcome, Report, describe_progress};
 use crate::resize::watch::{Goal, Timeout, watch};
 use crate::resize::{self, ChangeArgs, ChangeClient, rate};
 
@@ -161,7 +161,7 @@ async fn status(
         result = watched.outcome.to_result(status.change_id);
         status = watched.last.unwrap_or(status);
     }
-    context.out.print(&Progress::new(&status), Progress::write_text)?;
+    context.out.print_line(to_json(&status), &describe_progress(&status))?;
     result
 }
 
@@ -182,28 +182,13 @@ async fn cancel(
     confirm.ask(context, &consequences)?;
     let map_version =
         client.call(admin_service::CANCEL_CHANGE, &CancelChangeRequest { change_id }).await?.map_version;
-    let mut report = Report {
-        outcome: Outcome::Started,
-        change_id,
-        map_version,
-        copied_bytes,
-        plan: None,
-        message: String::new(),
-    };
+    let mut report = Report { outcome: Outcome::Started, change_id, map_version, copied_bytes, plan: None };
     if let Some(timeout) = wait {
         report.update(&watch(&client, &Goal::Change(change_id), map_version, timeout, context).await?);
     }
     let state = if report.outcome == Outcome::Cancelled { "cancelled" } else { "being cancelled" };
-    report.message = format!("change {change_id} is {state}");
-    context.out.print(&report, Report::write_text)?;
+    report.print(context, &format!("change {change_id} is {state}"))?;
     if report.outcome == Outcome::Cancelled { Ok(()) } else { report.outcome.to_result(change_id) }
-}
-
-#[derive(Debug, Serialize)]
-struct RateLine {
-    change_id: u64,
-    rate_limit: u64,
-    map_version: u64,
 }
 
 async fn set_rate(
@@ -214,12 +199,9 @@ async fn set_rate(
     let client = ChangeClient::new(context, connection)?;
     let change_id = running_change(&client).await?.change_id;
     let request = SetChangeRateRequest { change_id, rate_limit };
-    let map_version = client.call(admin_service::SET_CHANGE_RATE, &request).await?.map_version;
-    context.out.print(&RateLine { change_id, rate_limit, map_version }, |line, out| {
-        let rate = ByteSize(line.rate_limit);
-        writeln!(out, "change {} now copies at most {rate}/s from each store", line.change_id)
-    })?;
-    Ok(())
+    let response = client.call(admin_service::SET_CHANGE_RATE, &request).await?;
+    let text = format!("change {change_id} now copies at most {}/s from each store", ByteSize(rate_limit));
+    Ok(context.out.print_line(with_fields(to_json(&request), to_json(&response)), &text)?)
 }
 
 async fn running_change(client: &ChangeClient) -> Result<GetChangeResponse, Failure> {

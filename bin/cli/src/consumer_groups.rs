@@ -2,19 +2,24 @@
 //!
 //! Clients choose the names of consumer groups and members freely, so all text output escapes them.
 
-mod detail;
 mod reset;
 
-use serde::Serialize;
+use std::io::{self, Write};
+
+use serde_json::{Value, json};
 use trunkline_api::status::not_found;
-use trunkline_client::api::{ConsumerGroupSummary, ListConsumerGroupsRequest, OffsetLag};
+use trunkline_client::api::{
+    CommittedOffset, ConsumerGroupSummary, GetConsumerGroupResponse, ListConsumerGroupsRequest, OffsetLag,
+    TopicPartitions,
+};
 use trunkline_client::{Client, Status};
+use trunkline_json::{to_json, with_fields};
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{self, count, escape};
+use crate::output::{self, cell, count, escape};
 use crate::printer::Listing;
 use crate::probe_topics::ProbeTopics;
 
@@ -72,48 +77,6 @@ pub enum Command {
 /// The consequence of deleting offsets.
 const RESTART: &str = "Its next members start where their setting auto.offset.reset says.";
 
-/// A consumer group in a listing.
-#[derive(Debug, Serialize)]
-pub(crate) struct Line {
-    consumer_group: String,
-    state: &'static str,
-    member_count: u32,
-    #[serde(flatten)]
-    pub(crate) lag: Lag,
-}
-
-/// The messages after one or several offsets. `None` means that a value could not be measured.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Lag {
-    pub(crate) lag_messages: Option<u64>,
-    pub(crate) lag_seconds: Option<f64>,
-}
-
-impl Lag {
-    fn new(lag: &OffsetLag) -> Self {
-        let lag_seconds = if lag.messages == Some(0) { Some(0.0) } else { output::seconds(lag.time) };
-        Self { lag_messages: lag.messages, lag_seconds }
-    }
-
-    fn cells(self) -> [String; 2] {
-        let messages = self.lag_messages.map_or_else(|| "?".to_owned(), |messages| messages.to_string());
-        [messages, output::lag_time(self.lag_seconds)]
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct DeletedOffsets<'a> {
-    consumer_group: &'a str,
-    topic: &'a str,
-    deleted_offsets: u64,
-}
-
-#[derive(Debug, Serialize)]
-struct Deleted<'a> {
-    consumer_group: &'a str,
-    deleted: bool,
-}
-
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { topic, probes, connection } => {
@@ -126,7 +89,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             print(context, &lines)
         }
         Command::Describe { consumer_group, connection } => {
-            detail::describe(consumer_group, &connection, context).await
+            describe(&consumer_group, &connection, context).await
         }
         Command::Reset(args) => reset::run(args, context).await,
         Command::DeleteOffsets { consumer_group, topic, confirm, connection } => {
@@ -139,19 +102,17 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
 }
 
 /// Returns the consumer groups that have an offset in `topic`, or all if it is empty.
-pub(crate) async fn list(client: &Client, topic: &str, probes: ProbeTopics) -> Result<Vec<Line>, Status> {
+pub(crate) async fn list(
+    client: &Client,
+    topic: &str,
+    probes: ProbeTopics,
+) -> Result<Vec<ConsumerGroupSummary>, Status> {
     let mut request =
         ListConsumerGroupsRequest { topic: topic.to_owned(), with_lag: true, ..Default::default() };
-    let line = |summary: ConsumerGroupSummary| Line {
-        state: summary.state().label(),
-        member_count: summary.members,
-        lag: Lag::new(&summary.lag.unwrap_or_default()),
-        consumer_group: summary.name,
-    };
     let mut lines = Vec::new();
     loop {
         let page = client.list_consumer_groups(&request).await?;
-        lines.extend(page.consumer_groups.into_iter().filter(|one| probes.shows(&one.name, topic)).map(line));
+        lines.extend(page.consumer_groups.into_iter().filter(|one| probes.shows(&one.name, topic)));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             return Ok(lines);
@@ -160,16 +121,75 @@ pub(crate) async fn list(client: &Client, topic: &str, probes: ProbeTopics) -> R
 }
 
 /// Prints a listing.
-pub(crate) fn print(context: &mut Context, lines: &[Line]) -> Result<(), Failure> {
+pub(crate) fn print(context: &mut Context, lines: &[ConsumerGroupSummary]) -> Result<(), Failure> {
     let mut table = Listing::new(&["consumer group", "state", "members", "lag", "lag time"], &[2, 3, 4]);
     for line in lines {
-        context.out.add_row(&mut table, line, |line| {
-            let name = escape(&line.consumer_group).into_owned();
-            let [messages, time] = line.lag.cells();
-            vec![name, line.state.to_owned(), line.member_count.to_string(), messages, time]
-        })?;
+        let mut cells = vec![cell(&line.name), line.state().label().to_owned(), line.members.to_string()];
+        cells.extend(lag_cells(line.lag.unwrap_or_default()));
+        context.out.add_row(&mut table, || to_json(line), cells)?;
     }
     Ok(context.out.print_listing(&table)?)
+}
+
+/// Formats the messages after one or several offsets, and their age.
+fn lag_cells(lag: OffsetLag) -> [String; 2] {
+    let time = if lag.messages == Some(0) { Some(Default::default()) } else { lag.time };
+    [lag.messages.map_or_else(|| "?".to_owned(), |messages| messages.to_string()), output::lag_time(time)]
+}
+
+async fn describe(name: &str, connection: &Connection, context: &mut Context) -> Result<(), Failure> {
+    let client = context.client(connection)?;
+    let (found, offsets) = (client.consumer_group(name).await?, client.offsets_with_lag(name).await?);
+    let with_lags =
+        offsets.iter().map(|(offset, lag)| with_fields(to_json(offset), json!({"lag": to_json(lag)})));
+    let mut line =
+        with_fields(to_json(&found), json!({"name": name, "offsets": Value::from_iter(with_lags)}));
+    // The API has the assignments only in Kafka's encoding.
+    let membership = found.membership.clone().unwrap_or_default();
+    for (index, member) in membership.members.iter().enumerate() {
+        if let Some(topics) = membership.assigned_partitions(member) {
+            line["membership"]["members"][index]["assignedPartitions"] = topics.iter().map(to_json).collect();
+        }
+    }
+    Ok(context.out.print_with(|| [line], |out| write_description(name, found, &offsets, out))?)
+}
+
+fn write_description(
+    name: &str,
+    found: GetConsumerGroupResponse,
+    offsets: &[(CommittedOffset, OffsetLag)],
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let membership = found.membership.unwrap_or_default();
+    for (name, value) in [
+        ("consumer group", cell(name)),
+        ("state", membership.state().label().to_owned()),
+        ("group generation", membership.generation.to_string()),
+        ("protocol type", cell(&membership.protocol_type)),
+        ("protocol", cell(&membership.protocol)),
+        ("coordinated in", cell(&found.coordinator_datacenter)),
+    ] {
+        writeln!(out, "{name:<18}{value}")?;
+    }
+    let mut table = output::table(&["member", "instance", "client", "from", "partitions"], &[]);
+    for member in &membership.members {
+        let topics = membership.assigned_partitions(member).into_iter().flatten();
+        let topics = topics.map(|TopicPartitions { topic, partitions }| {
+            format!("{topic}:{}", Vec::from_iter(partitions.iter().map(u32::to_string)).join(","))
+        });
+        let (assigned, client) =
+            (Vec::from_iter(topics).join(" "), member.properties.clone().unwrap_or_default());
+        let texts: [&str; 5] =
+            [&member.member_id, client.instance_id(), &client.client_id, &client.client_host, &assigned];
+        table.add_row(texts.map(cell));
+    }
+    output::append_table(out, &table)?;
+    let mut table = output::table(&["topic", "partition", "offset", "lag", "lag time"], &[1, 2, 3, 4]);
+    for (CommittedOffset { topic, partition, offset, .. }, lag) in offsets {
+        let [messages, time] = lag_cells(*lag);
+        table.add_row([topic.clone(), partition.to_string(), offset.to_string(), messages, time]);
+    }
+    output::append_table(out, &table)
 }
 
 async fn delete_offsets(
@@ -185,16 +205,13 @@ async fn delete_offsets(
     if partitions.is_empty() {
         return Err(not_found(format!("consumer group {name} has no offsets in topic {topic}")).into());
     }
-    let line = DeletedOffsets { consumer_group, topic, deleted_offsets: partitions.len() as u64 };
-    let offsets = count(line.deleted_offsets, "offset");
+    let offsets = count(partitions.len() as u64, "offset");
     let consequences =
         format!("This permanently deletes {offsets} of consumer group {name} in {topic}.\n{RESTART}");
     confirm.ask(context, &consequences)?;
     client.delete_offsets(consumer_group, topic, &partitions).await?;
-    Ok(context.out.print(&line, |line, out| {
-        let (offsets, name) = (count(line.deleted_offsets, "offset"), escape(line.consumer_group));
-        writeln!(out, "deleted {offsets} of consumer group {name} in {}", line.topic)
-    })?)
+    let line = json!({"consumerGroup": consumer_group, "topic": topic, "deletedOffsets": partitions.len()});
+    Ok(context.out.print_line(line, &format!("deleted {offsets} of consumer group {name} in {topic}"))?)
 }
 
 async fn delete(
@@ -210,7 +227,6 @@ async fn delete(
         confirm.ask(context, &format!("{loss}\n{RESTART}"))?;
     }
     client.delete_consumer_group(consumer_group).await?;
-    Ok(context.out.print(&Deleted { consumer_group, deleted: true }, |line, out| {
-        writeln!(out, "consumer group {} is deleted", escape(line.consumer_group))
-    })?)
+    let line = json!({"consumerGroup": consumer_group, "deleted": true});
+    Ok(context.out.print_line(line, &format!("consumer group {name} is deleted"))?)
 }

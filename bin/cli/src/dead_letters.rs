@@ -1,11 +1,10 @@
 //! `trunkline dead-letters`: lists the dead letters of a subscription, and returns them to it.
 
-use std::io::{self, Write};
-
-use serde::Serialize;
+use serde_json::json;
 use trunkline_client::Status;
 use trunkline_client::api::{DeadLetter, ListDeadLettersRequest, RedriveDeadLettersRequest};
 use trunkline_client::status::{reason, reason_of};
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::limits::PAGE_SIZE_MAX;
 
 use crate::args::Connection;
@@ -91,64 +90,6 @@ pub struct RedriveArgs {
     connection: Connection,
 }
 
-/// The JSON form of a dead letter: the message in the dead-letter topic, and the details of its failure.
-#[derive(Debug, Serialize)]
-struct ListLine<'a> {
-    #[serde(flatten)]
-    message: messages::Line<'a>,
-    #[serde(skip_serializing_if = "output::is_first")]
-    original_partition: u32,
-    original_id: u64,
-    attempts: u32,
-    reason: &'a str,
-    /// The latest error text of a nack.
-    error: Option<&'a str>,
-    state: &'static str,
-    /// On the last line that `--max` allows, the value for `--page-token` if there may be more.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next_page_token: Option<&'a str>,
-}
-
-impl ListLine<'_> {
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.message.id(),
-            output::message_id(self.original_partition, self.original_id),
-            self.attempts.to_string(),
-            cause(self.reason, self.error),
-            self.message.push_time.clone(),
-            self.state.to_owned(),
-            preview(&self.message.key()),
-            preview(&self.message.payload()),
-        ]
-    }
-}
-
-/// The JSON form of the result of a redrive. The lists have IDs in the dead-letter topic.
-#[derive(Debug, Serialize)]
-struct RedriveLine<'a> {
-    topic: &'a str,
-    consumer: &'a str,
-    redriven: Vec<u64>,
-    already_redriven: Vec<u64>,
-    unverified: Vec<u64>,
-    not_found: Vec<u64>,
-}
-
-impl RedriveLine<'_> {
-    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let count = output::count(self.redriven.len() as u64, "dead letter");
-        write!(out, "returned {count} to {}", self.consumer)?;
-        if !self.already_redriven.is_empty() {
-            write!(out, "; {} had already been redriven", self.already_redriven.len())?;
-        }
-        if !self.unverified.is_empty() {
-            write!(out, "; {} unverified and not returned", self.unverified.len())?;
-        }
-        writeln!(out)
-    }
-}
-
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List(args) => list(args, context).await,
@@ -176,18 +117,20 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
         for dead_letter in page.dead_letters.iter().filter(|one| !(args.hide_redriven && one.redriven)) {
             let Some(received) = &dead_letter.message else { continue };
             remaining -= 1;
-            let line = ListLine {
-                message: messages::Line::new(&page.dead_letter_topic, received),
-                original_partition: dead_letter.original_partition,
-                original_id: dead_letter.original_id,
-                attempts: dead_letter.attempts,
-                reason: &dead_letter.reason,
-                error: Some(dead_letter.error.as_str()).filter(|text| !text.is_empty()),
-                state: state(dead_letter),
-                next_page_token: Some(page.next_page_token.as_str())
-                    .filter(|token| remaining == 0 && !token.is_empty()),
-            };
-            context.out.add_row(&mut table, &line, ListLine::cells)?;
+            let cells = vec![
+                received.partitioned_id().to_string(),
+                output::message_id(dead_letter.original_partition, dead_letter.original_id),
+                dead_letter.attempts.to_string(),
+                cause(dead_letter),
+                messages::time(received.push_time),
+                state(dead_letter).to_owned(),
+                preview(&messages::key(received)),
+                preview(&messages::payload(received)),
+            ];
+            // The last line that `--max` allows has the value for `--page-token`.
+            let token = Some(&page.next_page_token).filter(|token| remaining == 0 && !token.is_empty());
+            let fields = json!({"deadLetterTopic": page.dead_letter_topic, "nextPageToken": token});
+            context.out.add_row(&mut table, || with_fields(to_json(dead_letter), fields), cells)?;
         }
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
@@ -218,31 +161,32 @@ async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure
     };
     let response = result.map_err(failure)?;
     let (topic, consumer) = (request.topic.as_str(), request.consumer.as_str());
-    let line = RedriveLine {
-        topic,
-        consumer,
-        redriven: response.redriven,
-        already_redriven: response.already_redriven,
-        unverified: response.unverified,
-        not_found: response.not_found,
-    };
-    context.out.print(&line, RedriveLine::write_text)?;
+    let returned = output::count(response.redriven.len() as u64, "dead letter");
+    let mut text = format!("returned {returned} to {consumer}");
+    if !response.already_redriven.is_empty() {
+        text += &format!("; {} had already been redriven", response.already_redriven.len());
+    }
+    if !response.unverified.is_empty() {
+        text += &format!("; {} unverified and not returned", response.unverified.len());
+    }
+    let line = with_fields(to_json(&response), json!({"topic": topic, "consumer": consumer}));
+    context.out.print_line(line, &text)?;
     context.out.flush()?;
-    if !line.unverified.is_empty() {
+    if !response.unverified.is_empty() {
         context.note(&format!(
             "not redriven, because unverified: {}. These dead letters belong to an earlier topic or subscription with \
              the same name, date from before a restore, were pushed by a client, are too old to rule out an earlier \
              redrive, or have a copy that may not have been processed. Add --force to redrive them",
-            name_ids(&line.unverified)
+            name_ids(&response.unverified)
         ));
     }
-    if !line.not_found.is_empty() {
-        let ids = name_ids(&line.not_found);
+    if !response.not_found.is_empty() {
+        let ids = name_ids(&response.not_found);
         context.note(&format!(
             "not found: {ids}. See the first column of `trunkline dead-letters list {topic} {consumer}`"
         ));
     }
-    let is_complete = args.all || (line.unverified.is_empty() && line.not_found.is_empty());
+    let is_complete = args.all || (response.unverified.is_empty() && response.not_found.is_empty());
     if is_complete { Ok(()) } else { Err(Failure::AlreadyReported) }
 }
 
@@ -255,9 +199,10 @@ fn failure(status: Status) -> Failure {
 }
 
 /// Returns the table cell for a reason and an error text.
-fn cause(reason: &str, error: Option<&str>) -> String {
-    let reason = preview(&output::escape(reason));
-    error.map_or_else(|| reason.clone(), |text| format!("{reason}: {}", preview(&output::escape(text))))
+fn cause(dead_letter: &DeadLetter) -> String {
+    let [reason, error] =
+        [&dead_letter.reason, &dead_letter.error].map(|text| preview(&output::escape(text)));
+    if error.is_empty() { reason } else { format!("{reason}: {error}") }
 }
 
 fn state(dead_letter: &DeadLetter) -> &'static str {

@@ -1,10 +1,9 @@
 //! `trunkline delayed`: lists and cancels the delayed messages of a topic.
 
-use std::fmt;
-
-use serde::{Serialize, Serializer};
-use trunkline_client::api::ListDelayedMessagesRequest;
-use trunkline_types::{Partition, PartitionedId};
+use serde_json::json;
+use trunkline_client::api::{CancelDelayedMessagesResponse, ListDelayedMessagesRequest};
+use trunkline_json::{to_json, with_fields};
+use trunkline_types::PartitionedId;
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
@@ -72,62 +71,9 @@ fn delay_id(text: &str) -> Result<u64, &'static str> {
     parsed.map_err(|_| "must be a delay ID, such as 17 or 3:17")
 }
 
-/// A delay ID of the API. Outside partition 0, it is shown as `PARTITION:ID`, also in JSON, whose parsers may round a number
-/// of that size.
-#[derive(Clone, Copy, Debug)]
-struct DelayId(u64);
-
-impl DelayId {
-    fn in_further_partition(self) -> Option<PartitionedId> {
-        PartitionedId::unpack(self.0).filter(|id| id.partition != Partition::FIRST)
-    }
-}
-
-impl fmt::Display for DelayId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.in_further_partition() {
-            Some(id) => write!(f, "{id}"),
-            None => write!(f, "{}", self.0),
-        }
-    }
-}
-
-impl Serialize for DelayId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.in_further_partition() {
-            Some(id) => serializer.collect_str(&id),
-            None => serializer.serialize_u64(self.0),
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct ListLine<'a> {
-    delay_id: DelayId,
-    #[serde(flatten)]
-    message: messages::Line<'a>,
-}
-
-impl ListLine<'_> {
-    fn cells(&self) -> Vec<String> {
-        let Self { delay_id, message } = self;
-        // `trunkline fetch` cannot download the payload yet.
-        let payload = message.large.as_ref().map(|large| format!("<{} bytes>", large.bytes));
-        vec![
-            delay_id.to_string(),
-            message.due_time.clone().unwrap_or_default(),
-            message.push_time.clone(),
-            preview(&message.key()),
-            payload.unwrap_or_else(|| preview(&message.payload())),
-        ]
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct CancelLine<'a> {
-    topic: &'a str,
-    cancelled: u64,
-    not_waiting: &'a [DelayId],
+/// Formats a delay ID of the API. Outside partition 0, it is shown as `PARTITION:ID`.
+fn format_id(delay_id: u64) -> String {
+    PartitionedId::unpack(delay_id).map_or_else(|| delay_id.to_string(), |id| id.to_string())
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
@@ -146,11 +92,16 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
         let page = client.list_delayed_messages(&request).await?;
         for delayed in page.messages.iter().take(usize::try_from(max - listed).unwrap_or(usize::MAX)) {
             let Some(received) = &delayed.message else { continue };
-            let line = ListLine {
-                delay_id: DelayId(delayed.delay_id),
-                message: messages::Line::new(&request.topic, received),
-            };
-            context.out.add_row(&mut table, &line, ListLine::cells)?;
+            // `trunkline fetch` cannot download the payload yet.
+            let size = received.large.map(|large| format!("<{} bytes>", large.bytes));
+            let cells = vec![
+                format_id(delayed.delay_id),
+                messages::time(received.due_time),
+                messages::time(received.push_time),
+                preview(&messages::key(received)),
+                size.unwrap_or_else(|| preview(&messages::payload(received))),
+            ];
+            context.out.add_row(&mut table, || to_json(delayed), cells)?;
             listed += 1;
         }
         if listed == max || page.next_page_token.is_empty() {
@@ -175,23 +126,22 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
 
 async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> {
     let (client, topic) = (context.client(&args.connection)?, args.topic.as_str());
-    let (cancelled, not_waiting) = if args.all {
+    let response = if args.all {
         if args.confirm.is_needed() {
             args.confirm.ask(context, &losses::of_delayed(&client, topic).await?)?;
         }
-        (client.cancel_all_delayed_messages(topic).await?, Vec::new())
+        let cancelled = client.cancel_all_delayed_messages(topic).await?;
+        CancelDelayedMessagesResponse { cancelled, not_waiting: Vec::new() }
     } else {
-        let response = client.cancel_delayed_messages(topic, &args.delay_ids).await?;
-        (response.cancelled, Vec::from_iter(response.not_waiting.into_iter().map(DelayId)))
+        client.cancel_delayed_messages(topic, &args.delay_ids).await?
     };
-    context.out.print(&CancelLine { topic, cancelled, not_waiting: &not_waiting }, |line, out| {
-        writeln!(out, "cancelled {} of {}", count(line.cancelled, "delayed message"), line.topic)
-    })?;
-    if not_waiting.is_empty() {
+    let text = format!("cancelled {} of {topic}", count(response.cancelled, "delayed message"));
+    context.out.print_line(with_fields(to_json(&response), json!({"topic": topic})), &text)?;
+    if response.not_waiting.is_empty() {
         return Ok(());
     }
     context.out.flush()?;
-    let ids: Vec<String> = not_waiting.iter().map(DelayId::to_string).collect();
+    let ids: Vec<String> = response.not_waiting.into_iter().map(format_id).collect();
     context.note(&format!(
         "not waiting: {}. These messages are already due, were cancelled earlier, or do not exist",
         ids.join(", ")

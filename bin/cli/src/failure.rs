@@ -3,10 +3,13 @@
 use std::fmt;
 use std::io::{self, Write};
 
-use serde::Serialize;
-use trunkline_api::status::{code_name, is_not_stored, reason, reason_of, unavailable};
+use serde_json::{Value, json};
+use trunkline_api::status::{
+    code_name, is_not_stored, maybe_stored, reason, reason_of, unavailable, with_metadata,
+};
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, PushError, Status, UnknownDatacenter};
+use trunkline_json::{describe_error, http_status, with_fields};
 
 const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
 /// The text of the error or warning about a result from a datacenter that is cut off.
@@ -78,40 +81,21 @@ pub enum Failure {
     OutputClosed,
 }
 
-/// An error as `--json` prints it. `Display` formats the error of a call as text.
-#[derive(Clone, Debug, Serialize)]
+/// An error with the item that it is about, and the next step. `Display` formats the error of a call as text.
+#[derive(Clone, Debug)]
 pub struct ErrorLine {
-    /// Always `error`, like the field that distinguishes the lines of `trunkline status`.
-    kind: &'static str,
-    #[serde(flatten)]
+    status: Status,
     subject: Option<Subject>,
-    error: String,
-    /// The name of a gRPC status code.
-    code: &'static str,
-    /// The reason in the error's `ErrorInfo`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
-    /// The next step.
-    #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<String>,
 }
 
-/// The item that an error is about.
-#[derive(Clone, Debug, Serialize)]
-#[serde(untagged)]
+#[derive(Clone, Debug)]
 enum Subject {
+    /// `line` is the number of the input line, from 1. `receipt` is set if the message was stored.
     Push {
         topic: String,
-        /// The number of the input line, from 1.
-        #[serde(skip_serializing_if = "Option::is_none")]
         line: Option<u64>,
-        /// Set if the message was stored.
         receipt: Option<String>,
-        /// Always `None`. A successful push has this field too.
-        message_id: Option<u64>,
-        /// `no` if the message was certainly not stored.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        stored: Option<&'static str>,
     },
     Subscription {
         topic: String,
@@ -121,8 +105,25 @@ enum Subject {
 
 impl ErrorLine {
     fn new(code: Code, error: &str) -> Self {
-        let (error, code) = (error.to_owned(), code_name(code));
-        Self { kind: "error", subject: None, error, code, reason: None, hint: None }
+        Self { status: Status::new(code, error), subject: None, hint: None }
+    }
+
+    /// Returns the body of an error in the HTTP API, with the subject and the hint.
+    pub(crate) fn to_json(&self) -> Value {
+        let mut status =
+            if is_not_stored(&self.status) { self.status.clone() } else { maybe_stored(&self.status) };
+        let mut line = match &self.subject {
+            Some(Subject::Push { topic, line, receipt }) => {
+                if let Some(receipt) = receipt {
+                    status = with_metadata(&status, "receipt", receipt);
+                }
+                json!({"topic": topic, "line": line})
+            }
+            Some(Subject::Subscription { topic, consumer }) => json!({"topic": topic, "consumer": consumer}),
+            None => json!({}),
+        };
+        line["error"] = describe_error(&status, http_status(&status));
+        with_fields(line, json!({"kind": "error", "hint": self.hint}))
     }
 
     /// Describes the error of a call. `setting` names the flag and the variable that select the called address.
@@ -130,14 +131,13 @@ impl ErrorLine {
         let hint = is_connect_failure(status).then(|| {
             format!("If no server is running, start one with `trunkline dev`. To use another cluster, set {setting}.")
         });
-        Self { reason: reason_of(status), hint, ..Self::new(status.code(), message(status)) }
+        Self { status: status.clone(), subject: None, hint }
     }
 
     /// Describes a failed push to `topic`. `line` is the number of its input line, from 1.
     pub(crate) fn of_push(error: &PushError, topic: &str, line: Option<u64>) -> Self {
         let (topic, receipt) = (topic.to_owned(), error.receipt.clone());
-        let stored = is_not_stored(&error.status).then_some("no");
-        let subject = Some(Subject::Push { topic, line, receipt, message_id: None, stored });
+        let subject = Some(Subject::Push { topic, line, receipt });
         Self { subject, ..Self::of_call(&error.status, ENDPOINTS_SETTING) }
     }
 
@@ -163,10 +163,10 @@ impl fmt::Display for ErrorLine {
             Some(Subject::Subscription { topic, consumer }) => write!(f, "{consumer} of {topic}: ")?,
             Some(Subject::Push { .. }) | None => {}
         }
-        write!(f, "{} ({})", self.error, self.code)?;
+        f.write_str(&describe(&self.status))?;
         match &self.subject {
             Some(Subject::Push { receipt: Some(_), .. }) => f.write_str("; stored")?,
-            Some(Subject::Push { stored: Some(_), .. }) => f.write_str("; not stored")?,
+            Some(Subject::Push { .. }) if is_not_stored(&self.status) => f.write_str("; not stored")?,
             Some(Subject::Push { .. }) => f.write_str("; may have been stored")?,
             Some(Subject::Subscription { .. }) | None => {}
         }
@@ -195,16 +195,17 @@ impl Failure {
     }
 
     /// Returns the reason in the `ErrorInfo` of a failed call.
-    pub(crate) fn reason(&self) -> Option<&str> {
+    pub(crate) fn reason(&self) -> Option<String> {
         let Self::Call(line) = self else { return None };
-        line.reason.as_deref()
+        reason_of(&line.status)
     }
 
     /// Returns the exit code of a command that ends with this failure.
     pub(crate) fn exit(&self) -> Exit {
-        let invalid = [Code::InvalidArgument, Code::OutOfRange].map(code_name);
         match self {
-            Self::Call(line) if invalid.contains(&line.code) => Exit::Usage,
+            Self::Call(line) if matches!(line.status.code(), Code::InvalidArgument | Code::OutOfRange) => {
+                Exit::Usage
+            }
             Self::Usage(_) => Exit::Usage,
             Self::Failed(_) | Self::Call(_) | Self::AlreadyReported => Exit::Failed,
             Self::StillRunning(_) => Exit::StillRunning,
@@ -214,7 +215,7 @@ impl Failure {
         }
     }
 
-    /// Returns the JSON form, or `None` for a failure that is not printed.
+    /// Returns the error to print, or `None` for a failure that is not printed.
     pub(crate) fn to_line(&self) -> Option<ErrorLine> {
         match self {
             Self::Usage(message) => Some(ErrorLine::new(Code::InvalidArgument, message)),
@@ -257,9 +258,6 @@ impl From<UnknownDatacenter> for Failure {
 
 /// Formats a status as its message followed by its code.
 pub(crate) fn describe(status: &Status) -> String {
-    format!("{} ({})", message(status), code_name(status.code()))
-}
-
-fn message(status: &Status) -> &str {
-    if status.message().is_empty() { status.code().description() } else { status.message() }
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    format!("{message} ({})", code_name(status.code()))
 }

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use serde::Serialize;
+use serde_json::json;
 use trunkline_types::PartitionedId;
 
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::{files, output};
+use crate::files;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push films --file film.mkv
@@ -29,29 +29,12 @@ pub struct Args {
     connection: Connection,
 }
 
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    topic: &'a str,
-    #[serde(skip_serializing_if = "output::is_first")]
-    partition: u32,
-    message_id: u64,
-    bytes: u64,
-    file: String,
-}
-
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let (topic, partition, message_id) =
         (args.topic.as_str(), args.message_id.partition, args.message_id.id.0);
     let client = context.client(&args.connection)?.in_partition(partition);
     let bytes = files::fetch(&client, topic, message_id, &args.output).await?;
-    let line = Line {
-        topic,
-        partition: partition.get(),
-        message_id,
-        bytes,
-        file: args.output.display().to_string(),
-    };
-    Ok(context
-        .out
-        .print(&line, |line, out| writeln!(out, "{} bytes written to {}", line.bytes, line.file))?)
+    let file = args.output.display().to_string();
+    let line = json!({"bytes": bytes.to_string(), "file": file});
+    Ok(context.out.print_line(line, &format!("{bytes} bytes written to {file}"))?)
 }

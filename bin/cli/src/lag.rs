@@ -1,5 +1,7 @@
 //! `trunkline lag`: shows how far each subscription is behind, and why it is stalled. Consumer groups follow.
 
+use std::cmp::Reverse;
+
 use trunkline_api::status::{from_message, not_found};
 use trunkline_client::api::{ListSubscriptionsRequest, StallReason, Subscription};
 use trunkline_client::{Client, Code};
@@ -8,9 +10,10 @@ use crate::args::Connection;
 use crate::consumer_groups;
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
+use crate::output::{cell, lag_time, time_span};
 use crate::printer::Listing;
 use crate::probe_topics::ProbeTopics;
-use crate::subscriptions::{Detail, Line};
+use crate::subscriptions::Detail;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline lag
@@ -60,7 +63,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 let Subscription { topic, consumer, .. } = subscription;
                 context.out.report(&ErrorLine::of_subscription(&from_message(error), topic, consumer).into());
             } else {
-                details.push(Detail::new(subscription, status));
+                details.push(Detail { subscription, status });
             }
         }
         request.page_token = page.next_page_token;
@@ -71,8 +74,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if !found {
         ensure_exists(&client, &args).await?;
     }
-    let seconds = |detail: &Detail| detail.lag_seconds.unwrap_or(0.0);
-    details.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag_messages.cmp(&a.lag_messages)));
+    details.sort_by_key(|Detail { status, .. }| Reverse((time_span(status.lag_time), status.lag_messages)));
     details.truncate(args.top.map_or(usize::MAX, usize::from));
     context.warn_if_cut_off(is_cut_off);
     print(context, &details)?;
@@ -95,8 +97,7 @@ async fn print_consumer_groups(client: &Client, args: &Args, context: &mut Conte
     if lines.is_empty() {
         return Ok(());
     }
-    let seconds = |line: &consumer_groups::Line| line.lag.lag_seconds.unwrap_or(0.0);
-    lines.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag.lag_messages.cmp(&a.lag.lag_messages)));
+    lines.sort_by_key(|line| Reverse(line.lag.map(|lag| (time_span(lag.time), lag.messages))));
     lines.truncate(args.top.map_or(usize::MAX, usize::from));
     if !context.out.is_json() {
         context.out.summarize("")?;
@@ -118,15 +119,17 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
     ];
     let mut table = Listing::new(&headings, &[2, 3, 4, 5, 6]);
     for detail in details {
-        context.out.add_row(&mut table, detail, cells)?;
+        context.out.add_row(&mut table, || detail.to_json(), cells(detail))?;
     }
     context.out.print_listing(&table)?;
     // "No consumer" needs no explanation.
     let needs_help = |detail: &&Detail| {
-        detail.dead_letters_blocked.is_some()
-            || detail.stall.as_ref().is_some_and(|stall| stall.reason != StallReason::NoConsumer.label())
+        !detail.status.dead_letters_blocked.is_empty()
+            || detail.status.stall.as_ref().is_some_and(|stall| stall.reason() != StallReason::NoConsumer)
     };
-    if let Some(Detail { subscription: Line { topic, consumer, .. }, .. }) = details.iter().find(needs_help) {
+    if let Some(Detail { subscription: Subscription { topic, consumer, .. }, .. }) =
+        details.iter().find(needs_help)
+    {
         context.out.flush()?;
         context.note(&format!(
             "\nFor the cause of a stall: trunkline subscriptions describe {topic} {consumer}"
@@ -136,17 +139,17 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
 }
 
 fn cells(detail: &Detail) -> Vec<String> {
-    let blocked = if detail.dead_letters_blocked.is_some() { "dead letters blocked" } else { "-" };
+    let blocked = if detail.status.dead_letters_blocked.is_empty() { "-" } else { "dead letters blocked" };
     vec![
         detail.subscription.topic.clone(),
         detail.subscription.consumer.clone(),
         detail.position(),
-        detail.outstanding.to_string(),
+        detail.status.outstanding.to_string(),
         detail.backlog(),
-        detail.lag(),
-        detail.client_count.to_string(),
-        detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),
-        detail.stall.as_ref().map_or(blocked, |stall| stall.reason).to_owned(),
+        lag_time(detail.status.lag_time),
+        detail.status.client_count.to_string(),
+        cell(&detail.status.dispatching_datacenter),
+        detail.status.stall.as_ref().map_or(blocked, |stall| stall.reason().label()).to_owned(),
     ]
 }
 

@@ -66,7 +66,7 @@ async fn candidates(
 
 /// If a command has failed because its topic or subscription does not exist, adds the name that was probably meant.
 pub(crate) async fn explain(failure: Failure, matches: &ArgMatches, context: &Context) -> Failure {
-    if !matches!(failure.reason(), Some(reason::NOT_FOUND | reason::NOT_SUBSCRIBED)) {
+    if !matches!(failure.reason().as_deref(), Some(reason::NOT_FOUND | reason::NOT_SUBSCRIBED)) {
         return failure;
     }
     let arguments = leaf(matches);
@@ -84,7 +84,9 @@ pub(crate) async fn explain(failure: Failure, matches: &ArgMatches, context: &Co
     let (missing, hint) = timeout(TIMEOUT, search).await.ok().flatten().unwrap_or_default();
     let failure = match missing {
         // That error advises subscribing, which would create the misspelled topic.
-        Some(missing) if failure.reason() == Some(reason::NOT_SUBSCRIBED) => Failure::from(missing),
+        Some(missing) if failure.reason().as_deref() == Some(reason::NOT_SUBSCRIBED) => {
+            Failure::from(missing)
+        }
         _ => failure,
     };
     match hint {

@@ -1,6 +1,6 @@
 //! `trunkline commit-time` and `trunkline datacenters`: decisions that require an operator's judgment.
 
-use serde::Serialize;
+use trunkline_json::to_json;
 use trunkline_wire::internal::{AdminConfirmCommitTimeRequest, DeclareDatacenterRequest, admin_service};
 
 use crate::admin::{DatacenterArgs, broadcast, call};
@@ -49,24 +49,12 @@ pub enum DatacentersCommand {
     DeclareRecovered(DatacenterArgs),
 }
 
-#[derive(Debug, Serialize)]
-struct Confirmed<'a> {
-    groups: u32,
-    unreachable: &'a [String],
-}
-
-#[derive(Debug, Serialize)]
-struct Declared {
-    datacenter: String,
-    lost: bool,
-}
-
 pub(crate) async fn commit_time(command: CommitTimeCommand, context: &mut Context) -> Result<(), Failure> {
     let CommitTimeCommand::Confirm(ConfirmArgs { connection }) = command;
     let request = AdminConfirmCommitTimeRequest {};
     let response = broadcast(context, &connection, admin_service::CONFIRM_COMMIT_TIME, &request).await?;
-    let line = Confirmed { groups: response.groups, unreachable: &response.unreachable };
-    context.out.print(&line, |line, out| writeln!(out, "accepted a clock jump in {} groups", line.groups))?;
+    let text = format!("accepted a clock jump in {} groups", response.groups);
+    context.out.print_line(to_json(&response), &text)?;
     if response.unreachable.is_empty() {
         return Ok(());
     }
@@ -89,12 +77,9 @@ pub(crate) async fn datacenters(command: DatacentersCommand, context: &mut Conte
     };
     let request = DeclareDatacenterRequest { datacenter: datacenter.clone(), lost };
     call(context, &connection, admin_service::DECLARE_DATACENTER, &request).await?;
-    context.out.print(&Declared { datacenter, lost }, |Declared { datacenter, lost }, out| {
-        if *lost {
-            writeln!(out, "{datacenter} is declared lost: retention no longer waits for it")
-        } else {
-            writeln!(out, "{datacenter} is back: messages are kept until it has received them")
-        }
-    })?;
-    Ok(())
+    let text = match lost {
+        true => format!("{datacenter} is declared lost: retention no longer waits for it"),
+        false => format!("{datacenter} is back: messages are kept until it has received them"),
+    };
+    Ok(context.out.print_line(to_json(&request), &text)?)
 }

@@ -27,6 +27,15 @@ pub(crate) fn write_table(out: &mut dyn io::Write, table: &Table) -> io::Result<
     table.lines().try_for_each(|line| writeln!(out, "{}", line.trim_end()))
 }
 
+/// Writes an empty line and then `table`, unless that has no rows.
+pub(crate) fn append_table(out: &mut dyn io::Write, table: &Table) -> io::Result<()> {
+    if table.is_empty() {
+        return Ok(());
+    }
+    writeln!(out)?;
+    write_table(out, table)
+}
+
 /// Escapes untrusted text for a terminal, so that it cannot move the cursor, change colors or reverse the
 /// text direction.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
@@ -77,24 +86,34 @@ pub(crate) fn message_id(partition: u32, id: u64) -> String {
     PartitionedId { partition: Partition::new(partition).unwrap_or_default(), id: MessageId(id) }.to_string()
 }
 
-/// Returns whether the JSON output leaves out the field of this partition.
-pub(crate) fn is_first(partition: &u32) -> bool {
-    *partition == 0
-}
-
 /// Formats a number with a noun, which gets an `s` unless the number is 1.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Converts a duration to seconds, with millisecond precision.
-pub(crate) fn seconds(time: Option<prost_types::Duration>) -> Option<f64> {
-    Some(round(duration::to_std(time?)?.as_secs_f64()))
+/// Converts a duration of the API. One that is not set is 0.
+pub(crate) fn time_span(time: Option<prost_types::Duration>) -> Duration {
+    time.and_then(duration::to_std).unwrap_or_default()
 }
 
 /// Formats a lag in seconds, or `?` if it is unknown.
-pub(crate) fn lag_time(seconds: Option<f64>) -> String {
-    seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
+pub(crate) fn lag_time(time: Option<prost_types::Duration>) -> String {
+    time.map_or_else(|| "?".to_owned(), |_| format!("{:.3}s", time_span(time).as_secs_f64()))
+}
+
+/// Formats the protobuf name of an enum value without its `prefix`, such as `not ready` for `NODE_STATE_NOT_READY`.
+pub(crate) fn words(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
+}
+
+/// Formats a value, or a dash if there is none.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Escapes a text that a client has chosen, and shows an empty one as a dash.
+pub(crate) fn cell(text: &str) -> String {
+    or_dash((!text.is_empty()).then(|| escape(text)))
 }
 
 /// Rounds to three decimal places.

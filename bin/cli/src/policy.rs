@@ -1,10 +1,9 @@
 //! Arguments and output that the commands for the access policy share.
 
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::TopicName;
-use trunkline_wire::convert::permission;
-use trunkline_wire::internal::{AccessChangeResponse, AccessGrant, StoppedOption};
+use trunkline_wire::internal::{AccessChangeResponse, StoppedOption};
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -32,46 +31,20 @@ pub(crate) fn describe_topics(prefix: &str) -> String {
     if prefix.is_empty() { "all topics".to_owned() } else { format!("the topics that start with {prefix:?}") }
 }
 
-/// The JSON form of the result of a change.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    message: &'a str,
-    changed: bool,
-    policy_version: u64,
-    overlapping: Vec<Value>,
-    unconfirmed_datacenters: &'a [String],
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    stopped: Vec<Value>,
-}
-
 /// Prints the result of a change, which `message` describes, and notes where it is not in effect.
 pub(crate) fn print_change(
     context: &mut Context,
     response: &AccessChangeResponse,
     message: &str,
 ) -> Result<(), Failure> {
-    let grant = |grant: &AccessGrant| json!({ "permission": permission(grant.permission), "prefix": grant.prefix, "exact": grant.exact });
-    let stopped = |one: &StoppedOption| json!({ "topic": one.topic, "consumer": one.consumer, "option": one.option, "destination": one.destination });
-    let line = Line {
-        message,
-        changed: response.changed,
-        policy_version: response.policy_version,
-        overlapping: response.overlapping.iter().map(grant).collect(),
-        unconfirmed_datacenters: &response.unconfirmed_datacenters,
-        stopped: response.stopped.iter().map(stopped).collect(),
-    };
-    context.out.print(&line, |line, out| {
-        writeln!(out, "{}", line.message)?;
-        line.stopped.iter().try_for_each(|one| {
-            let [topic, consumer, option, destination] = ["topic", "consumer", "option", "destination"]
-                .map(|name| one[name].as_str().unwrap_or_default());
-            let kind = if option == "webhook" { "webhook" } else { "dead-letter policy" };
-            writeln!(
-                out,
-                "stopped the {kind} of subscription {consumer} of {topic}, which sends to {destination}"
-            )
-        })
-    })?;
+    let mut text = message.to_owned();
+    for StoppedOption { topic, consumer, option, destination } in &response.stopped {
+        let kind = if option == "webhook" { "webhook" } else { "dead-letter policy" };
+        text += &format!(
+            "\nstopped the {kind} of subscription {consumer} of {topic}, which sends to {destination}"
+        );
+    }
+    context.out.print_line(with_fields(to_json(response), json!({"message": message})), &text)?;
     if !response.stopped.is_empty() {
         context.note(
             "note: their messages wait. To resume one whose destination is right, run `trunkline subscriptions update TOPIC \

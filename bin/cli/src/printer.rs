@@ -1,7 +1,6 @@
 //! The standard output and standard error of a command, as text or as JSON.
 //!
-//! A command passes a value and a function that formats it. With `--json`, the value is serialized instead. The function
-//! is a function pointer, so it cannot capture anything, and the text can show only what the JSON has.
+//! The JSON has the form of [`trunkline_json`]. A line is normally a message of the API, to which a command can add fields.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -9,6 +8,7 @@ use std::io::{self, Write};
 use comfy_table::Table;
 use serde::Serialize;
 use serde_json::{Value, json};
+use trunkline_json::report_to_json;
 
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -53,39 +53,49 @@ impl Printer {
         self.stdout = Box::new(stdout);
     }
 
-    /// Prints a result: with `text`, or as one line of JSON.
+    /// Prints a result that has no protobuf message: with `text`, or as one line of JSON.
     pub fn print<T: Serialize>(
         &mut self,
-        value: &T,
+        report: &T,
         text: fn(&T, &mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        if self.json { self.write_json(value) } else { text(value, &mut self.stdout) }
+        self.print_with(|| [report_to_json(report)], |out| text(report, out))
     }
 
-    /// Prints a result that has several parts: all together with `text`, or each as one line of JSON.
-    pub fn print_all<T: Serialize>(
+    /// Prints a result: with `text`, or each value of `json` as one line.
+    pub fn print_with<I: IntoIterator<Item = Value>>(
         &mut self,
-        values: &[T],
-        text: fn(&[T], &mut dyn Write) -> io::Result<()>,
+        json: impl FnOnce() -> I,
+        text: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
         if self.json {
-            values.iter().try_for_each(|value| self.write_json(value))
+            json().into_iter().try_for_each(|line| self.write_json(&line))
         } else {
-            text(values, &mut self.stdout)
+            text(&mut self.stdout)
         }
     }
 
-    /// Adds the `cells` of `row` to `listing`, or prints `row` at once as one line of JSON.
-    pub(crate) fn add_row<T: Serialize>(
+    /// Prints a result as `text` or as `json`, and ends the line.
+    pub fn print_line(&mut self, json: Value, text: &str) -> io::Result<()> {
+        if self.json { self.write_json(&json) } else { writeln!(self.stdout, "{text}") }
+    }
+
+    /// Prints a result that has no text.
+    pub fn print_json(&mut self, json: Value) -> io::Result<()> {
+        if self.json { self.write_json(&json) } else { Ok(()) }
+    }
+
+    /// Adds `cells` to `listing`, or prints `json` at once as one line.
+    pub(crate) fn add_row(
         &mut self,
         listing: &mut Listing,
-        row: &T,
-        cells: fn(&T) -> Vec<String>,
+        json: impl FnOnce() -> Value,
+        cells: Vec<String>,
     ) -> io::Result<()> {
         if self.json {
-            return self.write_json(row);
+            return self.write_json(&json());
         }
-        listing.0.add_row(cells(row));
+        listing.0.add_row(cells);
         Ok(())
     }
 
@@ -125,7 +135,7 @@ impl Printer {
     pub fn report(&mut self, failure: &Failure) {
         let Some(line) = failure.to_line() else { return };
         // The note remains if standard output is closed.
-        let _ = self.print(&line, |line, out| line.write_receipt(out));
+        let _ = self.print_with(|| [line.to_json()], |out| line.write_receipt(out));
         self.note(&format!("trunkline: {failure}"));
     }
 
@@ -158,7 +168,7 @@ impl Printer {
         failure.exit()
     }
 
-    fn write_json(&mut self, value: &impl Serialize) -> io::Result<()> {
+    fn write_json(&mut self, value: &Value) -> io::Result<()> {
         serde_json::to_writer(&mut self.stdout, value).map_err(io::Error::from)?;
         self.stdout.write_all(b"\n")
     }

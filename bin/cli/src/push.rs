@@ -9,12 +9,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::ArgGroup;
-use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use trunkline_api::status::is_not_stored;
-use trunkline_client::api::{Header, Message};
+use trunkline_client::api::{Header, Message, PushResult};
 use trunkline_client::{Client, Code, PendingPush, PushError, PushOutcome, Pushed, StreamOptions};
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{Partition, ProducerId};
 
@@ -114,45 +115,30 @@ pub struct Args {
     connection: Connection,
 }
 
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    topic: &'a str,
-    receipt: Option<&'a str>,
-    #[serde(skip_serializing_if = "output::is_first")]
-    partition: u32,
-    message_id: Option<u64>,
-    /// Whether the message is a duplicate, in which case the ID is the original's.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    duplicate: bool,
-    /// Whether the message gets its ID only when it is due.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    delayed: bool,
-    /// Whether the topic did not exist before this push.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    topic_created: bool,
+/// Returns the JSON form of a result. `topic_created` is set if the topic did not exist before this push.
+fn result_line(topic: &str, pushed: &Pushed, topic_created: bool) -> Value {
+    let result = PushResult {
+        receipt: pushed.receipt.clone(),
+        partition: pushed.partition.get(),
+        message_id: pushed.message_id.unwrap_or_default(),
+        reached: pushed.reached.into(),
+        datacenters: pushed.datacenters.clone(),
+        duplicate: pushed.duplicate,
+        ..PushResult::default()
+    };
+    with_fields(to_json(&result), json!({"topic": topic, "topicCreated": topic_created}))
 }
 
-impl<'a> Line<'a> {
-    fn new(args: &'a Args, pushed: &'a Pushed, topic_created: bool) -> Self {
-        Self {
-            topic: &args.topic,
-            receipt: Some(pushed.receipt.as_str()).filter(|receipt| !receipt.is_empty()),
-            partition: pushed.partition.get(),
-            message_id: pushed.message_id,
-            duplicate: pushed.duplicate,
-            delayed: (args.delay.is_some() || args.at.is_some()) && !pushed.duplicate,
-            topic_created,
-        }
-    }
-
-    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let id = self.message_id.map(|id| format!(" as message {}", output::message_id(self.partition, id)));
-        let id = id.unwrap_or_default();
-        let duplicate_note = if self.duplicate { " (a duplicate of an earlier push)" } else { "" };
-        let delay_note = if self.delayed { "; the message gets its ID when it is due" } else { "" };
-        writeln!(out, "pushed to {}{id}{duplicate_note}{delay_note}", self.topic)?;
-        self.receipt.iter().try_for_each(|receipt| writeln!(out, "receipt {receipt}"))
-    }
+fn write_result(args: &Args, pushed: &Pushed, out: &mut dyn Write) -> io::Result<()> {
+    let id =
+        pushed.message_id.map(|id| format!(" as message {}", output::message_id(pushed.partition.get(), id)));
+    let note = match (pushed.duplicate, args.delay.is_some() || args.at.is_some()) {
+        (true, _) => " (a duplicate of an earlier push)",
+        (false, true) => "; the message gets its ID when it is due",
+        (false, false) => "",
+    };
+    writeln!(out, "pushed to {}{}{note}", args.topic, id.unwrap_or_default())?;
+    if pushed.receipt.is_empty() { Ok(()) } else { writeln!(out, "receipt {}", pushed.receipt) }
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
@@ -185,7 +171,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         note_creation(context, &args.topic);
     }
     let pushed = outcome.map_err(|error| ErrorLine::of_push(&error, &args.topic, None))?;
-    Ok(context.out.print(&Line::new(&args, &pushed, is_new), Line::write_text)?)
+    let line = || [result_line(&args.topic, &pushed, is_new)];
+    Ok(context.out.print_with(line, |out| write_result(&args, &pushed, out))?)
 }
 
 /// Pushes one message. If `large` is set, it provides the payload.
@@ -314,7 +301,7 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
                     if topic_created {
                         note_creation(context, &args.topic);
                     }
-                    context.out.print(&Line::new(args, &push, topic_created), |_, _| Ok(()))
+                    context.out.print_with(|| [result_line(&args.topic, &push, topic_created)], |_| Ok(()))
                 }
                 Err(error) => {
                     failed += 1;
@@ -322,7 +309,7 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
                     if failed <= FAILURES_PRINTED_MAX {
                         context.note(&format!("trunkline: {error}"));
                     }
-                    context.out.print(&error, ErrorLine::write_receipt)
+                    context.out.print_with(|| [error.to_json()], |out| error.write_receipt(out))
                 }
             };
             printed = printed.and(written);

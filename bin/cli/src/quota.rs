@@ -3,7 +3,8 @@
 use std::io::{self, Write};
 
 use clap::ArgGroup;
-use serde::Serialize;
+use serde_json::{Value, json};
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::ByteSize;
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
@@ -133,9 +134,13 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         Command::Delete { target, connection } => change(target, None, &connection, context).await,
         Command::List { connection } => {
             let (method, request) = (access_service::LIST_QUOTAS, ListQuotasRequest {});
-            let response = read(context, &connection, method, &request, |listed| !listed.stale).await?;
+            let mut response = read(context, &connection, method, &request, |listed| !listed.stale).await?;
             note_stale(context, response.stale);
-            Ok(context.out.print_all(&lines(&response), write_tables)?)
+            // Unlike the other limits, this one also applies if it is not set.
+            for quota in &mut response.principals {
+                quota.producers.get_or_insert(PRODUCERS_PER_PRINCIPAL_DEFAULT);
+            }
+            Ok(context.out.print_with(|| lines(&response), |out| write_tables(&response, out))?)
         }
     }
 }
@@ -187,55 +192,16 @@ async fn change(
     if delete && !response.changed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
-/// The JSON form of a quota. A limit that is `None` does not apply.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum Line<'a> {
-    Principal {
-        /// `default` or `principal`.
-        kind: &'static str,
-        principal: Option<&'a str>,
-        bytes_per_second: Option<u64>,
-        messages_per_second: Option<u64>,
-        streams: Option<u64>,
-        producers: u64,
-    },
-    Prefix {
-        /// Always `prefix`.
-        kind: &'static str,
-        prefix: &'a str,
-        topics: Option<u64>,
-        subscriptions: Option<u64>,
-        retention_age_seconds: Option<u64>,
-        retention_bytes: Option<u64>,
-        stored_bytes: Option<u64>,
-        used_bytes: Option<u64>,
-    },
+fn lines(response: &ListQuotasResponse) -> Vec<Value> {
+    let principals = response
+        .principals
+        .iter()
+        .map(|quota| (if quota.principal.is_empty() { "default" } else { "principal" }, to_json(quota)));
+    let prefixes = response.prefixes.iter().map(|quota| ("prefix", to_json(quota)));
+    principals.chain(prefixes).map(|(kind, quota)| with_fields(quota, json!({"kind": kind}))).collect()
 }
 
-fn lines(response: &ListQuotasResponse) -> Vec<Line<'_>> {
-    let principals = response.principals.iter().map(|quota| Line::Principal {
-        kind: if quota.principal.is_empty() { "default" } else { "principal" },
-        principal: Some(quota.principal.as_str()).filter(|name| !name.is_empty()),
-        bytes_per_second: quota.bytes_per_second,
-        messages_per_second: quota.messages_per_second,
-        streams: quota.streams,
-        producers: quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT),
-    });
-    let prefixes = response.prefixes.iter().map(|quota| Line::Prefix {
-        kind: "prefix",
-        prefix: &quota.prefix,
-        topics: quota.topics,
-        subscriptions: quota.subscriptions,
-        retention_age_seconds: quota.retention_age_ms.map(|ms| ms / 1_000),
-        retention_bytes: quota.retention_bytes,
-        stored_bytes: quota.stored_bytes,
-        used_bytes: quota.used_bytes,
-    });
-    principals.chain(prefixes).collect()
-}
-
-fn write_tables(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
+fn write_tables(response: &ListQuotasResponse, out: &mut dyn Write) -> io::Result<()> {
     fn cell(limit: Option<impl ToString>) -> String {
         limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
     }
@@ -251,40 +217,25 @@ fn write_tables(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
         "used",
     ];
     let mut prefixes = output::table(&headings, &[1, 2, 3, 4, 5, 6]);
-    for line in lines {
-        match *line {
-            Line::Principal {
-                principal, bytes_per_second, messages_per_second, streams, producers, ..
-            } => {
-                principals.add_row([
-                    principal.unwrap_or("(default)").to_owned(),
-                    cell(bytes_per_second.map(ByteSize::b)),
-                    cell(messages_per_second),
-                    cell(streams),
-                    producers.to_string(),
-                ]);
-            }
-            Line::Prefix {
-                prefix,
-                topics,
-                subscriptions,
-                retention_age_seconds,
-                retention_bytes,
-                stored_bytes,
-                used_bytes,
-                ..
-            } => {
-                prefixes.add_row([
-                    if prefix.is_empty() { "(all topics)" } else { prefix }.to_owned(),
-                    cell(topics),
-                    cell(subscriptions),
-                    cell(retention_age_seconds.map(output::age)),
-                    cell(retention_bytes.map(ByteSize::b)),
-                    cell(stored_bytes.map(ByteSize::b)),
-                    used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize::b(bytes).to_string()),
-                ]);
-            }
-        }
+    for quota in &response.principals {
+        principals.add_row([
+            if quota.principal.is_empty() { "(default)".to_owned() } else { quota.principal.clone() },
+            cell(quota.bytes_per_second.map(ByteSize::b)),
+            cell(quota.messages_per_second),
+            cell(quota.streams),
+            cell(quota.producers),
+        ]);
+    }
+    for quota in &response.prefixes {
+        prefixes.add_row([
+            if quota.prefix.is_empty() { "(all topics)".to_owned() } else { quota.prefix.clone() },
+            cell(quota.topics),
+            cell(quota.subscriptions),
+            cell(quota.retention_age_ms.map(|ms| output::age(ms / 1_000))),
+            cell(quota.retention_bytes.map(ByteSize::b)),
+            cell(quota.stored_bytes.map(ByteSize::b)),
+            quota.used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize::b(bytes).to_string()),
+        ]);
     }
     output::write_table(out, &principals)?;
     writeln!(out)?;

@@ -22,7 +22,7 @@ use trunkline_wire::internal::{
     admin_service,
 };
 
-use self::report::{Outcome, Plan, Report};
+use self::report::{Outcome, Report};
 use self::watch::{Goal, Timeout, watch};
 use crate::admin::{ADMIN_SETTING, call_each};
 use crate::args::{AdminConnection, size};
@@ -169,7 +169,7 @@ pub(crate) async fn change(
     let mut response = client.call(admin_service::CHANGE_CLUSTER, &request).await?;
     let mut plan = None;
     if response.outcome() == ChangeOutcome::Planned {
-        let planned = plan.insert(Plan::from(response.plan.take().unwrap_or_default()));
+        let planned = plan.insert(response.plan.take().unwrap_or_default());
         if !args.dry_run {
             let text = report::describe_plan(planned);
             if args.asks() {
@@ -184,7 +184,7 @@ pub(crate) async fn change(
                 ..request
             };
             response = client.commit(&request).await?;
-            plan = response.plan.take().map(Plan::from).or(plan);
+            plan = response.plan.take().or(plan);
         }
     } else if response.outcome() == ChangeOutcome::InProgress && args.rate_limit.is_some() {
         context.note(
@@ -201,8 +201,7 @@ pub(crate) async fn change(
         }
     };
     let ChangeClusterResponse { change_id, map_version, .. } = response;
-    let mut report =
-        Report { outcome, change_id, map_version, copied_bytes: 0, plan, message: String::new() };
+    let mut report = Report { outcome, change_id, map_version, copied_bytes: 0, plan };
     if !args.dry_run && !args.no_wait {
         match goal(&operation, &response) {
             Some(goal) => report.update(&watch(&client, &goal, map_version, args.timeout, context).await?),
@@ -210,8 +209,7 @@ pub(crate) async fn change(
             None => {}
         }
     }
-    report.message = describe_result(&operation, &response, &report);
-    context.out.print(&report, Report::write_text)?;
+    report.print(context, &describe_result(&operation, &response, &report))?;
     report.outcome.to_result(change_id)
 }
 

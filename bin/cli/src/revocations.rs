@@ -2,8 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde::Serialize;
 use tokio::time::sleep;
+use trunkline_json::to_json;
 use trunkline_types::access::{CredentialId, PrincipalName, Revocation};
 use trunkline_wire::internal::{
     AddRevocationRequest, DeleteRevocationRequest, ListRevocationsRequest, access_service,
@@ -93,15 +93,6 @@ fn describe(revocation: &Revocation) -> String {
     }
 }
 
-/// The JSON form of an entry. The times are in RFC 3339 format.
-#[derive(Debug, Serialize)]
-#[serde(tag = "kind", rename_all = "kebab-case")]
-enum Line {
-    Credential { id: CredentialId, expires: String },
-    Principal { principal: PrincipalName, issued_until: String },
-    Expired { expired_until: String },
-}
-
 async fn list(connection: &AdminConnection, context: &mut Context) -> Result<(), Failure> {
     let (method, request) = (access_service::LIST_REVOCATIONS, ListRevocationsRequest {});
     let response = read(context, connection, method, &request, |listed| !listed.stale).await?;
@@ -111,24 +102,17 @@ async fn list(connection: &AdminConnection, context: &mut Context) -> Result<(),
     };
     let mut table = Listing::new(&["credential", "principal", "time"], &[]);
     for listed in response.revocations {
-        let line = match Revocation::try_from(listed)? {
-            Revocation::Credential(id) => Line::Credential { id, expires: time(id.expires_at()) },
+        let all = || "(all)".to_owned();
+        let cells = match Revocation::try_from(listed.clone())? {
+            Revocation::Credential(id) => {
+                vec![id.to_string(), String::new(), format!("expires {}", time(id.expires_at()))]
+            }
             Revocation::Principal(principal, until) => {
-                Line::Principal { principal, issued_until: time(until) }
+                vec![all(), principal.to_string(), format!("issued until {}", time(until))]
             }
-            Revocation::Expired(until) => Line::Expired { expired_until: time(until) },
+            Revocation::Expired(until) => vec![all(), all(), format!("expired until {}", time(until))],
         };
-        context.out.add_row(&mut table, &line, |line| match line {
-            Line::Credential { id, expires } => {
-                vec![id.to_string(), String::new(), format!("expires {expires}")]
-            }
-            Line::Principal { principal, issued_until } => {
-                vec!["(all)".to_owned(), principal.to_string(), format!("issued until {issued_until}")]
-            }
-            Line::Expired { expired_until } => {
-                vec!["(all)".to_owned(), "(all)".to_owned(), format!("expired until {expired_until}")]
-            }
-        })?;
+        context.out.add_row(&mut table, || to_json(&listed), cells)?;
     }
     Ok(context.out.print_listing(&table)?)
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use trunkline_health::{is_damaged, scrub_state};
+use trunkline_json::{to_json, with_fields};
 use trunkline_rpc::Network;
 use trunkline_types::{ByteSize, Role};
 use trunkline_wire::internal::{
@@ -144,74 +145,20 @@ async fn wait(
 fn print(context: &mut Context, reports: &[Report]) -> Result<(), Failure> {
     let mut table = Listing::new(&["store", "verified", "corrupt", "repaired", "state"], &[1, 2, 3]);
     for Report { store, scrub } in reports {
-        let line = Line { store, scrub: scrub.as_ref().ok().map(Scrub::new), error: scrub.as_ref().err() };
-        context.out.add_row(&mut table, &line, Line::cells)?;
+        let (line, state) = match scrub {
+            Ok(scrub) => (to_json(scrub), scrub_state(scrub)),
+            Err(error) => (json!({"error": error}), format!("unknown: {}", escape(error))),
+        };
+        let pass = scrub.as_ref().ok().and_then(|scrub| scrub.running.or(scrub.last));
+        let [verified, corrupt, repaired] = pass.map_or_else(Default::default, |pass| {
+            [ByteSize(pass.verified_bytes).to_string(), pass.corrupt.to_string(), pass.repaired.to_string()]
+        });
+        let cells = vec![escape(store).into_owned(), verified, corrupt, repaired, state];
+        context.out.add_row(&mut table, || with_fields(line, json!({"store": store})), cells)?;
     }
     context.out.print_listing(&table)?;
     if reports.iter().any(|report| report.scrub.as_ref().is_ok_and(is_damaged)) {
         context.note("Damage remains. `trunkline status` shows the next step.");
     }
     Ok(())
-}
-
-/// The JSON form of a [`Report`].
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    store: &'a str,
-    #[serde(flatten)]
-    scrub: Option<Scrub>,
-    error: Option<&'a String>,
-}
-
-impl Line<'_> {
-    fn cells(&self) -> Vec<String> {
-        let pass = self.scrub.as_ref().and_then(|scrub| scrub.running.or(scrub.last));
-        let [verified, corrupt, repaired] = pass.map_or_else(Default::default, |pass| {
-            [ByteSize(pass.verified_bytes).to_string(), pass.corrupt.to_string(), pass.repaired.to_string()]
-        });
-        let state = match &self.scrub {
-            Some(scrub) => scrub.state.clone(),
-            None => format!("unknown: {}", escape(self.error.map_or("", String::as_str))),
-        };
-        vec![escape(self.store).into_owned(), verified, corrupt, repaired, state]
-    }
-}
-
-/// The JSON form of a store's scrubber.
-#[derive(Debug, Serialize)]
-pub(crate) struct Scrub {
-    /// A summary of the other fields, such as "40% verified".
-    pub(crate) state: String,
-    running: Option<Pass>,
-    last: Option<Pass>,
-    age_seconds: u64,
-    unrepaired: u64,
-    index_corrupt: bool,
-}
-
-#[derive(Clone, Copy, Debug, Serialize)]
-struct Pass {
-    verified_bytes: u64,
-    remaining_bytes: u64,
-    corrupt: u64,
-    repaired: u64,
-}
-
-impl Scrub {
-    pub(crate) fn new(scrub: &ScrubStatus) -> Self {
-        let pass = |ScrubPass { verified_bytes, remaining_bytes, corrupt, repaired, .. }: ScrubPass| Pass {
-            verified_bytes,
-            remaining_bytes,
-            corrupt,
-            repaired,
-        };
-        Self {
-            state: scrub_state(scrub),
-            running: scrub.running.map(pass),
-            last: scrub.last.map(pass),
-            age_seconds: scrub.age_seconds,
-            unrepaired: scrub.unrepaired,
-            index_corrupt: scrub.index_corrupt,
-        }
-    }
 }

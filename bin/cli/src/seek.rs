@@ -1,8 +1,7 @@
 //! `trunkline seek`: moves a subscription's position.
 
-use std::io::{self, Write};
-
-use serde::Serialize;
+use trunkline_client::api::SeekResponse;
+use trunkline_json::to_json;
 use trunkline_types::{Partition, PartitionCount};
 
 use crate::args::{Connection, Position, named_partition, partition};
@@ -41,20 +40,6 @@ pub struct Args {
     connection: Connection,
 }
 
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    topic: &'a str,
-    consumer: &'a str,
-    /// The only partition that has moved, if the command names one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition: Option<Partition>,
-    /// The server returns it only for partition 0, so it is left out if another one has moved.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    position: Option<u64>,
-    generation: u64,
-    delayed_messages: u64,
-}
-
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let to = args.to.at.start(context.process.wall_clock_ms());
     let partition = named_partition(args.partition, &[Some(args.to)])?;
@@ -68,26 +53,21 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         Some(partition) => partition == Partition::FIRST,
         None => client.partition_count(topic).await.unwrap_or_default() == PartitionCount::ONE,
     };
-    let (position, generation) = (is_only_first.then_some(subscription.position), subscription.generation);
-    let line = Line { topic, consumer, partition, position, generation, delayed_messages };
-    Ok(context.out.print(&line, write_text)?)
-}
-
-fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
-    let Line { topic, consumer, partition, position, delayed_messages, .. } = *line;
+    // The server returns only the position in partition 0.
+    let position = is_only_first.then_some(subscription.position);
     let place = match (partition, position) {
         (Some(partition), _) => format!("partition {partition} of {topic}"),
         (None, Some(_)) => topic.to_owned(),
         (None, None) => format!("all partitions of {topic}"),
     };
     let start = position.map_or_else(|| "the new position".to_owned(), |id| format!("message {}", id + 1));
-    writeln!(out, "{consumer} continues in {place} from {start}")?;
+    let mut text = format!("{consumer} continues in {place} from {start}");
     if delayed_messages > 0 {
-        writeln!(
-            out,
-            "still scheduled: {}; `trunkline delayed cancel {topic} --all` cancels them for all subscriptions",
+        text += &format!(
+            "\nstill scheduled: {}; `trunkline delayed cancel {topic} --all` cancels them for all subscriptions",
             output::count(delayed_messages, "delayed message")
-        )?;
+        );
     }
-    Ok(())
+    let response = SeekResponse { subscription: Some(subscription), delayed_messages };
+    Ok(context.out.print_line(to_json(&response), &text)?)
 }

@@ -2,16 +2,14 @@
 
 use std::io::{self, Write};
 
-use serde::Serialize;
-use trunkline_wire::internal::{
-    GetSlosRequest, ProbeStatus, SloIndicator, SloReport, SloVerdict, admin_service,
-};
+use trunkline_json::to_json;
+use trunkline_wire::internal::{GetSlosRequest, ProbeStatus, SloReport, SloVerdict, admin_service};
 
 use crate::admin;
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
+use crate::output::{self, escape, or_dash};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline slo
@@ -31,103 +29,11 @@ pub struct Args {
     connection: AdminConnection,
 }
 
-/// One line of the JSON output about a probe.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    probe: &'a str,
-    #[serde(flatten)]
-    part: Part<'a>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(tag = "kind", rename_all = "lowercase")]
-enum Part<'a> {
-    /// The first line of a probe that has responded.
-    Probe(Summary),
-    /// The only line of a probe that has not.
-    #[serde(rename = "probe")]
-    Failed {
-        error: &'a str,
-    },
-    Indicator(Indicator<'a>),
-    Guarantee {
-        violation: &'a str,
-        count: u64,
-        verdict: &'static str,
-    },
-    Incident {
-        age_seconds: u64,
-        description: &'a str,
-        trace_id: &'a str,
-    },
-}
-
-#[derive(Debug, Serialize)]
-struct Summary {
-    verdict: &'static str,
-    measured_seconds: u64,
-    window_seconds: u64,
-    burn_window_seconds: u64,
-    messages: u64,
-    messages_overdue: u64,
-}
-
-#[derive(Debug, Serialize)]
-struct Indicator<'a> {
-    name: &'a str,
-    verdict: &'static str,
-    target_ms: u64,
-    objective: f64,
-    good_fraction: Option<f64>,
-    good: u64,
-    bad: u64,
-    not_measured: u64,
-    p50_ms: Option<f64>,
-    p99_ms: Option<f64>,
-    budget_left: f64,
-    burn_rate: f64,
-}
-
-impl<'a> Indicator<'a> {
-    fn new(line: &'a SloIndicator) -> Self {
-        Self {
-            name: &line.name,
-            verdict: label(line.verdict()),
-            target_ms: line.target_ms,
-            objective: line.objective,
-            good_fraction: line.good_fraction,
-            good: line.good,
-            bad: line.bad,
-            not_measured: line.not_measured,
-            p50_ms: line.p50_ms,
-            p99_ms: line.p99_ms,
-            budget_left: line.budget_left,
-            burn_rate: line.burn_rate,
-        }
-    }
-
-    fn cells(&self) -> [String; 9] {
-        [
-            output::escape(self.name).into_owned(),
-            format!("{:.0}% in {} ms", self.objective * 100.0, self.target_ms),
-            self.good_fraction.map_or_else(|| "-".to_owned(), percent),
-            self.good.to_string(),
-            self.bad.to_string(),
-            self.p99_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms")),
-            percent(self.budget_left),
-            format!("{:.1}", self.burn_rate),
-            self.verdict.replace('_', " "),
-        ]
-    }
-}
-
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let response =
         admin::broadcast(context, &args.connection, admin_service::GET_SLOS, &GetSlosRequest {}).await?;
-    for ProbeStatus { name, error, report, .. } in &response.probes {
-        let found = report.as_ref().map_or_else(|| vec![Part::Failed { error }], parts);
-        let lines: Vec<_> = found.into_iter().map(|part| Line { probe: name, part }).collect();
-        context.out.print_all(&lines, write_text)?;
+    for probe in &response.probes {
+        context.out.print_with(|| [to_json(probe)], |out| write_text(probe, out))?;
     }
     let reports = response.probes.iter().filter_map(|probe| probe.report.as_ref());
     match reports.map(SloReport::verdict).max() {
@@ -141,67 +47,41 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
 }
 
-fn parts(report: &SloReport) -> Vec<Part<'_>> {
-    let summary = Part::Probe(Summary {
-        verdict: label(report.verdict()),
-        measured_seconds: report.measured_seconds,
-        window_seconds: report.window_seconds,
-        burn_window_seconds: report.burn_window_seconds,
-        messages: report.messages,
-        messages_overdue: report.messages_overdue,
-    });
-    let indicators = report.indicators.iter().map(Indicator::new).map(Part::Indicator);
-    let guarantees = report.guarantees.iter().map(|entry| Part::Guarantee {
-        violation: &entry.violation,
-        count: entry.count,
-        verdict: label(entry.verdict()),
-    });
-    let incidents = report.incidents.iter().map(|incident| Part::Incident {
-        age_seconds: incident.age_seconds,
-        description: &incident.description,
-        trace_id: &incident.trace_id,
-    });
-    [summary].into_iter().chain(indicators).chain(guarantees).chain(incidents).collect()
-}
-
-/// Writes the lines of one probe.
-fn write_text(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
+fn write_text(probe: &ProbeStatus, out: &mut dyn Write) -> io::Result<()> {
+    let name = escape(&probe.name);
+    let Some(report) = &probe.report else { return writeln!(out, "{name}: {}\n", escape(&probe.error)) };
+    let verdict = label(report.verdict());
+    let [window, burn_window, measured] =
+        [report.window_seconds, report.burn_window_seconds, report.measured_seconds].map(output::age);
+    writeln!(
+        out,
+        "{name}: {verdict} in the last {window}. Burn rates cover {burn_window}. The probe has run for {measured}."
+    )?;
     let headings =
         ["indicator", "objective", "measured", "good", "bad", "p99", "budget left", "burn rate", "verdict"];
     let mut table = output::table(&headings, &[1, 2, 3, 4, 5, 6, 7]);
-    let (mut first, mut violations, mut incidents) = (None, Vec::new(), Vec::new());
-    for Line { probe, part } in lines {
-        match part {
-            Part::Probe(summary) => first = Some((output::escape(probe), summary)),
-            Part::Failed { error } => writeln!(out, "{}\n", output::escape(&format!("{probe}: {error}")))?,
-            Part::Indicator(indicator) => {
-                table.add_row(indicator.cells());
-            }
-            Part::Guarantee { count: 0, .. } => {}
-            Part::Guarantee { violation, count, .. } => violations.push(format!("{count} {violation}")),
-            Part::Incident { age_seconds, description, .. } => {
-                incidents.push(format!(
-                    "  {} ago: {}",
-                    output::age(*age_seconds),
-                    output::escape(description)
-                ));
-            }
-        }
+    for indicator in &report.indicators {
+        table.add_row([
+            escape(&indicator.name).into_owned(),
+            format!("{:.0}% in {} ms", indicator.objective * 100.0, indicator.target_ms),
+            or_dash(indicator.good_fraction.map(percent)),
+            indicator.good.to_string(),
+            indicator.bad.to_string(),
+            or_dash(indicator.p99_ms.map(|ms| format!("{ms:.0} ms"))),
+            percent(indicator.budget_left),
+            format!("{:.1}", indicator.burn_rate),
+            label(indicator.verdict()),
+        ]);
     }
-    let Some((probe, summary)) = first else { return Ok(()) };
-    let verdict = summary.verdict.replace('_', " ");
-    let [window, burn_window, measured] =
-        [summary.window_seconds, summary.burn_window_seconds, summary.measured_seconds].map(output::age);
-    writeln!(
-        out,
-        "{probe}: {verdict} in the last {window}. Burn rates cover {burn_window}. The probe has run for {measured}."
-    )?;
     output::write_table(out, &table)?;
-    let counts =
-        if violations.is_empty() { "none".to_owned() } else { violations.join(", ").replace('_', " ") };
-    writeln!(out, "Correctness violations in {} messages: {}.", summary.messages, output::escape(&counts))?;
-    if summary.verdict == label(SloVerdict::Violated) {
-        incidents.iter().take(INCIDENTS_SHOWN).try_for_each(|incident| writeln!(out, "{incident}"))?;
+    let violated = report.guarantees.iter().filter(|entry| entry.count > 0);
+    let counts = Vec::from_iter(violated.map(|entry| format!("{} {}", entry.count, entry.violation)));
+    let counts = if counts.is_empty() { "none".to_owned() } else { counts.join(", ").replace('_', " ") };
+    writeln!(out, "Correctness violations in {} messages: {}.", report.messages, escape(&counts))?;
+    if report.verdict() == SloVerdict::Violated {
+        for incident in report.incidents.iter().take(INCIDENTS_SHOWN) {
+            writeln!(out, "  {} ago: {}", output::age(incident.age_seconds), escape(&incident.description))?;
+        }
     }
     writeln!(out)
 }
@@ -210,11 +90,7 @@ fn percent(fraction: f64) -> String {
     format!("{:.2}%", fraction * 100.0)
 }
 
-fn label(verdict: SloVerdict) -> &'static str {
-    match verdict {
-        SloVerdict::Met => "met",
-        SloVerdict::Tolerated => "tolerated",
-        SloVerdict::NotMeasured | SloVerdict::Unspecified => "not_measured",
-        SloVerdict::Violated => "violated",
-    }
+fn label(verdict: SloVerdict) -> String {
+    let known = if verdict == SloVerdict::Unspecified { SloVerdict::NotMeasured } else { verdict };
+    output::words(known.as_str_name(), "SLO_VERDICT_")
 }

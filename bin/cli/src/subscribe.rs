@@ -1,13 +1,14 @@
 //! `trunkline subscribe`: creates a subscription.
 
+use serde_json::json;
 use trunkline_api::cause::Cause;
-use trunkline_client::api::SubscriptionOptions;
+use trunkline_client::api::{Subscription, SubscriptionOptions};
+use trunkline_json::to_json;
 
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::subscription_options::CreateFlags;
-use crate::subscriptions::Line;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders billing                   # only new messages
@@ -49,15 +50,14 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         }
         result => result?,
     };
-    let line = Line::with_partitions(&client, subscription).await;
-    context.out.print(&line, |line, out| {
-        let Line { topic, consumer, position, .. } = line;
-        let command = if line.has_webhook() { "subscriptions describe" } else { "pop" };
-        match line.partition_count {
-            Some(count) => writeln!(out, "{consumer} is subscribed to all {count} partitions of {topic}")?,
-            None => writeln!(out, "{consumer} is subscribed to {topic} from message {}", position + 1)?,
-        }
-        writeln!(out, "next: trunkline {command} {topic} {consumer}")
-    })?;
-    Ok(())
+    let Subscription { topic, consumer, position, options, .. } = &subscription;
+    // A failed lookup must not fail a change that has succeeded.
+    let place = match client.partition_count(topic).await.unwrap_or_default().get() {
+        1 => format!("{topic} from message {}", position + 1),
+        count => format!("all {count} partitions of {topic}"),
+    };
+    let has_webhook = options.as_ref().is_some_and(|options| options.webhook.is_some());
+    let command = if has_webhook { "subscriptions describe" } else { "pop" };
+    let text = format!("{consumer} is subscribed to {place}\nnext: trunkline {command} {topic} {consumer}");
+    Ok(context.out.print_line(json!({"subscription": to_json(&subscription)}), &text)?)
 }

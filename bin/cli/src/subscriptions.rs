@@ -1,10 +1,10 @@
 //! `trunkline subscriptions`: lists, describes, updates and deletes subscriptions.
 
 mod detail;
-mod line;
 
-use serde::Serialize;
-use trunkline_client::api::UpdateSubscriptionRequest;
+use serde_json::json;
+use trunkline_client::api::{Subscription, SubscriptionOptions, UpdateSubscriptionRequest};
+use trunkline_json::to_json;
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
@@ -15,7 +15,6 @@ use crate::probe_topics::ProbeTopics;
 use crate::subscription_options::UpdateFlags;
 use crate::{listing, losses};
 pub(crate) use detail::Detail;
-pub(crate) use line::Line;
 
 const UPDATE_EXAMPLES: &str = "Examples:
   trunkline subscriptions update orders billing --ack-deadline 2m
@@ -83,21 +82,6 @@ pub enum Command {
     },
 }
 
-#[derive(Debug, Serialize)]
-struct Updated {
-    #[serde(flatten)]
-    subscription: Line,
-    /// The names of the options that the command has set.
-    updated: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct Deleted<'a> {
-    topic: &'a str,
-    consumer: &'a str,
-    deleted: bool,
-}
-
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { topic, consumer, owners, probes, connection } => {
@@ -107,17 +91,11 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 true => Listing::new(&["topic", "consumer", "destinations and owners"], &[]),
                 false => Listing::new(&["topic", "consumer", "position"], &[2]),
             };
-            for line in
-                subscriptions.into_iter().map(Line::new).filter(|line| probes.shows(&line.topic, &topic))
-            {
-                if !owners {
-                    context.out.add_row(&mut table, &line, |line| {
-                        vec![line.topic.clone(), line.consumer.clone(), line.position.to_string()]
-                    })?;
-                } else if !line.destinations_and_owners().is_empty() {
-                    context.out.add_row(&mut table, &line, |line| {
-                        vec![line.topic.clone(), line.consumer.clone(), line.destinations_and_owners()]
-                    })?;
+            for one in subscriptions.iter().filter(|one| probes.shows(&one.topic, &topic)) {
+                let last = if owners { destinations_and_owners(one) } else { one.position.to_string() };
+                if !last.is_empty() {
+                    let cells = vec![one.topic.clone(), one.consumer.clone(), last];
+                    context.out.add_row(&mut table, || json!({"subscription": to_json(one)}), cells)?;
                 }
             }
             Ok(context.out.print_listing(&table)?)
@@ -127,8 +105,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let response = client.subscription(&topic, &consumer).await?;
             let status = response.status.unwrap_or_default();
             context.warn_if_cut_off(status.cut_off);
-            let detail = Detail::with_clients(response.subscription.unwrap_or_default(), status);
-            Ok(context.out.print(&detail, Detail::write_text)?)
+            let detail = Detail { subscription: response.subscription.unwrap_or_default(), status };
+            Ok(context.out.print_with(|| [detail.to_json()], |out| detail.write_text(out))?)
         }
         Command::Update { topic, consumer, changes, connection } => {
             update(topic, consumer, *changes, &connection, context).await
@@ -141,11 +119,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if !client.delete_subscription(&topic, &consumer).await? {
                 return Err(losses::no_such_subscription(&topic, &consumer));
             }
-            let line = Deleted { topic: &topic, consumer: &consumer, deleted: true };
-            context.out.print(&line, |line, out| {
-                writeln!(out, "{} is no longer subscribed to {}", line.consumer, line.topic)
-            })?;
-            Ok(())
+            let line = json!({"topic": topic, "consumer": consumer, "deleted": true});
+            Ok(context.out.print_line(line, &format!("{consumer} is no longer subscribed to {topic}"))?)
         }
     }
 }
@@ -176,18 +151,22 @@ async fn update(
     };
     let client = context.client(connection)?;
     let updated = client.update_subscription(&request).await?;
-    let line = Updated { subscription: Line::with_partitions(&client, updated).await, updated: paths };
-    context.out.print(&line, |Updated { subscription, updated }, out| {
-        writeln!(out, "{} of {}: {}", subscription.consumer, subscription.topic, subscription.options)?;
-        if updated.iter().any(|path| path == "filter") {
-            let place = if subscription.partition_count.is_some() { " of partition 0" } else { "" };
-            writeln!(
-                out,
-                "the filter applies from message {}{place}",
-                subscription.filter_from.unwrap_or(1)
-            )?;
-        }
-        Ok(())
-    })?;
-    Ok(())
+    let mut text =
+        format!("{} of {}: {}", updated.consumer, updated.topic, detail::summarize_options(&updated));
+    if paths.iter().any(|path| path == "filter") {
+        // A failed lookup must not fail a change that has succeeded.
+        let count = client.partition_count(&updated.topic).await.unwrap_or_default();
+        let place = if count.get() > 1 { " of partition 0" } else { "" };
+        text += &format!("\nthe filter applies from message {}{place}", updated.filter_from.max(1));
+    }
+    Ok(context.out.print_line(json!({"subscription": to_json(&updated)}), &text)?)
+}
+
+/// Returns an empty text if the subscription has neither a webhook nor a dead-letter policy.
+fn destinations_and_owners(subscription: &Subscription) -> String {
+    let SubscriptionOptions { webhook, dead_letter, .. } = subscription.options.clone().unwrap_or_default();
+    let mut parts = Vec::from_iter(webhook.map(|webhook| format!("webhook {}", webhook.url)));
+    parts.extend(dead_letter.map(|policy| format!("dead letters to {}", policy.topic)));
+    parts.extend(subscription.owners().iter().map(|(label, name)| format!("{label} {name}")));
+    parts.join(", ")
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{CommandFactory as _, Parser};
+use serde_json::{Value, json};
 use trunkline_api::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
 use trunkline_api::v1::{
     AckLevel, GetSubscriptionResponse, GetTopicResponse, ListSubscriptionsResponse, ListTopicsResponse,
@@ -90,10 +91,14 @@ impl Fixture {
     }
 }
 
+/// Parses the output of a command with `--json`.
+fn objects(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
 /// Returns the notes that a command with `--json` has printed to standard error.
 fn notes(err: &str) -> Vec<String> {
-    let lines = err.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect(line));
-    lines.map(|line| line["note"].as_str().expect("a note").to_owned()).collect()
+    objects(err).iter().map(|line| line["note"].as_str().expect("a note").to_owned()).collect()
 }
 
 /// Standard output that its reader closes after this many lines.

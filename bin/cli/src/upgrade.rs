@@ -2,7 +2,8 @@
 
 use std::io::{self, Write};
 
-use serde::Serialize;
+use serde_json::{Value, json};
+use trunkline_json::{to_json, with_fields};
 use trunkline_wire::internal::{FinalizeUpgradeRequest, NodeStatus, UpgradeStatus, admin_service};
 
 use crate::admin;
@@ -39,43 +40,6 @@ pub enum Command {
     },
 }
 
-#[derive(Debug, Serialize)]
-struct Report<'a> {
-    feature_version: u32,
-    required_version: u32,
-    target_version: u32,
-    obstacles: &'a [String],
-    nodes: Vec<Node<'a>>,
-}
-
-#[derive(Debug, Serialize)]
-struct Node<'a> {
-    name: &'a str,
-    /// `None`, like the other fields, if the node does not respond.
-    version: Option<&'a str>,
-    supported_min: Option<u32>,
-    supported_max: Option<u32>,
-}
-
-impl<'a> Node<'a> {
-    fn new(node: &'a NodeStatus) -> Self {
-        let status = node.status.as_ref().filter(|_| node.error.is_empty());
-        let supported = status.map(|status| status.feature_versions.unwrap_or_default().supported());
-        Self {
-            name: &node.name,
-            version: status.map(|status| status.version.as_str()),
-            supported_min: supported.map(|supported| supported.min.0),
-            supported_max: supported.map(|supported| supported.max.0),
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct Finalized {
-    feature_version: u32,
-    changed: bool,
-}
-
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     let (Command::Status { connection } | Command::Finalize { connection, .. }) = &command;
     let status = admin::status(context, connection).await?;
@@ -85,14 +49,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     if let Command::Finalize { confirm, .. } = &command {
         return finalize(context, connection, *confirm, upgrade).await;
     }
-    let report = Report {
-        feature_version: upgrade.active,
-        required_version: upgrade.required,
-        target_version: upgrade.target,
-        obstacles: &upgrade.obstacles,
-        nodes: status.nodes.iter().map(Node::new).collect(),
-    };
-    Ok(context.out.print(&report, write_report)?)
+    let nodes = Value::from_iter(status.nodes.iter().map(to_json));
+    let line = with_fields(to_json(upgrade), json!({"nodes": nodes}));
+    Ok(context.out.print_with(|| [line], |out| write_report(upgrade, &status.nodes, out))?)
 }
 
 async fn finalize(
@@ -112,40 +71,37 @@ async fn finalize(
     }
     let request = FinalizeUpgradeRequest { feature_version: target };
     let response = admin::broadcast(context, connection, admin_service::FINALIZE_UPGRADE, &request).await?;
-    let line = Finalized { feature_version: response.feature_version, changed };
-    Ok(context.out.print(&line, |line, out| {
-        let when = if line.changed { "now" } else { "already" };
-        writeln!(out, "the cluster {when} uses feature version {}", line.feature_version)
-    })?)
+    let when = if changed { "now" } else { "already" };
+    let text = format!("the cluster {when} uses feature version {}", response.feature_version);
+    Ok(context.out.print_line(with_fields(to_json(&response), json!({"changed": changed})), &text)?)
 }
 
-fn write_report(report: &Report<'_>, out: &mut dyn Write) -> io::Result<()> {
-    let (active, target) = (report.feature_version, report.target_version);
+fn write_report(upgrade: &UpgradeStatus, nodes: &[NodeStatus], out: &mut dyn Write) -> io::Result<()> {
+    let UpgradeStatus { active, required, target, obstacles } = upgrade;
     writeln!(out, "the cluster uses feature version {active}")?;
-    if report.required_version > active {
-        writeln!(
-            out,
-            "finalizing version {} has begun, so a rollback is no longer possible",
-            report.required_version
-        )?;
+    if required > active {
+        writeln!(out, "finalizing version {required} has begun, so a rollback is no longer possible")?;
     }
     if target == active {
         writeln!(out, "there is nothing to finalize")?;
-    } else if report.obstacles.is_empty() {
+    } else if obstacles.is_empty() {
         writeln!(out, "all nodes support version {target}; run `trunkline upgrade finalize` to use it")?;
     } else {
         writeln!(out, "version {target} cannot be finalized yet:")?;
-        report.obstacles.iter().try_for_each(|obstacle| writeln!(out, "  {}", escape(obstacle)))?;
+        obstacles.iter().try_for_each(|obstacle| writeln!(out, "  {}", escape(obstacle)))?;
     }
     let mut table = output::table(&["node", "version", "feature versions"], &[]);
-    for node in &report.nodes {
-        let supported = match node.supported_min.zip(node.supported_max) {
-            Some((min, max)) if min < max => format!("{min} to {max}"),
-            Some((_, max)) => max.to_string(),
+    for node in nodes {
+        let status = node.status.as_ref().filter(|_| node.error.is_empty());
+        let supported = match status.map(|status| status.feature_versions.unwrap_or_default().supported()) {
+            Some(versions) if versions.min.0 < versions.max.0 => {
+                format!("{} to {}", versions.min.0, versions.max.0)
+            }
+            Some(versions) => versions.max.0.to_string(),
             None => "unknown".to_owned(),
         };
-        table.add_row([node.name, node.version.unwrap_or("unknown"), supported.as_str()].map(escape));
+        let version = status.map_or("unknown", |status| status.version.as_str());
+        table.add_row([node.name.as_str(), version, supported.as_str()].map(escape));
     }
-    writeln!(out)?;
-    output::write_table(out, &table)
+    output::append_table(out, &table)
 }

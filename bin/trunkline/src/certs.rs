@@ -164,7 +164,7 @@ impl Certs {
                 let path = self.location.dir.unwrap_or_else(|| DEFAULT_DIRECTORY.into());
                 if if_missing && Directory::exists(&path) {
                     let line = json!({ "directory": path.display().to_string() });
-                    return Ok(context.out.print(&line, |_, _| Ok(()))?);
+                    return Ok(context.out.print_json(line)?);
                 }
                 Directory::init(&path, &cluster, &hosts.host, lifetime.ttl)?;
                 let text = describe_init(&path, &cluster);

@@ -240,8 +240,7 @@ impl Init {
             true => bootstrapper.init_if_missing(&file).await?,
             false => bootstrapper.init(&file).await?,
         };
-        let fields =
-            json!({ "name": map.name, "cluster": map.cluster.to_string(), "map_version": map.version });
+        let fields = json!({ "name": map.name, "cluster": map.cluster.to_string(), "mapVersion": map.version.to_string() });
         let text = format!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
         Ok(out.announce(fields, &text)?)
     }

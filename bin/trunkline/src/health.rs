@@ -5,7 +5,7 @@ mod can_drain;
 use std::time::Duration;
 
 use clap::Args;
-use serde::Serialize;
+use serde_json::json;
 use tokio::time::Instant;
 use trunkline_api::method::Unary;
 use trunkline_cli::Printer;
@@ -56,21 +56,12 @@ pub struct Health {
     credentials: NodeCredentials,
 }
 
-/// The JSON form of a check that has passed. The text is empty.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    address: &'a str,
-    /// `serving` or `can-drain`.
-    passed: &'static str,
-}
-
 impl Health {
     /// Runs `trunkline health`.
     pub(crate) async fn run(&self, process: &Process, out: &mut Printer) -> anyhow::Result<()> {
         self.check(process).await?;
-        let line =
-            Line { address: &self.address, passed: if self.can_drain { "can-drain" } else { "serving" } };
-        Ok(out.print(&line, |_, _| Ok(()))?)
+        let passed = if self.can_drain { "can-drain" } else { "serving" };
+        Ok(out.print_json(json!({"address": self.address, "passed": passed}))?)
     }
 
     /// Checks that the node is serving or, with `--can-drain`, that it can be stopped

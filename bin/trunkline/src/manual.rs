@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use clap::{Args, Command};
 use clap_complete::Shell;
-use serde::Serialize;
+use serde_json::json;
 use trunkline_cli::{Context, Exit, Failure, Printer};
 
 /// The first line of the completion function that clap generates for bash and zsh.
@@ -51,30 +51,19 @@ pub(crate) struct Completions {
     words: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
-struct Script {
-    shell: String,
-    script: String,
-}
-
-#[derive(Debug, Serialize)]
-struct Names {
-    names: Vec<String>,
-}
-
 impl Completions {
     pub(crate) async fn run(self, command: Command, mut context: Context) -> Exit {
         let printed = if self.words.is_empty() {
-            let line = Script { shell: self.shell.to_string(), script: script(self.shell, command) };
-            context.out.print(&line, |line, out| out.write_all(line.script.as_bytes()))
+            let script = script(self.shell, command);
+            let line = json!({"shell": self.shell.to_string(), "script": script});
+            context.out.print_with(|| [line], |out| out.write_all(script.as_bytes()))
         } else {
             let words = if self.shell == Shell::Bash { rejoin(self.words) } else { self.words };
             let Some(names) = trunkline_cli::complete(command, &words, &context).await else {
                 return Exit::Failed;
             };
-            context.out.print(&Names { names }, |line, out| {
-                line.names.iter().try_for_each(|name| writeln!(out, "{name}"))
-            })
+            let line = json!({"names": names});
+            context.out.print_with(|| [line], |out| names.iter().try_for_each(|name| writeln!(out, "{name}")))
         };
         context.out.finish(printed.map_err(Failure::from))
     }
@@ -114,18 +103,13 @@ pub(crate) struct ManPages {
     directory: PathBuf,
 }
 
-#[derive(Debug, Serialize)]
-struct Written {
-    directory: String,
-}
-
 impl ManPages {
     pub(crate) fn write(self, command: Command, out: &mut Printer) -> Result<()> {
         let directory = self.directory.display().to_string();
         fs::create_dir_all(&self.directory)
             .and_then(|()| clap_mangen::generate_to(command, &self.directory))
             .with_context(|| format!("cannot write man pages to {directory}"))?;
-        Ok(out.print(&Written { directory }, |_, _| Ok(()))?)
+        Ok(out.print_json(json!({"directory": directory}))?)
     }
 }
 

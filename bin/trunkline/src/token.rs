@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{ArgGroup, Args, Subcommand};
-use serde::Serialize;
 use serde_json::{Value, json};
 use trunkline_auth::issue::{Directory, Phase, Step};
 use trunkline_cli::{AdminConnection, Context, Printer};
@@ -75,13 +74,6 @@ enum Command {
     },
 }
 
-/// The JSON form of a new token.
-#[derive(Debug, Serialize)]
-struct Line {
-    subject: String,
-    token: String,
-}
-
 impl Token {
     pub(crate) async fn run(self, context: &mut Context) -> Result<()> {
         match self.command {
@@ -96,11 +88,10 @@ impl Token {
                         ttl,
                     )?;
                     let file: Value = serde_json::from_str(&file)?;
-                    return Ok(out.print(&file, |file, out| writeln!(out, "{file:#}"))?);
+                    return Ok(out.print_line(file.clone(), &format!("{file:#}"))?);
                 }
-                let line =
-                    Line { token: directory.create_token(&subject, ttl)?, subject: subject.to_string() };
-                Ok(out.print(&line, |line, out| writeln!(out, "{}", line.token))?)
+                let token = directory.create_token(&subject, ttl)?;
+                Ok(out.print_line(json!({"subject": subject.to_string(), "token": token}), &token)?)
             }
             Command::Revoke { token_file, id, principal, connection } => {
                 let id = token_file.as_deref().map(read_id).transpose()?.or(id);

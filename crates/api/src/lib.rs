@@ -45,5 +45,5 @@ pub mod v1;
 pub mod webhook;
 
 pub use descriptors::DESCRIPTORS;
-pub use prost::Message;
+pub use prost::{Message, Name};
 pub use tonic::{Code, Status};

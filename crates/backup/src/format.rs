@@ -155,7 +155,7 @@ impl IdRange {
 }
 
 /// The first part of a partition's saved IDs, in which compaction has removed messages.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
 pub struct CompactedPart {
     /// The ID after the first message that follows the last gap.
     #[prost(uint64, tag = "1")]

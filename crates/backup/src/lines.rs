@@ -8,13 +8,14 @@ use std::io::{BufRead, Read as _, Write};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::Value;
 use trunkline_api::partitions::named;
 use trunkline_api::status::{failed_precondition, reason};
 use trunkline_api::v1;
 use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
-use self::json::{Header, Line, MessageLine};
+use self::json::{parse_header, parse_message, write_header, write_message};
 use self::spool::Spool;
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -26,8 +27,8 @@ use crate::reader::{Item, Reader, reference_to, topic_range};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 use crate::writer::{RestoredTopic, TopicWriter};
 
-/// The size limit of a line: the largest payload in base64, and room for the other fields.
-const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX / 3 * 4 + (1 << 20);
+/// The size limit of a line: the largest payload as text in which every character is escaped, and room for the other fields.
+const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX * 2 + (1 << 20);
 
 /// The result of [`export`].
 #[derive(Clone, Debug)]
@@ -91,10 +92,10 @@ pub async fn export(
         for ((partition, range), limit) in (0_u32..).zip(&mut partitions).zip(id_limits) {
             *range = spool.add(cluster, &transfer, &reference_to(&topic, partition), *range, limit).await?;
         }
-        write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
+        write_header(&mut output, found.cluster_id, &topic, &partitions)?;
         spool.copy_to(&mut output)?;
     } else {
-        write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
+        write_header(&mut output, found.cluster_id, &topic, &partitions)?;
         let readers = (0_u32..).zip(&partitions).map(|(partition, range)| {
             let reference = reference_to(&topic, partition);
             let reader = Reader::new(cluster, &transfer, reference, range.first_id, range.last_id);
@@ -137,27 +138,18 @@ async fn export_partition<C: Cluster>(
         match item {
             Item::Message(message, payload) => {
                 commit_time = message.commit_time;
-                let payload = payload.as_ref().map(|payload| &payload.content[..]);
-                write_line(output, &Line::Message(MessageLine::new(partition, *message, payload)))?;
+                write_message(output, partition, *message, payload.map(|payload| payload.content))?;
             }
             Item::Overtaken { .. } => return Ok(None),
             Item::Expired(ids) => {
                 expired += ids.end - ids.start;
                 for id in ids {
-                    write_line(
-                        output,
-                        &Line::Message(MessageLine::new(partition, placeholder(id, commit_time), None)),
-                    )?;
+                    write_message(output, partition, placeholder(id, commit_time), None)?;
                 }
             }
         }
     }
     Ok(Some(expired))
-}
-
-fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
-    serde_json::to_writer(&mut *output, line)?;
-    output.write_all(b"\n")
 }
 
 /// Creates `topic` from the output of [`export`], with the same partitions, message IDs and timestamps. The producer state is
@@ -175,13 +167,13 @@ pub async fn import(
     progress: OnProgress<'_>,
 ) -> Result<ImportReport, Error> {
     let mut lines = Lines { input, number: 0 };
-    let Some(Line::Topic(header)) = lines.next()? else {
+    let Some(header) = lines.next()?.filter(|line| line["kind"] == "topic") else {
         return Err(lines.invalid("expected the header that `trunkline export` writes"));
     };
-    if header.format > FORMAT {
-        return Err(Error::UnknownFormat(header.format));
+    if let Some(newer) = header["format"].as_u64().filter(|format| *format > u64::from(FORMAT)) {
+        return Err(Error::UnknownFormat(u32::try_from(newer).unwrap_or(u32::MAX)));
     }
-    let (options, source) = header.into_parts().map_err(|problem| lines.invalid(problem))?;
+    let (options, source) = parse_header(&header).map_err(|error| lines.invalid(error.message()))?;
     let messages = source.partitions.iter().map(|range| range.count()).fold(0, u64::saturating_add);
     let transfer = Transfer::start(Stage::Restore, messages, None, progress);
     let writer = TopicWriter::begin(cluster, &transfer, topic, options, &source).await?;
@@ -239,7 +231,7 @@ struct Lines<R> {
 
 impl<R: BufRead> Lines<R> {
     /// Returns the next line that is not blank, or `None` at the end of the input.
-    fn next(&mut self) -> Result<Option<Line>, Error> {
+    fn next(&mut self) -> Result<Option<Value>, Error> {
         loop {
             self.number += 1;
             let mut text = Vec::new();
@@ -262,18 +254,19 @@ impl<R: BufRead> Lines<R> {
         id: u64,
         consecutive_from: u64,
     ) -> Result<(v1::SavedMessage, Option<Bytes>), Error> {
-        let Some(Line::Message(line)) = self.next()? else {
+        let Some(line) = self.next()?.filter(|line| line["kind"] == "message") else {
             let id = partitioned(partition, id);
             return Err(self
                 .invalid(format!("message {id} is missing; import the complete file, or delete the topic")));
         };
-        if line.partition != partition {
+        let (found, message, payload) = parse_message(line).map_err(|error| self.invalid(error.message()))?;
+        if found != partition {
             return Err(self.invalid(format!("partition must be {partition}, which lacks message {id}")));
         }
-        let (message, payload) = line.into_parts().map_err(|problem| self.invalid(problem))?;
         if !(id..=id.max(consecutive_from)).contains(&id_of(&message)) {
-            return Err(self
-                .invalid(format!("message_id must be {id}, because IDs are consecutive unless compacted")));
+            return Err(
+                self.invalid(format!("messageId must be {id}, because IDs are consecutive unless compacted"))
+            );
         }
         Ok((message, payload))
     }

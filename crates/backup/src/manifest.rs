@@ -64,6 +64,7 @@ impl fmt::Display for Gap {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SavedTopic {
     /// The name of the topic.
+    #[serde(rename = "topic")]
     pub name: String,
     /// The ID that the topic had.
     pub topic_id: u64,

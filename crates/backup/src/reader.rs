@@ -276,7 +276,7 @@ pub(crate) async fn offsets(
 }
 
 /// Returns the ID below which the messages of a partition are declared lost.
-pub(crate) fn lost_below(options: &v1::TopicOptions, partition: u32) -> u64 {
+fn lost_below(options: &v1::TopicOptions, partition: u32) -> u64 {
     match partition {
         0 => options.declared_lost_below,
         _ => options.partitions_lost_below.get(&partition).copied().unwrap_or(0),

@@ -577,13 +577,9 @@ async fn export_and_import_round_trip() {
         retention_bytes: 6,
         retain_until_acknowledged: Some(prost_types::Duration { seconds: 90, nanos: 0 }),
         declared_lost_below: 7,
-        restore: None,
         default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
         retain_within_limits: true,
         compression: v1::Compression::Zstd.into(),
-        partitions: 0,
-        partitions_lost_below: BTreeMap::new(),
-        restored_partitions: Vec::new(),
         partitions_added: true,
         retain_forever: true,
         kafka_local_acks: true,
@@ -592,6 +588,7 @@ async fn export_and_import_round_trip() {
         tombstone_retention: Some(prost_types::Duration { seconds: 9, nanos: 0 }),
         compaction_lag_min: Some(prost_types::Duration { seconds: 10, nanos: 0 }),
         compaction_lag_max: Some(prost_types::Duration { seconds: 11, nanos: 0 }),
+        ..Default::default()
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;
@@ -613,12 +610,13 @@ async fn export_format_is_stable() {
     let lines: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let message = serde_json::json!({
-        "kind": "message", "message_id": 2, "key": "key-2", "attributes": {"topic": "1002"},
-        "push_time": "2023-11-14T22:13:20.002Z", "commit_time": "2023-11-14T22:13:20.502Z",
-        "producer_id": "07".repeat(16), "producer_sequence": "2", "payload_base64": "cGF5bG9hZCAy",
+        "kind": "message", "partition": 0, "messageId": "2", "key": "key-2", "attributes": {"topic": "1002"},
+        "pushTime": "2023-11-14T22:13:20.002Z", "commitTime": "2023-11-14T22:13:20.502Z",
+        "producerId": "BwcHBwcHBwcHBwcHBwcHBw==", "producerSequence": "2", "payload": "payload 2",
     });
-    assert_eq!(lines[1..], [serde_json::json!({"kind": "message", "message_id": 1, "lost": true}), message]);
-    assert!(lines[0]["kind"] == "topic" && lines[0]["topic_id"] == "1002" && lines[0]["last_id"] == 2);
+    let lost = serde_json::json!({"kind": "message", "partition": 0, "messageId": "1", "lost": true});
+    assert_eq!(lines[1..], [lost, message]);
+    assert!(lines[0]["topic"]["topicId"] == "1002" && lines[0]["partitions"][0]["lastId"] == "2");
 }
 
 #[tokio::test]

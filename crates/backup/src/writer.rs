@@ -29,6 +29,7 @@ const BATCH_RANGES_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RestoredTopic {
     /// The name of the new topic.
+    #[serde(rename = "topic")]
     pub name: String,
     /// The ID of the new topic. 0 in a dry run.
     pub topic_id: u64,
@@ -115,13 +116,7 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
                 complete: false,
                 gaps: restored_gaps(source.partitions[0]),
             }),
-            further_partitions: further
-                .map(|&range| v1::RestoredPartition {
-                    first_id: range.first_id,
-                    last_id: range.last_id,
-                    gaps: restored_gaps(range),
-                })
-                .collect(),
+            further_partitions: further.copied().map(restored_partition).collect(),
         };
         let response = cluster.call(backup_service::BEGIN_RESTORE, request).await.map_err(|status| {
             match status.code() {
@@ -387,6 +382,10 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         self.transfer.done(restored, bytes as u64).await;
         if restored == 0 { pause(since, &self.topic, self.next).await } else { Ok(()) }
     }
+}
+
+pub(crate) fn restored_partition(range: IdRange) -> v1::RestoredPartition {
+    v1::RestoredPartition { first_id: range.first_id, last_id: range.last_id, gaps: restored_gaps(range) }
 }
 
 /// Returns the number by which the cluster orders a restored message: its position in the compacted part, or else its ID.

@@ -4,15 +4,15 @@
 //! If the request has no value there, the option or field is reset, or the entry is removed.
 
 use std::collections::BTreeSet;
-use std::sync::LazyLock;
 
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage as _,
-    Value,
+    DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage as _, Value,
 };
 use trunkline_api::status::invalid;
-use trunkline_api::v1::{SubscriptionOptions, TopicOptions};
-use trunkline_api::{DESCRIPTORS, Message, Status};
+use trunkline_api::v1::{CleanupPolicy, SubscriptionOptions, TopicOptions};
+use trunkline_api::{Name, Status};
+
+use crate::reflection::{descriptor, reflect};
 
 /// The start of the labels that store fields of Google's API. Replacing all labels keeps those that the request omits.
 pub const GOOGLE_LABEL_PREFIX: &str = "pubsub/";
@@ -20,37 +20,22 @@ pub const GOOGLE_LABEL_PREFIX: &str = "pubsub/";
 /// The maximum number of paths in a mask. It is enough to name every entry of every map.
 const PATHS_MAX: usize = 2_048;
 
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them"));
-
 /// The options of a topic or of a subscription.
-pub trait Options: Message + Default {
-    /// The full name of the protobuf message.
-    const NAME: &'static str;
+pub trait Options: Name + Default {
     /// The options that an update ignores.
     const READ_ONLY: &'static [&'static str] = &[];
 
     /// Returns the descriptor of the message.
     fn schema() -> MessageDescriptor {
-        POOL.get_message_by_name(Self::NAME).expect("the public API has this message")
+        descriptor(&Self::full_name())
     }
 }
 
 impl Options for TopicOptions {
-    const NAME: &'static str = "trunkline.v1.TopicOptions";
     const READ_ONLY: &'static [&'static str] = &Self::SET_BY_SERVER;
 }
 
-impl Options for SubscriptionOptions {
-    const NAME: &'static str = "trunkline.v1.SubscriptionOptions";
-}
-
-/// Converts `options` for reflection.
-pub fn reflect<T: Options>(options: &T) -> DynamicMessage {
-    let mut message = DynamicMessage::new(T::schema());
-    message.transcode_from(options).expect("the types have the same descriptor");
-    message
-}
+impl Options for SubscriptionOptions {}
 
 /// Returns whether the fields of `option` can be named separately.
 pub fn is_policy(option: &FieldDescriptor) -> bool {
@@ -88,6 +73,21 @@ pub fn differences<T: Options>(old: &T, new: &T) -> Vec<String> {
         paths.extend(parts.iter().map(|part| format!("{}.{part}", option.name())));
     }
     paths
+}
+
+/// Returns the first option of a topic that is set in `requested`, and has another value in `stored`. In a map, only the
+/// requested entries count.
+pub fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<String> {
+    let stored = TopicOptions {
+        default_ack_level: stored.default_level().into(),
+        cleanup_policy: stored.cleanup_policy().max(CleanupPolicy::Delete).into(),
+        partitions: stored.partition_count().get(),
+        ..stored.clone()
+    };
+    let (set, different) =
+        (named(requested, Vec::new()), BTreeSet::from_iter(differences(&stored, requested)));
+    let mut options = set.iter().filter(|&path| different.contains(path)).map(|path| split(path).0);
+    options.find(|option| !TopicOptions::SET_BY_SERVER.contains(option)).map(str::to_owned)
 }
 
 fn differing_fields(old: &DynamicMessage, new: &DynamicMessage) -> Vec<FieldDescriptor> {

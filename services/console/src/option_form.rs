@@ -10,17 +10,16 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use prost_reflect::{
-    DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value,
-};
+use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, Value};
+use trunkline_api::Status;
 use trunkline_api::subscription_options::IMMUTABLE;
-use trunkline_api::{Message, Status};
 use trunkline_client::api::start_position::At;
 use trunkline_client::api::{StartPosition, SubscriptionOptions, TopicOptions};
 use trunkline_client::{StartAt, prost_types};
 use trunkline_types::ByteSize;
 use trunkline_wire::convert::duration;
-use trunkline_wire::update_mask::{Options, differences, reflect};
+use trunkline_wire::reflection::{comment, reflect, short_name};
+use trunkline_wire::update_mask::{Options, differences};
 
 use crate::format;
 use crate::layout::with_code;
@@ -306,26 +305,17 @@ impl Field {
                     _ => None,
                 };
                 let time = time.and_then(|time| prost_types::Duration::try_from(time).ok());
-                (
-                    time.map(|time| Value::Message(dynamic(kind, &time))),
-                    "a time such as 30 s, 5 min or 7 days",
-                )
+                (time.map(|time| Value::Message(reflect(&time))), "a time such as 30 s, 5 min or 7 days")
             }
             Kind::Message(kind) if kind.full_name() == START_POSITION => {
                 let start =
                     text.trim_end_matches(" ago").parse::<StartAt>().map_err(|error| error.to_string())?;
-                return Ok(Value::Message(dynamic(kind, &start.start(now_ms))));
+                return Ok(Value::Message(reflect(&start.start(now_ms))));
             }
             _ => return Ok(Value::String(text.to_owned())),
         };
         value.ok_or_else(|| format!("expected {expected}"))
     }
-}
-
-fn dynamic(descriptor: MessageDescriptor, message: &impl Message) -> DynamicMessage {
-    let mut dynamic = DynamicMessage::new(descriptor);
-    dynamic.transcode_from(message).expect("the types have the same descriptor");
-    dynamic
 }
 
 fn fact(name: &str, descriptor: &FieldDescriptor, text: &str) -> Markup {
@@ -352,22 +342,16 @@ fn label(name: &str) -> String {
 
 /// Returns the first paragraph of the field's comment in the proto file.
 fn help(field: &FieldDescriptor) -> String {
-    let file = field.parent_file();
-    let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
-    let location = locations.find(|location| location.path == field.path());
-    let lines = location.map_or("", |location| location.leading_comments()).lines().map(str::trim);
-    Vec::from_iter(lines.take_while(|line| !line.is_empty())).join(" ")
+    let text = comment(&field.parent_file(), field.path());
+    Vec::from_iter(text.lines().map(str::trim).take_while(|line| !line.is_empty())).join(" ")
 }
 
 /// Returns the number and the text of each value except 0, such as "on-next-pop" for `ACK_MODE_ON_NEXT_POP`.
 fn choices(values: &EnumDescriptor) -> Vec<(i32, String)> {
-    let unspecified = values.default_value();
-    let prefix = unspecified.name().trim_end_matches("UNSPECIFIED");
-    let text = |name: &str| name.strip_prefix(prefix).unwrap_or(name).replace('_', "-").to_lowercase();
     values
         .values()
         .filter(|value| value.number() != 0)
-        .map(|value| (value.number(), text(value.name())))
+        .map(|value| (value.number(), short_name(&value)))
         .collect()
 }
 

@@ -14,7 +14,7 @@ use trunkline_api::pubsub::iam::iam_policy;
 use trunkline_api::pubsub::{self, publisher, schema_service, subscriber};
 use trunkline_api::status::{self, invalid};
 use trunkline_api::{Message as _, Status};
-use trunkline_rest::{decode, describe_error, http_status, parse_body};
+use trunkline_json::{decode, describe_error, parse_body, standard_http_status};
 use trunkline_rpc::http_api::{
     HttpApi, HttpBackend, HttpCall, HttpRequestBody, HttpResponse, HttpRoute, Outcome, ResponseBody,
 };
@@ -216,7 +216,7 @@ fn json_response(body: Bytes) -> HttpResponse {
 }
 
 fn error_response(error: &Status) -> HttpResponse {
-    let code = http_status(error.code());
+    let code = standard_http_status(error.code());
     let mut response = json_response(json!({"error": describe_error(error, code)}).to_string().into());
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if response.status() == StatusCode::UNAUTHORIZED {

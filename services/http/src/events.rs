@@ -18,14 +18,14 @@ use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, ExpiredRange, pop_service};
 use trunkline_api::{Code, Status, check};
+use trunkline_json::{http_status, parse_number, to_json};
 use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{HttpResponse, Outcome, ResponseBody};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
-use crate::json::{RECEIVED_MESSAGE, parse_number, write_typed};
 use crate::native::{Native, encode, expect_next};
 use crate::request::Request;
-use crate::response::{self, EVENT_STREAM, error_body, http_status, to_bytes};
+use crate::response::{self, EVENT_STREAM, error_body, to_bytes};
 
 /// The longest silence of a stream. It keeps proxies from closing the stream, and lets a page detect a dead connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -261,7 +261,7 @@ fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Byte
             write_expired(&mut text, &range, position)?;
         }
         let id = position.advance(received.partition, received.message_id)?;
-        write_event(&mut text, "message", Some(id), &write_typed(RECEIVED_MESSAGE, &received));
+        write_event(&mut text, "message", Some(id), &to_json(&received));
         messages += 1;
         bytes += received.message.as_ref().map_or(0, check::size) as u64;
     }
@@ -273,9 +273,7 @@ fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Byte
 
 fn write_expired(text: &mut String, range: &ExpiredRange, position: &mut Position) -> Result<(), Status> {
     let id = position.advance(range.partition, range.to.saturating_sub(1))?;
-    let data =
-        json!({"partition": range.partition, "from": range.from.to_string(), "to": range.to.to_string()});
-    write_event(text, "expired", Some(id), &data);
+    write_event(text, "expired", Some(id), &to_json(range));
     Ok(())
 }
 

@@ -4,11 +4,10 @@
 //! calls of that server's public methods, with the same caller, so permissions, quotas and the audit log apply as in gRPC.
 //!
 //! - `routes` lists the URLs and their parameters. `request` checks a request against them, and `openapi` describes them.
-//! - `json` converts between JSON and messages, by their descriptors. A new field of the public API needs no change here.
+//! - [`trunkline_json`] converts between JSON and messages, by their descriptors. A new field of the public API needs no change here.
 //! - `unary` serves the routes that make one call. `push`, `read` and `events` serve the others.
 
 mod events;
-mod json;
 mod native;
 mod openapi;
 mod options;

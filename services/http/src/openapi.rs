@@ -4,12 +4,10 @@ use std::sync::LazyLock;
 
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use serde_json::{Map, Value, json};
+use trunkline_json::{CONTENT_FIELDS, Element, STATUS, Scalar, fields_of, omits_default};
 use trunkline_types::limits::NAME_BYTES_MAX;
+use trunkline_wire::reflection::{comment, descriptor, short_name};
 
-use crate::json::{
-    CONTENT_FIELDS, Element, HEADER, RECEIVED_MESSAGE, STATUS, Scalar, comment, descriptor, fields_of,
-    short_name,
-};
 use crate::response::{EVENT_STREAM, JSON, RAW};
 use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, PREFIX, Parameter, ROUTES, Route, variables};
 
@@ -228,8 +226,8 @@ impl Schemas {
     fn reference(&mut self, message: &MessageDescriptor) -> Value {
         if message.full_name() != STATUS && !self.0.contains_key(message.name()) {
             let properties = match message.full_name() {
-                RECEIVED_MESSAGE => self.received_properties(message),
-                HEADER => header_properties(),
+                "trunkline.v1.ReceivedMessage" => self.received_properties(message),
+                "trunkline.v1.Header" => header_properties(),
                 _ => self.properties(fields_of(message).collect()),
             };
             let mut schema = object(properties);
@@ -258,7 +256,10 @@ impl Schemas {
     fn properties(&mut self, fields: Vec<FieldDescriptor>) -> Value {
         let mut properties = json!({});
         for field in fields {
-            let description = comment(&field.parent_file(), field.path());
+            let mut description = comment(&field.parent_file(), field.path());
+            if omits_default(&field) {
+                description += "\n\nA response omits this field if it is 0, empty or unspecified.";
+            }
             let (element, description) = match Element::of(&field) {
                 Element::Scalar(scalar) => (scalar.schema(), describe(description, &scalar)),
                 Element::Object(message) => (self.reference(&message), description),

@@ -13,16 +13,17 @@ use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{
     LargeMessage, PayloadChunk, PushRequest, PushResult, PushStreamRequest, PushStreamResponse, push_service,
 };
-use trunkline_rest::decode;
+use trunkline_json::{decode, json_name, to_json};
 use trunkline_rpc::Receiver;
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::http_api::{HttpRequestBody, Outcome};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_wire::reflection::descriptor;
 
 use crate::native::{Native, encode, expect_next, malformed};
 use crate::request::Request;
-use crate::{json, response};
+use crate::response;
 
 /// Returns whether a payload of `bytes` must be pushed in chunks.
 pub(crate) fn is_large(bytes: u64) -> bool {
@@ -32,7 +33,7 @@ pub(crate) fn is_large(bytes: u64) -> bool {
 pub(crate) async fn serve(request: Request, body: Box<dyn HttpRequestBody>, native: Native) -> Outcome {
     let result = push(request, body, &native).await.map_err(rename_field)?;
     let Some(error) = result.error.as_ref().map(status::from_message).map(rename_field) else {
-        return Ok(response::json(&json::write_typed("trunkline.v1.PushResult", &result)));
+        return Ok(response::json(&to_json(&result)));
     };
     Err(if result.receipt.is_empty() {
         error
@@ -71,9 +72,7 @@ fn to_push_request(mut message: Map<String, Value>) -> Result<PushRequest, Statu
         .filter_map(|name| message.remove_entry(name))
         .collect();
     request.insert("messages".to_owned(), Value::Array(vec![Value::Object(message)]));
-    decode(json::descriptor("trunkline.v1.PushRequest"), Value::Object(request))?
-        .transcode_to()
-        .map_err(malformed)
+    decode(descriptor("trunkline.v1.PushRequest"), Value::Object(request))?.transcode_to().map_err(malformed)
 }
 
 /// Pushes a payload of `bytes` in chunks, as they arrive. Nothing is stored unless the last one does.
@@ -128,12 +127,7 @@ fn rename_field(error: Status) -> Status {
     let Cause::Invalid { field, problem } = Cause::of(&error) else { return error };
     let name = match field.trim_start_matches("messages[0].").trim_start_matches("large.message.") {
         "payload" | "large.payload_bytes" => "body",
-        "binary_key" => "binaryKey",
-        "null_payload" => "nullPayload",
-        "deliver_at" => "deliverAt",
-        "producer_id" => "producerId",
-        "producer_sequence" => "producerSequence",
         name => name,
     };
-    invalid(name, problem)
+    invalid(json_name(name), problem)
 }

@@ -11,12 +11,12 @@ use trunkline_api::Status;
 use trunkline_api::convert::duration;
 use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{FetchRequest, FetchResponse, pop_service};
+use trunkline_json::parse_number;
 use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{Outcome, ResponseBody};
 use trunkline_types::access::TicketScope;
 use trunkline_types::limits::{PEER_NUMBER_MAX, TICKET_TTL_MAX};
 
-use crate::json::parse_number;
 use crate::native::{Native, encode, expect_next, read_one};
 use crate::request::Request;
 use crate::response;

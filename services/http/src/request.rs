@@ -8,10 +8,10 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::{self, invalid};
+use trunkline_json::{parse_duration, parse_number, shorten};
 use trunkline_types::access::TicketScope;
 use trunkline_types::limits::PARTITIONS_MAX;
 
-use crate::json::{parse_duration, parse_number, shorten};
 use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, Route, TICKET};
 
 /// The valid parameters of a request.

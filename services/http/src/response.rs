@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
-use trunkline_api::cause::Cause;
 use trunkline_api::{Code, Status, status};
-use trunkline_rest::describe_error;
+use trunkline_json::{describe_error, http_status};
 use trunkline_rpc::http_api::{HttpResponse, ResponseBody};
 
 pub(crate) const JSON: &str = "application/json";
@@ -31,15 +30,6 @@ pub(crate) fn json(value: &Value) -> HttpResponse {
 /// Frees the spare capacity of `text`, because the budget for responses counts only its length.
 pub(crate) fn to_bytes(text: String) -> Bytes {
     text.into_bytes().into_boxed_slice().into()
-}
-
-pub(crate) fn http_status(error: &Status) -> u16 {
-    match (error.code(), Cause::of(error)) {
-        (Code::FailedPrecondition, Cause::NotSubscribed) => 404,
-        (Code::FailedPrecondition, Cause::Stale) => 503,
-        (Code::FailedPrecondition, _) => 409,
-        (code, _) => trunkline_rest::http_status(code),
-    }
 }
 
 /// Returns the JSON form of `error`. An error can quote the request, so a long one is shortened.

@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 
 use prost_reflect::{FieldDescriptor, MessageDescriptor, MethodDescriptor};
 use trunkline_api::v1::{pop_service, push_service, topic_service};
-
-use crate::json::{Element, POOL, Scalar, comment, descriptor, fields_of};
+use trunkline_json::{Element, Scalar, fields_of};
+use trunkline_wire::reflection::{PUBLIC, comment, descriptor};
 
 /// The way in which a route uses its public method. Unless stated otherwise, the response is that of the method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ pub(crate) struct Parameter {
 impl Route {
     fn new((operation, verb, template, method, action): Row) -> Self {
         let (service, name) = method[1..].split_once('/').expect("a path names a service and a method");
-        let service = POOL.get_service_by_name(service).expect("the public API has this service");
+        let service = PUBLIC.get_service_by_name(service).expect("the public API has this service");
         let descriptor =
             service.methods().find(|known| known.name() == name).expect("the service has this method");
         let query = query_of(action, &descriptor.input());

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
 use trunkline_api::status::reason;
 use trunkline_api::{Message, partitions, v1};
+use trunkline_json::{parse_duration, to_json};
 use trunkline_rpc::RawStream;
 use trunkline_rpc::http_api::ResponseBody;
 use trunkline_types::PartitionCount;
@@ -20,7 +21,6 @@ use trunkline_types::access::TicketScope;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
 use super::*;
-use crate::json::{RECEIVED_MESSAGE, parse_duration, write_typed};
 use crate::native::encode;
 
 /// Returns prepared responses, and records the requests.
@@ -258,7 +258,7 @@ fn durations_have_one_unit() {
 
 #[test]
 fn payload_is_text_or_base64_or_large() {
-    let write = |message: v1::ReceivedMessage| write_typed(RECEIVED_MESSAGE, &message);
+    let write = |message: v1::ReceivedMessage| to_json(&message);
     assert_eq!(
         write(received(1, b"a\r\nb")),
         json!({"messageId": "1", "partition": 0, "key": "", "attributes": {}, "payload": "a\r\nb"})
@@ -278,7 +278,7 @@ async fn record_fields_are_pushed_and_written() {
     let query =
         "binaryKey=_w&nullPayload=true&header=b=/g==&header=a&header=b=&timestamp=1970-01-01T00:00:01.5Z";
     send(&script, &format!("POST /v1/topics/t/messages?{query}"), &[], "").await;
-    let write = |message| write_typed(RECEIVED_MESSAGE, &v1::ReceivedMessage { message, ..received(1, b"") });
+    let write = |message| to_json(&v1::ReceivedMessage { message, ..received(1, b"") });
     let expected = json!({
         "messageId": "1", "key": "", "binaryKey": "/w==", "nullPayload": true, "timestamp": "1970-01-01T00:00:01.500Z",
         "partition": 0, "attributes": {},
@@ -378,7 +378,7 @@ async fn event_id_has_every_partition_of_the_stream() {
 #[test]
 fn numbers_are_keys_of_a_map() {
     let options = v1::TopicOptions { partitions_lost_below: [(2, 9)].into(), ..v1::TopicOptions::default() };
-    assert_eq!(write_typed("trunkline.v1.TopicOptions", &options)["partitionsLostBelow"], json!({"2": "9"}));
+    assert_eq!(to_json(&options)["partitionsLostBelow"], json!({"2": "9"}));
 }
 
 #[tokio::test]

@@ -10,13 +10,14 @@ use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::TopicOptions;
-use trunkline_rest::{decode, parse_body};
+use trunkline_json::{decode, dynamic_to_json, normalize, parse_body};
 use trunkline_rpc::http_api::{HttpRequestBody, Outcome};
+use trunkline_wire::update_mask::is_policy;
 
 use crate::native::{Native, encode, malformed};
 use crate::request::Request;
+use crate::response;
 use crate::routes::{Action, Route};
-use crate::{json, response};
 
 pub(crate) async fn serve(
     route: &'static Route,
@@ -31,7 +32,7 @@ pub(crate) async fn serve(
     let (message, wait) = to_message(route, request, body)?;
     let encoded = native.call_encoded(route.method, message, wait).await?;
     let message = DynamicMessage::decode(route.descriptor.output(), encoded).map_err(malformed)?;
-    Ok(response::json(&json::write(&message)))
+    Ok(response::json(&dynamic_to_json(&message)))
 }
 
 /// Returns the encoded request of the route's method, and the time for which it may wait for messages.
@@ -42,7 +43,7 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
     let (input, mut object) = (route.descriptor.input(), parse_body(&body)?);
     let mut mask = None;
     if matches!(route.action, Action::Create | Action::Update) {
-        json::normalize(&mut object, &route.options(), "")?;
+        normalize(&mut object, &route.options(), "")?;
         if route.action == Action::Update && request.text("updateMask").trim_matches(',').is_empty() {
             request.fields.remove("updateMask");
             let paths = mask_of(&object, &route.options());
@@ -61,7 +62,7 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
         }
         request.fields.insert("options".to_owned(), Value::Object(object));
     } else {
-        json::normalize(&mut object, &input, "")?;
+        normalize(&mut object, &input, "")?;
         if let Some(name) = object.keys().find(|name| request.fields.contains_key(name.as_str())) {
             return Err(invalid(name.as_str(), "is in the URL, so it must not be in the body"));
         }
@@ -99,7 +100,7 @@ fn mask_of(options: &Map<String, Value>, descriptor: &MessageDescriptor) -> Vec<
             (Some(Value::Object(entries)), _) if option.is_map() => {
                 paths.extend(entries.keys().map(|key| format!("{name}.{key}")));
             }
-            (Some(Value::Object(given)), Kind::Message(policy)) if name != "start" => {
+            (Some(Value::Object(given)), Kind::Message(policy)) if is_policy(&option) => {
                 let fields = policy.fields().filter(|field| given.contains_key(field.json_name()));
                 paths.extend(fields.map(|field| format!("{name}.{}", field.name())));
             }

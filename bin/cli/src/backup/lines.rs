@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter};
 use std::path::PathBuf;
 
-use serde::Serialize;
+use serde_json::json;
 use trunkline_backup::{ExportReport, ImportReport};
+use trunkline_json::{report_to_json, with_fields};
 use trunkline_types::PartitionedId;
 
 use super::cluster::RemoteCluster;
-use super::{Ids, RestoredLine, progress, restore_failure, restore_progress};
+use super::{describe_ids, print_restored, progress, restore_failure, restore_progress};
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -52,16 +53,6 @@ pub struct ImportArgs {
     connection: Connection,
 }
 
-#[derive(Debug, Serialize)]
-struct ExportLine<'a> {
-    topic: &'a str,
-    topic_id: u64,
-    #[serde(flatten)]
-    ids: Ids<'a>,
-    expired: u64,
-    file: String,
-}
-
 pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::new(context, &args.connection)?;
     let (topic, last_ids) = (args.topic.as_str(), &args.last_id[..]);
@@ -80,17 +71,10 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
         trunkline_backup::export(&cluster, topic, last_ids, BufWriter::new(file.file()), &progress(context))
             .await?;
     file.finish().map_err(|error| file_error(path, &error))?;
-    let line = ExportLine {
-        topic,
-        topic_id: saved.topic_id,
-        ids: Ids::new(&saved.partitions),
-        expired,
-        file: path.display().to_string(),
-    };
-    let printed = context.out.print(&line, |line, out| {
-        let rest = if line.expired > 0 { ", except the expired ones," } else { "" };
-        writeln!(out, "{}{rest} written to {}", line.ids.describe(), line.file)
-    });
+    let (ids, file) = (describe_ids(&saved.partitions), path.display().to_string());
+    let line = with_fields(report_to_json(&saved), json!({"expired": expired.to_string(), "file": file}));
+    let rest = if expired > 0 { ", except the expired ones," } else { "" };
+    let printed = context.out.print_line(line, &format!("{ids}{rest} written to {file}"));
     check_complete(expired)?;
     Ok(printed?)
 }
@@ -124,5 +108,5 @@ pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<()
             "warning: the input has only the IDs of {messages}; readers receive an expired range"
         ));
     }
-    Ok(context.out.print(&RestoredLine::new(None, &topic), RestoredLine::write_text)?)
+    Ok(print_restored(context, None, &topic)?)
 }

@@ -1,9 +1,8 @@
 //! `trunkline consumer-groups reset`.
 
-use std::io::{self, Write};
-
-use serde::Serialize;
+use serde_json::json;
 use trunkline_client::api::{CommittedOffset, ResetOffsetsRequest};
+use trunkline_json::{to_json, with_fields};
 use trunkline_types::Partition;
 
 use crate::args::{Connection, Position, StartAt, named_partition, partition};
@@ -11,6 +10,7 @@ use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, count, escape};
+use crate::printer::Listing;
 
 pub(super) const EXAMPLES: &str = "Examples:
   trunkline consumer-groups reset billing orders --to 2h --dry-run
@@ -45,17 +45,6 @@ pub struct Args {
     connection: Connection,
 }
 
-/// The change in one partition.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    consumer_group: &'a str,
-    topic: &'a str,
-    partition: u32,
-    previous_offset: Option<i64>,
-    offset: i64,
-    dry_run: bool,
-}
-
 pub(super) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let by_offset = StartAt::MessageId(args.offset.unwrap_or_default().saturating_add(1));
     let mut request = ResetOffsetsRequest {
@@ -69,36 +58,36 @@ pub(super) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let previous = client.offsets(&args.consumer_group, &args.topic).await?;
     if args.confirm.is_needed() && !args.dry_run {
         let planned = client.reset_offsets(&request).await?;
-        args.confirm.ask(context, &consequences(&args, &lines(&args, &previous, &planned)))?;
+        args.confirm.ask(context, &consequences(&args, &previous, &planned))?;
     }
     request.dry_run = args.dry_run;
-    let offsets = client.reset_offsets(&request).await?;
-    context.out.print_all(&lines(&args, &previous, &offsets), write_text)?;
+    let mut table = Listing::new(&["topic", "partition", "previous offset", "offset"], &[1, 2, 3]);
+    for new in client.reset_offsets(&request).await? {
+        let old = offset_in(&previous, new.partition).map(|old| old.to_string());
+        let fields =
+            json!({"consumerGroup": args.consumer_group, "previousOffset": old, "dryRun": args.dry_run});
+        let cells =
+            vec![args.topic.clone(), new.partition.to_string(), output::or_dash(old), new.offset.to_string()];
+        context.out.add_row(&mut table, || with_fields(to_json(&new), fields), cells)?;
+    }
+    context.out.print_listing(&table)?;
     if args.dry_run {
         context.out.summarize("nothing was changed, because of --dry-run")?;
     }
     Ok(())
 }
 
-fn lines<'a>(args: &'a Args, previous: &[CommittedOffset], offsets: &[CommittedOffset]) -> Vec<Line<'a>> {
-    let line = |new: &CommittedOffset| Line {
-        consumer_group: &args.consumer_group,
-        topic: &args.topic,
-        partition: new.partition,
-        previous_offset: previous.iter().find(|old| old.partition == new.partition).map(|old| old.offset),
-        offset: new.offset,
-        dry_run: args.dry_run,
-    };
-    offsets.iter().map(line).collect()
+fn offset_in(offsets: &[CommittedOffset], partition: u32) -> Option<i64> {
+    offsets.iter().find(|one| one.partition == partition).map(|one| one.offset)
 }
 
-fn consequences(args: &Args, lines: &[Line<'_>]) -> String {
+fn consequences(args: &Args, previous: &[CommittedOffset], planned: &[CommittedOffset]) -> String {
     let (mut skipped, mut replayed, mut unset) = (0_u64, 0_u64, 0_u64);
-    for line in lines {
+    for new in planned {
         // Kafka's clients treat a negative offset as absent.
-        match line.previous_offset.filter(|old| *old >= 0) {
-            Some(old) if old <= line.offset => skipped = skipped.saturating_add(old.abs_diff(line.offset)),
-            Some(old) => replayed = replayed.saturating_add(old.abs_diff(line.offset)),
+        match offset_in(previous, new.partition).filter(|old| *old >= 0) {
+            Some(old) if old <= new.offset => skipped = skipped.saturating_add(old.abs_diff(new.offset)),
+            Some(old) => replayed = replayed.saturating_add(old.abs_diff(new.offset)),
             None => unset += 1,
         }
     }
@@ -113,13 +102,4 @@ fn consequences(args: &Args, lines: &[Line<'_>]) -> String {
         text += &format!(" That does not count {} in which it has no offset yet.", count(unset, "partition"));
     }
     text
-}
-
-fn write_text(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
-    let mut table = output::table(&["topic", "partition", "previous offset", "offset"], &[1, 2, 3]);
-    for Line { topic, partition, previous_offset, offset, .. } in lines {
-        let previous = previous_offset.map_or_else(|| "-".to_owned(), |old| old.to_string());
-        table.add_row(vec![(*topic).to_owned(), partition.to_string(), previous, offset.to_string()]);
-    }
-    output::write_table(out, &table)
 }

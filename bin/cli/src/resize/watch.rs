@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_wire::internal::{GetChangeRequest, GetChangeResponse, admin_service};
 
-use super::report::{Outcome, Progress, Watched};
+use super::report::{Outcome, Watched, summarize_progress};
 use super::{ChangeClient, is_transient};
 use crate::admin::ADMIN_SETTING;
 use crate::args::duration;
@@ -119,7 +119,7 @@ impl Display {
             self.bar.set_length(status.total_bytes);
             self.bar.set_position(status.copied_bytes.min(status.total_bytes));
         }
-        self.set_text(&status.phase, Progress::new(status).summary(), context);
+        self.set_text(&status.phase, summarize_progress(status), context);
     }
 
     fn set_text(&mut self, phase: &str, text: String, context: &mut Context) {

@@ -140,7 +140,7 @@ async fn revoke_warns_of_remaining_grants() {
     assert!(err.contains("`trunkline delayed cancel`"), "{err}");
     let (request, out, _) = exchange("acl revoke shop --all --json", access_service::REVOKE, changed()).await;
     assert_eq!(request, RevokeRequest { principal: "shop".to_owned(), all: true, ..Default::default() });
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["changed"], true);
+    assert_eq!(objects(&out)[0]["changed"], true);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,11 +9,13 @@ async fn exit_codes_distinguish_usage_errors() {
     fixture.server.script_results([PushResult { error, message_id: 0, ..result(0) }]);
     let (exit, out, err) = fixture.run("push late hello --json").await;
     assert_eq!(exit, Exit::Failed);
+    let line = objects(&out).remove(0);
+    let info = &line["error"]["details"][0];
     assert_eq!(
-        out,
-        "{\"kind\":\"error\",\"topic\":\"late\",\"receipt\":\"r0\",\"message_id\":null,\
-         \"error\":\"ORDERED was not reached\",\"code\":\"UNAVAILABLE\",\"reason\":\"LEVEL_NOT_REACHED\"}\n"
+        json!([line["kind"], line["topic"], info["reason"]]),
+        json!(["error", "late", "LEVEL_NOT_REACHED"])
     );
+    assert_eq!(info["metadata"], json!({"receipt": "r0"}));
     assert_eq!(notes(&err), ["trunkline: ORDERED was not reached (UNAVAILABLE); stored"]);
     let (exit, _, err) = fixture.run("push orders hello --dc lax").await;
     assert_eq!(exit, Exit::Usage);
@@ -44,8 +46,11 @@ async fn errors_are_json_objects() {
         ("topics update a", Exit::Usage, "INVALID_ARGUMENT", "give at least one option to change"),
     ] {
         let (found, out, err) = fixture.run(&format!("{args} --json")).await;
-        let line: serde_json::Value = serde_json::from_str(&out).expect(args);
-        assert_eq!((found, line["code"].as_str(), line["error"].as_str()), (exit, Some(code), Some(error)));
+        let line = objects(&out)[0]["error"].clone();
+        assert_eq!(
+            (found, line["status"].as_str(), line["message"].as_str()),
+            (exit, Some(code), Some(error))
+        );
         assert!(notes(&err)[0].contains(error), "{err}");
     }
 }
@@ -77,14 +82,9 @@ async fn list_prints_table_or_json() {
         ]
     );
     let (_, out, _) = fixture.run("topics list --json").await;
-    assert_eq!(
-        out.lines().next(),
-        Some(
-            "{\"topic\":\"a\",\"topic_id\":7,\"default_ack_level\":\"local\",\"message_bytes_max\":100000000,\
-             \"retention_age_seconds\":8640000,\"retention_bytes\":0,\
-             \"retain_until_acknowledged_seconds\":0,\"labels\":{}}"
-        )
-    );
+    let lines = objects(&out);
+    assert!(lines[0]["topic"]["topicId"] == "7" && lines[0].get("stats").is_none(), "{out}");
+    assert_eq!(lines[1]["stats"]["retainedMessages"], "12");
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,10 +7,7 @@ async fn pop_acks_before_exit() {
     let fixture = Fixture::new();
     let (exit, out, _) = fixture.run("pop orders billing --max 3 --json").await;
     assert_eq!(exit, Exit::Done);
-    let first = "{\"topic\":\"orders\",\"message_id\":1,\"payload\":\"m1\",\"key\":\"\",\"attributes\":{},\
-                 \"push_time\":\"1970-01-01T00:00:00Z\",\"attempt\":1}";
-    assert_eq!(out.lines().next(), Some(first));
-    assert_eq!(out.lines().count(), 3);
+    assert_eq!(Vec::from_iter(objects(&out).iter().map(|line| line["payload"].clone())), ["m1", "m2", "m3"]);
     let acked = fixture.acked();
     assert_eq!(acked, [[1], [2], [3]].map(|token| Bytes::from(token.to_vec())));
     let (_, out, err) = fixture.run("pop orders billing --no-ack").await;

@@ -127,10 +127,7 @@ async fn seek_sends_requested_position() {
         assert_eq!(take(&requests), [expected], "{to}");
     }
     let (_, out, _) = fixture.run("seek orders billing --to 7 --json --yes").await;
-    assert_eq!(
-        out,
-        "{\"topic\":\"orders\",\"consumer\":\"billing\",\"position\":41,\"generation\":2,\"delayed_messages\":0}\n"
-    );
+    assert_eq!(objects(&out)[0]["subscription"]["position"], "41");
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,7 +189,7 @@ async fn subscriptions_update_and_delete() {
     let (exit, out, _) = fixture.run("subscriptions delete orders billing --yes").await;
     assert_eq!((exit, out.as_str()), (Exit::Done, "billing is no longer subscribed to orders\n"));
     let (_, out, _) = fixture.run("subscriptions delete orders billing --json --yes").await;
-    assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"deleted\":true}\n");
+    assert_eq!(objects(&out), [json!({"topic": "orders", "consumer": "billing", "deleted": true})]);
     assert_eq!(take(&requests), ["Some(120)", "None", "orders/billing", "orders/billing"]);
     let (exit, _, err) = fixture.run("subscriptions update orders billing").await;
     assert_eq!(exit, Exit::Usage);
@@ -208,13 +205,11 @@ async fn json_has_the_options_as_the_flags_spell_them() {
     let flags =
         "--ack-mode on-next-pop --retry 1500ms..5m --dead-letter dead --attempts 9 --label team=mail --json";
     let (_, out, _) = start_server().0.run(&format!("subscriptions update orders billing {flags}")).await;
-    let expected = serde_json::json!({
-        "topic": "orders", "consumer": "billing", "position": 7, "ack_mode": "on-next-pop",
-        "retry": { "min_seconds": 1.5, "max_seconds": 300.0 },
-        "dead_letter": { "topic": "dead", "attempts": 9, "ttl_expired": false },
-        "labels": { "team": "mail" }, "updated": ["ack_mode", "retry", "dead_letter.topic", "dead_letter.attempts", "labels.team"],
+    let expected = json!({
+        "ackMode": "on-next-pop", "retry": { "min": "1.500s", "max": "300s" }, "filter": "",
+        "deadLetter": { "topic": "dead", "attempts": 9, "ttlExpired": false }, "labels": { "team": "mail" },
     });
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).expect(&out), expected);
+    assert_eq!(objects(&out)[0]["subscription"]["options"], expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -232,20 +227,11 @@ async fn lag_reports_partial_failures() {
     let (exit, out, err) = fixture.run("lag --json").await;
     assert_eq!(exit, Exit::Failed, "one status is unavailable");
     assert_eq!(notes(&err), ["trunkline: b of orders: no store answers (UNAVAILABLE)"]);
-    let error = "{\"kind\":\"error\",\"topic\":\"orders\",\"consumer\":\"b\",\"error\":\"no store answers\",\
-                 \"code\":\"UNAVAILABLE\",\"reason\":\"UNREACHABLE\"}\n";
-    let line = |consumer: &str, lag: u64, seconds: &str, is_growing: bool| {
-        format!(
-            "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"ack_deadline_seconds\":30.0,\
-             \"labels\":{{}},\"generation\":2,\"outstanding\":1,\
-             \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"lag_growing\":{is_growing},\
-             \"oldest_unacknowledged\":8,\
-             \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
-             \"dead_letters\":0,\"filtered\":0,\"ttl_expired\":0,\
-             \"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
-        )
-    };
-    assert_eq!(out, [error.to_owned(), line("a", 3, "6.25", true), line("c", 9, "null", false)].concat());
+    let lines = objects(&out);
+    assert!(lines[0]["consumer"] == "b" && lines[0]["error"]["message"] == "no store answers", "{out}");
+    let lags =
+        lines[1..].iter().map(|line| json!([line["subscription"]["consumer"], line["status"]["lagTime"]]));
+    assert_eq!(Value::from_iter(lags), json!([["a", "6.250s"], ["c", null]]));
     let (_, out, _) = fixture.run("lag").await;
     assert!(out.contains("6.250s") && out.contains(" ? "), "{out}");
     assert!(out.contains(" 3 (growing) ") && !out.contains("9 (growing)"), "{out}");

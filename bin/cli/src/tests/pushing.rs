@@ -17,7 +17,11 @@ async fn push_prints_id_and_receipt() {
     fixture.server.script_results([result(6), result(6)]);
     let (exit, out, err) = fixture.run("push orders hello --json --attribute kind=order --key k").await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
-    assert_eq!(out, "{\"topic\":\"orders\",\"receipt\":\"r6\",\"message_id\":7}\n");
+    let expected = json!({
+        "topic": "orders", "partition": 0, "messageId": "7", "receipt": "r6", "reached": "ordered",
+        "duplicate": false, "topicCreated": false,
+    });
+    assert_eq!(objects(&out), [expected]);
     let pushed = fixture.server.messages()[0].clone();
     assert_eq!((&pushed.payload[..], pushed.key.as_str()), (&b"hello"[..], "k"));
     assert_eq!(pushed.attributes["kind"], "order");
@@ -46,7 +50,7 @@ async fn push_reports_that_it_created_the_topic() {
     let (exit, _, err) = fixture.run("push ordrs hello").await;
     assert_eq!((exit, err.as_str()), (Exit::Done, "created topic ordrs, because it did not exist\n"));
     fixture.server.fail_calls([missing()]);
-    assert!(fixture.run("push ordrs hello --json").await.1.contains("\"topic_created\":true"));
+    assert!(fixture.run("push ordrs hello --json").await.1.contains("\"topicCreated\":true"));
     // A message that may have been stored is not pushed again.
     fixture.server.fail_calls([not_found("the topic was deleted")]);
     assert_eq!(fixture.run("push orders hello").await.0, Exit::Failed);
@@ -76,7 +80,7 @@ async fn push_reports_duplicates() {
     let pushed = fixture.server.messages()[0].clone();
     assert_eq!((&pushed.producer_id[..9], pushed.producer_sequence), (&b"billing-1"[..], 7));
     let (_, out, _) = fixture.run("push again hello --producer billing-1 --sequence 7 --json").await;
-    assert_eq!(out, "{\"topic\":\"again\",\"receipt\":\"r6\",\"message_id\":7,\"duplicate\":true}\n");
+    assert_eq!(objects(&out)[0]["duplicate"], true);
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,14 +121,9 @@ async fn lines_report_results_in_order() {
         |context: &mut Context| context.stdin = Some(Box::new(Cursor::new(b"one\nbad\ntwo\n".to_vec())));
     let (exit, out, err) = fixture.run_with("push orders --lines --json", input).await;
     assert_eq!(exit, Exit::Failed);
-    let lines: Vec<_> = out.lines().collect();
-    assert_eq!(lines[0], "{\"topic\":\"orders\",\"receipt\":\"r0\",\"message_id\":1}");
-    assert_eq!(
-        lines[1],
-        "{\"kind\":\"error\",\"topic\":\"orders\",\"line\":2,\"receipt\":null,\"message_id\":null,\"stored\":\"no\",\
-         \"error\":\"messages[0].payload is bad\",\"code\":\"INVALID_ARGUMENT\",\"reason\":\"INVALID\"}"
-    );
-    assert_eq!(lines[2], "{\"topic\":\"orders\",\"receipt\":\"r2\",\"message_id\":3}");
+    let lines = objects(&out);
+    assert_eq!(json!([lines[0]["messageId"], lines[1]["line"], lines[2]["messageId"]]), json!(["1", 2, "3"]));
+    assert_eq!(lines[1]["error"]["details"][0]["metadata"], json!({"stored": "no"}));
     assert_eq!(
         notes(&err),
         [

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use serde_json::Value;
 use trunkline_api::Status;
 use trunkline_api::status::wrong_address;
 use trunkline_wire::internal::change_cluster_request::Operation;
@@ -110,7 +109,7 @@ async fn exit_code_reports_how_the_change_ended() {
             fixture.run("stores drain nyc-1 --yes --json --timeout 1m --admin 127.0.0.1:7120").await;
         let line: Value = serde_json::from_str(out.lines().next().expect(&err)).expect(&out);
         assert_eq!((exit, line["result"].as_str()), (expected, Some(result)), "{err}");
-        assert_eq!(line["copied_bytes"], 1_000 * ID);
+        assert_eq!(line["copiedBytes"], json!((1_000 * ID).to_string()));
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use trunkline_cli::Printer;
 use trunkline_types::Role;
 
@@ -46,16 +46,6 @@ enum Command {
     },
 }
 
-/// The JSON form of a setting.
-#[derive(Debug, Serialize)]
-struct Line<'a> {
-    key: &'a str,
-    /// Without secrets.
-    value: Value,
-    source: &'a str,
-    reloadable: bool,
-}
-
 /// The JSON form of a check that has passed.
 #[derive(Debug, Serialize)]
 struct Checked {
@@ -69,7 +59,7 @@ impl Inspect {
         match self.command {
             Command::Show { config, roles: _ } => {
                 let settings = config.sources()?.settings()?;
-                out.print_all(&lines(&settings), write_toml)?;
+                out.print_with(|| settings.iter().map(to_json), |out| write_toml(&settings, out))?;
             }
             Command::Check { roles, config: args } => {
                 let config = args.sources()?.config()?;
@@ -96,30 +86,26 @@ impl Inspect {
     }
 }
 
-fn lines(settings: &[Setting]) -> Vec<Line<'_>> {
-    let lines = settings.iter().map(|setting| Line {
-        key: &setting.key,
-        value: setting.public_value(),
-        source: &setting.source,
-        reloadable: setting.is_reloadable(),
-    });
-    lines.collect()
+/// The value has the form of the configuration file, without secrets.
+fn to_json(setting: &Setting) -> Value {
+    let (value, reloadable) = (setting.public_value(), setting.is_reloadable());
+    json!({"key": setting.key, "value": value, "source": setting.source, "reloadable": reloadable})
 }
 
-fn write_toml(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
+fn write_toml(settings: &[Setting], out: &mut dyn Write) -> io::Result<()> {
     let mut current = "";
-    for line in lines {
-        let (section, key) = line.key.split_once('.').expect("every key is in a section");
+    for setting in settings {
+        let (section, key) = setting.key.split_once('.').expect("every key is in a section");
         if section != current {
             writeln!(out, "{}[{section}]", if current.is_empty() { "" } else { "\n" })?;
             current = section;
         }
-        let assignment = match &line.value {
+        let assignment = match setting.public_value() {
             Value::Null => format!("# {key} is not set"),
             value => format!("{key} = {}", toml::Value::try_from(value).map_err(io::Error::other)?),
         };
-        let reloadable = if line.reloadable { ", reloadable" } else { "" };
-        writeln!(out, "{assignment:<SOURCE_COLUMN$} # {}{reloadable}", line.source)?;
+        let reloadable = if setting.is_reloadable() { ", reloadable" } else { "" };
+        writeln!(out, "{assignment:<SOURCE_COLUMN$} # {}{reloadable}", setting.source)?;
     }
     Ok(())
 }
@@ -138,7 +124,7 @@ mod tests {
             let pairs: Vec<_> =
                 settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect();
             let mut shown = Vec::new();
-            write_toml(&lines(&settings), &mut shown).unwrap();
+            write_toml(&settings, &mut shown).unwrap();
             (String::from_utf8(shown).unwrap(), pairs)
         };
         let (shown, original) = values(

@@ -6,8 +6,7 @@ use std::io::{self, BufWriter, Seek as _, SeekFrom, Write};
 
 use trunkline_api::v1;
 
-use super::json::{Line, MessageLine};
-use super::write_line;
+use super::json::write_message;
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{IdRange, id_of};
@@ -46,9 +45,12 @@ impl Spool {
                     Item::Message(message, payload) => {
                         finder.add(id_of(&message));
                         next_id = id_of(&message) + 1;
-                        let payload = payload.as_ref().map(|payload| &payload.content[..]);
-                        let line = MessageLine::new(topic.partition, *message, payload);
-                        write_line(&mut self.0, &Line::Message(line))?;
+                        write_message(
+                            &mut self.0,
+                            topic.partition,
+                            *message,
+                            payload.map(|payload| payload.content),
+                        )?;
                         false
                     }
                     // The expired IDs may include a tombstone for an earlier line.

@@ -10,8 +10,8 @@ use super::*;
 use crate::format::{FORMAT, TopicEntry, TopicIndex, sha256};
 
 const EXPORT_IN_FORMAT_1: &str = r#"
-{"kind":"topic","format":1,"restore_id":"9","cluster_id":"1","topic_id":"2","name":"t","first_id":1,"last_id":1}
-{"kind":"message","message_id":1,"key":"k","attributes":{"a":"b"},"payload_base64":"aGk="}
+{"kind":"topic","format":1,"restoreId":"9","clusterId":"1","topic":{"topicId":"2","name":"t"},"partitions":[{"firstId":"1","lastId":"1"}]}
+{"kind":"message","messageId":"1","key":"k","attributes":{"a":"b"},"payloadBase64":"aGk="}
 "#;
 
 fn header(value: Option<&'static [u8]>) -> v1::Header {
@@ -43,13 +43,13 @@ async fn every_field_survives_a_backup_and_an_export() {
     import(&target, "orders", text.as_bytes(), QUIET).await.unwrap();
     assert_eq!(target.contents(), cluster.contents());
     let line: Value = serde_json::from_str(text.lines().nth(1).unwrap()).unwrap();
-    let headers = [Some("/g=="), None, Some("")].map(|value| json!({"name": "h", "value_base64": value}));
+    let headers = [Some("/g=="), None, Some("")].map(|value| json!({"name": "h", "value": value}));
     assert_eq!(
-        json!([line["key_base64"], line["null_payload"], line["timestamp"], line["headers"]]),
+        json!([line["binaryKey"], line["nullPayload"], line["timestamp"], line["headers"]]),
         json!(["/w==", true, "1970-01-01T00:00:01.500Z", headers])
     );
 
-    let both = text.replace(r#""null_payload":true"#, r#""null_payload":true,"payload_base64":"aGk=""#);
+    let both = text.replace(r#""nullPayload":true"#, r#""nullPayload":true,"payloadBase64":"aGk=""#);
     let result = import(&target, "copy", both.as_bytes(), QUIET).await;
     assert!(matches!(result, Err(Error::InvalidLine { line: 2, .. })), "{result:?}");
 }

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{CleanupPolicy, SavedProducer, Topic, TopicOptions};
+use trunkline_api::v1::{SavedProducer, Topic, TopicOptions};
 use trunkline_api::{Code, Message, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, trace};
@@ -29,7 +29,7 @@ use trunkline_wire::internal::{
     OrderRestoreProducersRequest, OrderTrimPartitionRequest, OrderUpdateTopicRequest,
     OrderUpdateTopicResponse, PartitionRange, TopicDescription, TopicQuery,
 };
-use trunkline_wire::update_mask::{merge_topic, named};
+use trunkline_wire::update_mask::{differing_option, merge_topic, named};
 
 use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
@@ -38,65 +38,6 @@ use crate::peers::{PeerSelector, local};
 
 /// The delay before an update or a deletion is repeated after a concurrent change.
 const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
-
-/// Returns the first option that is set in `requested`, and has another value in `stored`.
-fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&'static str> {
-    // The default value of a field means that it is not set.
-    fn conflicts<T: Default + PartialEq>(requested: &T, stored: &T) -> bool {
-        *requested != T::default() && requested != stored
-    }
-    let TopicOptions {
-        default_ack_level,
-        message_bytes_max,
-        labels,
-        retention_age,
-        retention_bytes,
-        retain_until_acknowledged: retain,
-        declared_lost_below,
-        restore: _,
-        default_ttl,
-        retain_within_limits,
-        compression,
-        partitions,
-        partitions_lost_below,
-        restored_partitions: _,
-        partitions_added: _,
-        retain_forever,
-        kafka_local_acks,
-        kafka_settings,
-        cleanup_policy,
-        tombstone_retention,
-        compaction_lag_min,
-        compaction_lag_max,
-    } = requested;
-    let stored_level = i32::from(stored.default_level());
-    let stored_policy = i32::from(stored.cleanup_policy().max(CleanupPolicy::Delete));
-    let options = [
-        ("default_ack_level", conflicts(default_ack_level, &stored_level)),
-        ("message_bytes_max", conflicts(message_bytes_max, &stored.message_bytes_max)),
-        ("labels", labels.iter().any(|(name, value)| stored.labels.get(name) != Some(value))),
-        ("retention_age", conflicts(retention_age, &stored.retention_age)),
-        ("retention_bytes", conflicts(retention_bytes, &stored.retention_bytes)),
-        ("retain_until_acknowledged", conflicts(retain, &stored.retain_until_acknowledged)),
-        ("declared_lost_below", conflicts(declared_lost_below, &stored.declared_lost_below)),
-        ("default_ttl", conflicts(default_ttl, &stored.default_ttl)),
-        ("retain_within_limits", conflicts(retain_within_limits, &stored.retain_within_limits)),
-        ("compression", conflicts(compression, &stored.compression)),
-        ("partitions", conflicts(partitions, &stored.partition_count().get())),
-        ("partitions_lost_below", conflicts(partitions_lost_below, &stored.partitions_lost_below)),
-        ("retain_forever", conflicts(retain_forever, &stored.retain_forever)),
-        ("cleanup_policy", conflicts(cleanup_policy, &stored_policy)),
-        ("tombstone_retention", conflicts(tombstone_retention, &stored.tombstone_retention)),
-        ("compaction_lag_min", conflicts(compaction_lag_min, &stored.compaction_lag_min)),
-        ("compaction_lag_max", conflicts(compaction_lag_max, &stored.compaction_lag_max)),
-        ("kafka_local_acks", conflicts(kafka_local_acks, &stored.kafka_local_acks)),
-        (
-            "kafka_settings",
-            kafka_settings.iter().any(|(name, value)| stored.kafka_settings.get(name) != Some(value)),
-        ),
-    ];
-    options.into_iter().find_map(|(name, is_different)| is_different.then_some(name))
-}
 
 fn timed_out(name: &TopicName) -> Status {
     status::unavailable(

@@ -7,7 +7,8 @@ use trunkline_api::convert::duration;
 use trunkline_api::subscription_options::IMMUTABLE;
 use trunkline_api::v1;
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::update_mask::{Options as _, is_policy, reflect};
+use trunkline_wire::reflection::reflect;
+use trunkline_wire::update_mask::{Options as _, is_policy};
 
 use crate::error::{PopError, invalid};
 use crate::shared::calls::validate;
