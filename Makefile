@@ -92,10 +92,10 @@ soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
-	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize)
+	@$(SIMULATE) -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize)
 
 mutants: ## Check that the simulator catches deliberate bugs, and write docs/internals/mutants.md
-	@$(SIMULATE) --bin mutants -- --table docs/internals/mutants.md
+	@$(SIMULATE) -- mutants --table docs/internals/mutants.md
 
 fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KEEP=1: update the corpus; REPLAY=file: repeat a fault)
 	@CASES=$(CASES) TARGETS=$(TARGETS) KEEP=$(KEEP) REPLAY=$(REPLAY) tests/fuzz/run

@@ -130,7 +130,17 @@ impl Cluster {
     /// # Panics
     /// Panics if a node does not start.
     pub async fn start(world: &World, map: &ClusterMap) -> Self {
-        let mut cluster = Self::new(world, map, Arc::new(NoHooks), Options::default());
+        Self::start_with(world, map, Arc::new(NoHooks), Options::default()).await
+    }
+
+    /// Like [`Self::start`], with `hooks` and `options` for every node.
+    pub async fn start_with(
+        world: &World,
+        map: &ClusterMap,
+        hooks: Arc<dyn PortHooks>,
+        options: Options,
+    ) -> Self {
+        let mut cluster = Self::new(world, map, hooks, options);
         cluster.start_all().await;
         cluster
     }
@@ -241,6 +251,11 @@ impl Cluster {
     /// Returns the names of all nodes, running or not, except those that were removed.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().filter(|name| !self.removed.contains(*name)).map(String::as_str)
+    }
+
+    /// Returns the [names](Self::names) of the nodes that match `predicate`.
+    pub fn names_where(&self, predicate: impl Fn(&Node) -> bool) -> Vec<String> {
+        self.names().filter(|name| predicate(self.node(name))).map(str::to_owned).collect()
     }
 
     /// Returns the node with this name. Panics if there is none.
@@ -405,6 +420,13 @@ impl Cluster {
         let running = self.running.remove(name).unwrap_or_else(|| panic!("{name} is not running"));
         running.node.process.crash();
         self.world.log(format_args!("{name} crashes"));
+    }
+
+    /// Crashes all nodes that match `predicate`, which must be running. Returns their names.
+    pub fn crash_where(&mut self, predicate: impl Fn(&Node) -> bool) -> Vec<String> {
+        let names = self.names_where(predicate);
+        names.iter().for_each(|name| self.crash(name));
+        names
     }
 
     /// Returns the process of a running node, for example to pause it.

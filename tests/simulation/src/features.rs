@@ -21,7 +21,7 @@ mod subscription;
 
 use std::time::Duration;
 
-use futures::future::{FutureExt as _, LocalBoxFuture};
+use futures::future::{FutureExt as _, LocalBoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 pub use self::backup::Backup;
@@ -30,11 +30,11 @@ use self::compaction::Compaction;
 use self::consumer_groups::ConsumerGroup;
 pub use self::delays::Delays;
 pub use self::job_queue::JobQueue;
-use self::kafka::Kafka;
+pub use self::kafka::Kafka;
 use self::leases::Leases;
 use self::partitions::Partitions;
 use self::redrive::Redrives;
-pub use self::restored_jobs::RestoredJobs;
+use self::restored_jobs::RestoredJobs;
 use self::skips::Skips;
 use crate::services::Options;
 
@@ -43,46 +43,31 @@ const JOBS: u32 = 300;
 /// How long the subscriptions with an idle limit have clients. Without them, the deletion would come sooner.
 const USED_FOR: Duration = Duration::from_secs(45);
 
+/// The second step of one or more workloads.
+pub type Running = LocalBoxFuture<'static, ()>;
+
 /// Starts all workloads, and returns the future that runs them.
-pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
-    let (
-        backup,
-        restored_jobs,
-        delays,
-        jobs,
-        leases,
-        partitions,
-        redrives,
-        skips,
-        kafka,
-        consumer_group,
-        compaction,
-    ) = tokio::join!(
-        biased;
-        Backup::start(clients, &options.push),
-        RestoredJobs::start(clients),
-        Delays::start(clients, DELAYED_PUSH_INTERVAL),
-        JobQueue::start(clients, JOBS),
-        Leases::start(clients),
-        Partitions::start(clients),
-        Redrives::start(clients),
-        Skips::start(clients),
-        Kafka::start(clients),
-        ConsumerGroup::start(clients),
-        Compaction::start(clients),
-    );
-    let workloads = FuturesUnordered::from_iter([
-        async move { backup.run().await }.boxed_local(),
-        async move { restored_jobs.run().await }.boxed_local(),
-        async move { delays.run().await }.boxed_local(),
-        async move { jobs.run(USED_FOR).await }.boxed_local(),
-        async move { leases.run().await }.boxed_local(),
-        async move { partitions.run().await }.boxed_local(),
-        async move { redrives.run().await }.boxed_local(),
-        async move { skips.run().await }.boxed_local(),
-        async move { kafka.run().await }.boxed_local(),
-        async move { consumer_group.run().await }.boxed_local(),
-        async move { compaction.run().await }.boxed_local(),
+pub fn start<'a>(clients: &'a Clients, options: &'a Options) -> LocalBoxFuture<'a, Running> {
+    let starts = join_all([
+        Backup::start(clients, &options.push).map(Backup::run).boxed_local(),
+        workload(RestoredJobs::start(clients), RestoredJobs::run),
+        workload(Delays::start(clients, DELAYED_PUSH_INTERVAL), Delays::run),
+        workload(JobQueue::start(clients, JOBS), async |jobs: &JobQueue| jobs.run(USED_FOR).await),
+        workload(Leases::start(clients), Leases::run),
+        workload(Partitions::start(clients), Partitions::run),
+        workload(Redrives::start(clients), Redrives::run),
+        workload(Skips::start(clients), Skips::run),
+        workload(Kafka::start(clients), Kafka::run),
+        workload(ConsumerGroup::start(clients), ConsumerGroup::run),
+        workload(Compaction::start(clients), Compaction::run),
     ]);
-    workloads.collect().boxed_local()
+    starts.map(|all| FuturesUnordered::from_iter(all).collect::<()>().boxed_local()).boxed_local()
+}
+
+/// Erases the type of a workload, given its two steps.
+fn workload<'a, W: 'static>(
+    start: impl Future<Output = W> + 'a,
+    run: impl AsyncFnOnce(&W) + 'static,
+) -> LocalBoxFuture<'a, Running> {
+    start.map(move |started| async move { run(&started).await }.boxed_local()).boxed_local()
 }

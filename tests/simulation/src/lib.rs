@@ -15,45 +15,24 @@
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.
 //! - [`rare`]: counts how often hard-to-reach states occur.
-//! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
+//! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim`, `make
 //!   sim`).
 //!
-//! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! [`revoked_credentials`] needs a full list of revocations,
-//! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
-//! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
-//! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
-//! exact timing between Raft nodes. [`upgrade`] needs nodes with different binaries, and [`lost_payload`] a fault
-//! in the middle of a transfer. [`overload`] needs a CPU, disks and links that take time, and [`paused_gateway`] an offset
-//! that is not committed again.
+//! [`scenarios`] lists all scenarios, and has the scripts for the guarantees that random faults cannot check.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
-pub mod bit_rot;
-pub mod buffering_clients;
 pub mod check;
-pub mod cut_off;
-pub mod early_commits;
 pub mod faults;
 pub mod features;
 pub mod load;
-pub mod lost_payload;
 pub mod oracle;
-pub mod overload;
-pub mod paused_gateway;
 pub mod plan;
 pub mod raft;
 pub mod rare;
-pub mod replaced_dispatcher;
 pub mod report;
-pub mod revoked_credentials;
-pub mod revoked_owner;
 pub mod run;
-pub mod slow_clients;
-pub mod stranded_writes;
-pub mod upgrade;
-pub mod webhooks;
-pub mod wrong_clocks;
+pub mod scenarios;
 
 pub use trunkline_test_cluster::{
     History, Pipes, Simulation, World, cluster, history, log_capture, pipes, services, simulation,

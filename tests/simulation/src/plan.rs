@@ -74,9 +74,10 @@ pub struct Plan {
 }
 
 /// The kinds of runs that a seed can select.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Profile {
     /// The seed decides whether the cluster is resized.
+    #[default]
     Mixed,
     /// The cluster keeps its shape, and has only the basic load.
     Basic,

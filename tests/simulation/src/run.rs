@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{LocalBoxFuture, OptionFuture};
 use tokio::time::Instant;
 use tracing::Level;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Random, fixture};
-use trunkline_types::{ClusterMap, Node, Role, TopicName};
+use trunkline_types::{ClusterMap, Role, TopicName};
 
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, Injector, Operation, Operator};
@@ -24,7 +24,7 @@ use crate::oracle::{
 };
 use crate::plan::{LastingFailure, Plan, Profile, index};
 use crate::rare::{RareState, RareStates};
-use crate::services::{NoHooks, PortHooks};
+use crate::services::PortHooks;
 use crate::simulation::World;
 use crate::{check, features};
 
@@ -78,23 +78,25 @@ pub struct RunResults {
     pub failures: Vec<String>,
 }
 
-/// Runs the production services with the plan that the seed selects.
-pub async fn explore(world: World) -> RunResults {
-    explore_with(world, Profile::Mixed, Arc::new(NoHooks)).await
-}
-
-/// Like [`explore`], but with a `profile`, and with `hooks` applied to every node. Violations are returned in the result.
-pub async fn explore_with(world: World, profile: Profile, hooks: Arc<dyn PortHooks>) -> RunResults {
-    let plan = Arc::new(Plan::new(&world.random, profile));
-    world.log(&*plan);
-    let run = Run::start(&world, &plan, hooks).await;
-    let fault_duration = tokio::select! {
-        biased;
-        () = run.follow_maps() => Duration::ZERO,
-        fault_duration = run.phases() => fault_duration,
-        () = run.first_violation() => Duration::ZERO,
-    };
-    run.outcomes(fault_duration)
+/// Runs the plan that the seed and `profile` select, with `hooks` applied to every node. Violations are returned in the
+/// result. The future is boxed so that it is compiled only in this crate.
+pub fn explore(
+    world: World,
+    profile: Profile,
+    hooks: Arc<dyn PortHooks>,
+) -> LocalBoxFuture<'static, RunResults> {
+    Box::pin(async move {
+        let plan = Arc::new(Plan::new(&world.random, profile));
+        world.log(&*plan);
+        let run = Run::start(&world, &plan, hooks).await;
+        let fault_duration = tokio::select! {
+            biased;
+            () = run.follow_maps() => Duration::ZERO,
+            fault_duration = run.phases() => fault_duration,
+            () = run.first_violation() => Duration::ZERO,
+        };
+        run.outcomes(fault_duration)
+    })
 }
 
 pub(crate) struct Run {
@@ -297,10 +299,6 @@ impl Run {
     /// plan has no such failure.
     async fn inject_lasting_failure(&self) -> Option<Vec<String>> {
         let random = self.world.random.fork("who stays dead");
-        let names_of = |predicate: &dyn Fn(&Node) -> bool| -> Vec<String> {
-            let cluster = self.cluster();
-            cluster.names().filter(|name| predicate(cluster.node(name))).map(str::to_owned).collect()
-        };
         let map = self.cluster().map();
         let datacenters: Vec<&str> =
             map.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
@@ -312,7 +310,9 @@ impl Run {
                 return Some(Vec::new());
             }
             LastingFailure::Store => {
-                let store = random.pick(&names_of(&|node| node.role == Role::MessageStore)).cloned()?;
+                let store = random
+                    .pick(&self.cluster().names_where(|node| node.role == Role::MessageStore))
+                    .cloned()?;
                 if datacenters.len() > 1 && random.one_in(2) {
                     self.isolate_before_crash(&random, &store).await;
                 }
@@ -320,7 +320,7 @@ impl Run {
             }
             LastingFailure::Datacenter => {
                 let datacenter = random.pick(&datacenters).copied().unwrap_or_default();
-                (FaultKind::Outage, names_of(&|node| node.datacenter.0 == datacenter))
+                (FaultKind::Outage, self.cluster().names_where(|node| node.datacenter.0 == datacenter))
             }
         };
         let mut cluster = self.cluster();

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::LocalBoxFuture;
 use trunkline_api::Status;
 use trunkline_api::v1::{self, AckLevel, consumer_group_service};
 use trunkline_testkit::Client;
@@ -60,17 +61,14 @@ impl Backup {
         backup
     }
 
-    /// Runs the clients and the checks.
-    pub async fn run(&self) {
-        let checked = async {
-            let saved = Box::pin(self.back_up_and_restore()).await?;
-            self.clients.recovery().await;
-            Box::pin(self.check(&saved)).await
-        };
-        match checked.await {
-            Ok(()) => self.clients.cover(Feature::Restore, true),
-            Err(error) => self.clients.report(RESTORE_MATCHES_BACKUP, describe(&error)),
-        }
+    /// Runs the clients and the checks. The future is boxed so that the backup code is compiled only in this crate.
+    pub fn run(self) -> LocalBoxFuture<'static, ()> {
+        Box::pin(async move {
+            match self.check().await {
+                Ok(()) => self.clients.cover(Feature::Restore, true),
+                Err(error) => self.clients.report(RESTORE_MATCHES_BACKUP, describe(&error)),
+            }
+        })
     }
 
     fn expect(&self, holds: bool, finding: impl FnOnce() -> String) {
@@ -177,7 +175,9 @@ impl Backup {
         }
     }
 
-    async fn check(&self, saved: &Saved) -> Result<(), Status> {
+    async fn check(&self) -> Result<(), Status> {
+        let saved = Box::pin(self.back_up_and_restore()).await?;
+        self.clients.recovery().await;
         let last_id = saved.messages.len() as u64;
         let original = self.clients.read_all(self.clients.any(), SOURCE).await?;
         for client in self.clients.current() {

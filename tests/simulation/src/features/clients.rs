@@ -76,17 +76,16 @@ impl Clients {
         )
     }
 
-    /// Runs `workload`, for which the cluster has recovered when `faults` ends. Returns the violations.
-    pub async fn run_during(
-        &self,
-        workload: impl Future<Output = ()>,
-        faults: impl Future<Output = ()>,
-    ) -> Vec<String> {
+    /// Runs `workload`, for which the cluster has recovered when `faults` ends.
+    ///
+    /// # Panics
+    /// Panics if the workload finds a violation.
+    pub async fn run_during(&self, workload: impl Future<Output = ()>, faults: impl Future<Output = ()>) {
         tokio::join!(biased; Box::pin(workload), Box::pin(async {
             faults.await;
             self.recover();
         }));
-        self.oracle.with(|record| record.violations.iter().map(ToString::to_string).collect())
+        self.oracle.with(|record| assert!(record.violations.is_empty(), "{:#?}", record.violations));
     }
 
     /// Signals that all faults have ended. The workloads then stop adding work, and make their last checks.

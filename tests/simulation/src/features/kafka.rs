@@ -17,6 +17,7 @@ use trunkline_kafka_wire::messages::{
     FetchPartition, FetchRequest, ListOffsetsPartition, ListOffsetsRequest, ProducePartition, ProduceRequest,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_testkit::eventually;
 use trunkline_transport::Socket;
 
 use super::clients::{Clients, PAUSE};
@@ -39,7 +40,7 @@ type Connection = trunkline_kafka_wire::Client<Box<dyn Socket>>;
 /// The index of a producer, and the number of one of its records, from 0.
 type Record = (u32, u32);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Producer {
     /// The number of batches that it has sent at least once.
     sent: Cell<u32>,
@@ -53,7 +54,9 @@ impl Producer {
     }
 }
 
-pub(super) struct Kafka {
+/// The workload of Kafka's producers and readers.
+#[derive(Debug)]
+pub struct Kafka {
     clients: Clients,
     producers: [Producer; 2],
     /// The next offset of each reader.
@@ -64,7 +67,8 @@ pub(super) struct Kafka {
 }
 
 impl Kafka {
-    pub(super) async fn start(clients: &Clients) -> Self {
+    /// Creates the topic.
+    pub async fn start(clients: &Clients) -> Self {
         clients.create_topic(TOPIC).await;
         Self {
             clients: clients.fork("kafka"),
@@ -75,7 +79,8 @@ impl Kafka {
         }
     }
 
-    pub(super) async fn run(&self) {
+    /// Runs the clients and the checks.
+    pub async fn run(&self) {
         let names = Vec::from_iter(self.clients.all().iter().map(|client| client.name()));
         let read =
             |home: usize| self.repeat(home, async move |to: &mut Connection| self.read(to, home).await);
@@ -91,6 +96,16 @@ impl Kafka {
         let settled = self.clients.settle(KAFKA_RECORDS_HOLD, async || Ok(self.unfinished()));
         tokio::select! { biased; () = Box::pin(settled) => {}, _ = Box::pin(load) => {} }
         self.check_log();
+    }
+
+    /// Waits until the clients of the first datacenter have written and read a record that has not been sent yet.
+    ///
+    /// # Panics
+    /// Panics after `limit`.
+    pub async fn wait_for_new_record(&self, limit: Duration) {
+        let record = (0, self.producers[0].sent.get() * BATCH_RECORDS);
+        let is_read = || self.log.borrow().range(..self.readers[0].get()).any(|(_, read)| *read == record);
+        eventually(limit, "a new record to be read", async || is_read().then_some(())).await;
     }
 
     fn report(&self, description: String) {
@@ -277,39 +292,4 @@ fn decode(mut batches: Bytes) -> Vec<(i64, Record)> {
         }
     }
     records
-}
-
-#[cfg(test)]
-mod tests {
-    use trunkline_testkit::{MapBuilder, eventually};
-
-    use super::*;
-    use crate::Simulation;
-    use crate::cluster::Cluster;
-
-    #[test]
-    fn clients_leave_a_cut_off_datacenter() {
-        Simulation::check(4, |world| async move {
-            let cluster =
-                Cluster::start(&world, &MapBuilder::three_datacenters().round_trips(70).build()).await;
-            let clients = Clients::standalone(&world, &cluster);
-            let kafka = Kafka::start(&clients).await;
-            // Waits for a record that has not been sent yet.
-            let writes_and_reads = async |limit: Duration| {
-                let record = (0, kafka.producers[0].sent.get() * BATCH_RECORDS);
-                let is_read =
-                    || kafka.log.borrow().range(..kafka.readers[0].get()).any(|(_, read)| *read == record);
-                eventually(limit, "the clients of nyc to write and read", async || is_read().then_some(()))
-                    .await;
-            };
-            let faults = async {
-                writes_and_reads(Duration::from_secs(15)).await;
-                cluster.cut_off("nyc");
-                // The producer and the reader each pause for up to one and a half intervals.
-                writes_and_reads(Duration::from_secs(15) + 3 * INTERVAL).await;
-                cluster.heal();
-            };
-            assert_eq!(clients.run_during(kafka.run(), faults).await, Vec::<String>::new());
-        });
-    }
 }

@@ -35,7 +35,7 @@ const BACKUP_AFTER: Duration = Duration::from_secs(16);
 
 /// The workload that backs up and restores a job queue.
 #[derive(Debug)]
-pub struct RestoredJobs {
+pub(super) struct RestoredJobs {
     clients: Clients,
     /// The IDs that the worker has started to acknowledge.
     finished: RefCell<BTreeSet<u64>>,
@@ -48,7 +48,7 @@ impl RestoredJobs {
     ///
     /// # Panics
     /// Panics if a call fails.
-    pub async fn start(clients: &Clients) -> Self {
+    pub(super) async fn start(clients: &Clients) -> Self {
         let clients = clients.fork("restored jobs");
         join_all([WORKER.topic, DEAD].map(|topic| clients.create_topic(topic))).await;
         let options = v1::SubscriptionOptions {
@@ -66,7 +66,7 @@ impl RestoredJobs {
     }
 
     /// Runs the clients and the checks.
-    pub async fn run(&self) {
+    pub(super) async fn run(&self) {
         let findings = Box::pin(self.check()).await.unwrap_or_else(|error| vec![describe(&error)]);
         findings.into_iter().for_each(|finding| self.clients.report(RESTORE_MATCHES_BACKUP, finding));
     }

@@ -6,7 +6,6 @@ use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, topic_service};
 use trunkline_api::{Code, Status};
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::features::{Backup, Clients, RestoredJobs};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::convert::timestamp;
@@ -14,35 +13,6 @@ use trunkline_wire::convert::timestamp;
 const TOPIC: &str = "orders";
 const CONSUMER: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The large payload of `make sim` fits in one chunk of a restore.
-#[test]
-fn restore_with_a_payload_of_several_chunks_matches_backup() {
-    Simulation::check(3, |world| async move {
-        let (mut cluster, _) = start(&world).await;
-        let clients = Clients::standalone(&world, &cluster);
-        let backup = Backup::start(&clients, &trunkline_push::Options::default()).await;
-        let restarts = async {
-            let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-            for name in std::iter::repeat_with(|| world.random.pick(&names)).take(8).flatten() {
-                cluster.crash(name);
-                tokio::time::sleep(Duration::from_secs(4)).await;
-                cluster.start_node(name);
-            }
-        };
-        assert_eq!(clients.run_during(backup.run(), restarts).await, Vec::<String>::new());
-    });
-}
-
-#[test]
-fn restore_loses_no_job_and_repeats_no_finished_one() {
-    Simulation::check(3, |world| async move {
-        let (cluster, _) = start(&world).await;
-        let clients = Clients::standalone(&world, &cluster);
-        let jobs = RestoredJobs::start(&clients).await;
-        assert_eq!(clients.run_during(jobs.run(), async {}).await, Vec::<String>::new());
-    });
-}
 
 async fn start(world: &World) -> (Cluster, Client) {
     let cluster = Cluster::start(world, &MapBuilder::three_datacenters().groups(1, 1).build()).await;

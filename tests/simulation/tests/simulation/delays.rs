@@ -78,7 +78,7 @@ fn delayed_messages_are_at_most_a_second_late() {
         let (cluster, _) = start(&world).await;
         let clients = Clients::standalone(&world, &cluster);
         let load = Delays::start(&clients, PUSH_INTERVAL).await;
-        assert_eq!(clients.run_during(load.run(), sleep(30 * SECOND)).await, Vec::<String>::new());
+        clients.run_during(load.run(), sleep(30 * SECOND)).await;
         let lateness = load.lateness();
         let [median, p99, worst] =
             [50, 99, 100].map(|percent| lateness[(lateness.len() - 1) * percent / 100]);
@@ -181,7 +181,7 @@ fn waiting_messages_move_to_new_stores() {
             cluster.admin().complete(Operation::DrainStores(DrainStores { stores: old.clone() })).await;
             old.iter().for_each(|name| cluster.crash(name));
         };
-        assert_eq!(standalone.run_during(load.run(), resize).await, Vec::<String>::new());
+        standalone.run_during(load.run(), resize).await;
         assert_eq!(read(&clients[1], "slow", 1).await, [1]);
     });
 }
@@ -202,8 +202,7 @@ fn first_delayed_push_works_in_a_partition_and_survives_restarts() {
         assert_eq!(state().await, Some((ReceiptState::Scheduled, 0)));
         wait_for_stats(&clients[2], "one waiting message", |stats| stats.delayed_messages == 1).await;
 
-        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-        names.iter().for_each(|name| cluster.crash(name));
+        cluster.crash_where(|_| true);
         cluster.start_all().await;
         assert_eq!(read(&clients[2], TOPIC, 3).await, [1, 3, 2]);
         wait_for_stats(&clients[2], "an empty delay log", |stats| stats.delayed_bytes == 0).await;
@@ -224,8 +223,7 @@ fn store_remembers_a_producer_after_copying_the_index_of_its_delayed_messages() 
         let map = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).groups(1, 1).build();
         let mut options = Options::default();
         options.message_id.event_history_max = Some(4);
-        let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
-        cluster.start_all().await;
+        let mut cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
         let clients = cluster.clients_everywhere();
         push(&clients[0], TOPIC, AckLevel::Everywhere, vec![message(1)]).await;
         sleep(2 * SECOND).await;
@@ -291,8 +289,7 @@ fn message_gets_an_id_exactly_if_it_was_not_cancelled() {
         let messages = (31..=40).map(|number| message(number).delayed_by(20 * SECOND)).collect();
         push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
         assert_eq!(cancel(Vec::new()).await.cancelled, 10);
-        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-        names.iter().for_each(|name| cluster.crash(name));
+        cluster.crash_where(|_| true);
         cluster.start_all().await;
         push(&clients[0], TOPIC, AckLevel::Local, vec![message(41).delayed_by(30 * SECOND)]).await;
         expected.push(41);

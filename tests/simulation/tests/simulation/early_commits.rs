@@ -1,4 +1,4 @@
-//! Checks that early commits (ADR 42) are final: on bare Raft nodes, and for the clients of a whole cluster.
+//! Checks that early commits (ADR 42) are final for the clients of a whole cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service};
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
-use trunkline_simulation::early_commits::{self, Script};
 use trunkline_simulation::services::{NoHooks, Options, PortHooks};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, Mutant, MutantHooks, eventually};
@@ -19,16 +18,6 @@ const CONSUMER: &str = "worker";
 const OFFSET: i64 = 7;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(120);
-
-#[test]
-fn followers_commit_early_only_where_it_is_safe() {
-    for script in Script::ALL {
-        Simulation::check(10, |world| async move {
-            let violations = early_commits::explore_with(world, script, Arc::new(NoHooks)).await;
-            assert_eq!(violations, Vec::<String>::new(), "{script}");
-        });
-    }
-}
 
 /// A call whose response promises a commit. Each has its own topic.
 #[derive(Clone, Copy, Debug)]
@@ -138,9 +127,7 @@ async fn lose_datacenter_after_writes(world: World, loss: Loss) {
         let (datacenter, survivor) = (clients[lost].name(), &clients[(lost + 1) % 3]);
         world.log(format_args!("{write:?} has returned in {}", origin.name()));
         cluster.cut_off(datacenter);
-        let names: Vec<String> =
-            cluster.names().filter(|name| name.starts_with(datacenter)).map(str::to_owned).collect();
-        names.iter().for_each(|name| cluster.crash(name));
+        let names = cluster.crash_where(|node| node.datacenter.0 == datacenter);
         eventually(TIMEOUT, "the write in a survivor", async || write.verify(survivor, id).await).await;
 
         cluster.heal();
@@ -183,8 +170,7 @@ async fn replace_voters(cluster: &mut Cluster, names: &[String]) {
 /// The loss of one datacenter cannot expose a missing fsync, because another voter still has the entry in memory.
 async fn lose_all_power_after_write(world: World, hooks: Arc<dyn PortHooks>) {
     let map = MapBuilder::three_datacenters().round_trips(ROUND_TRIP_MS).groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
+    let mut cluster = Cluster::start_with(&world, &map, hooks, Options::default()).await;
     let voters = trunkline_placement::voters(&map, GroupId::position(0));
     let (leader, followers) = (voters[0], &voters[1..]);
     for follower in followers {
@@ -194,8 +180,7 @@ async fn lose_all_power_after_write(world: World, hooks: Arc<dyn PortHooks>) {
     let (write, client) =
         (Write::OffsetCommit, cluster.client(&followers[0].datacenter, &followers[0].datacenter));
     let id = eventually(TIMEOUT, "the write", async || write.make(&client).await).await;
-    let mut names: Vec<String> = cluster.names().map(str::to_owned).collect();
-    names.iter().for_each(|name| cluster.crash(name));
+    let mut names = cluster.crash_where(|_| true);
     sleep(Duration::from_secs(1)).await;
     names.retain(|name| cluster.node(name).datacenter != leader.datacenter);
     names.iter().for_each(|name| cluster.start_node(name));

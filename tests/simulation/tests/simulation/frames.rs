@@ -129,8 +129,7 @@ fn total(label: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
 async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
     let options = Options { load_percent: 100, ..Options::default() };
-    let mut cluster = Cluster::new(world, &map, Arc::new(NoHooks), options);
-    cluster.start_all().await;
+    let cluster = Cluster::start_with(world, &map, Arc::new(NoHooks), options).await;
     sleep(WARM_UP).await;
     let idle = total("frames per second in an idle cluster", &rates(world, STANDBY_INTERVAL).await, 1.0);
     (cluster, idle)

@@ -177,8 +177,7 @@ fn latency_meets_budget_on_real_wan() {
 async fn sparse_on_busy_machines(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
     let options = Options { load_percent: 100, ..Options::default() };
-    let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
-    cluster.start_all().await;
+    let cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
     sleep(BALANCING + WARM_UP).await;
     let topic = Topic::new(&map, "topic".to_owned());
     for client in cluster.clients_everywhere() {
@@ -209,8 +208,7 @@ async fn single_writer(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
     let mut options = Options::default();
     options.message_id.leader_window = Duration::from_secs(2);
-    let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
-    cluster.start_all().await;
+    let cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
     let Topic { name, leader } = Topic::new(&map, "topic".to_owned());
     let client = cluster.client(&leader.as_str().into(), &leader.as_str().into());
     let push_ms = async |level| {

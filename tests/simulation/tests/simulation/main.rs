@@ -1,34 +1,20 @@
 //! Tests that run the production services in the simulator.
 
 mod backup;
-mod bit_rot;
-mod buffering_clients;
-mod cut_off;
 mod dead_letters;
 mod delays;
 mod drain;
 mod early_commits;
 mod features;
 mod frames;
-mod growth;
-mod job_queue;
 mod latency;
-mod lost_payload;
 mod metadata;
 mod over_http2;
-mod overload;
 mod recovery;
-mod replaced_dispatcher;
 mod resizing;
-mod revoked_credentials;
-mod revoked_owner;
 mod round_trips;
 mod runner;
-mod seeds;
+mod scenarios;
 mod stale_map;
-mod stranded_writes;
 mod three_raft_nodes;
-mod upgrade;
-mod webhooks;
 mod whole_cluster;
-mod wrong_clocks;

@@ -8,7 +8,6 @@ mod drained;
 mod half_open;
 mod harness;
 mod services;
-mod slow_clients;
 mod slow_link;
 mod slow_reader;
 mod unresponsive_peer;

@@ -30,8 +30,7 @@ struct Pair {
 impl Pair {
     async fn start(world: &World, options: Options) -> (Cluster, Self) {
         let map = MapBuilder::three_datacenters().build();
-        let mut cluster = Cluster::new(world, &map, Arc::new(NoHooks), options);
-        cluster.start_all().await;
+        let cluster = Cluster::start_with(world, &map, Arc::new(NoHooks), options).await;
         let [producer, consumer] = ["mci", "sea"].map(|name| cluster.client(&name.into(), &name.into()));
         consumer.create_topic(TOPIC).await.unwrap();
         consumer.subscribe(TOPIC, "c").await.unwrap();

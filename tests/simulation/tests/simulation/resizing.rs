@@ -5,13 +5,13 @@ use std::sync::Arc;
 use trunkline_simulation::Simulation;
 use trunkline_simulation::faults::Case;
 use trunkline_simulation::plan::Profile;
-use trunkline_simulation::run::explore_with;
+use trunkline_simulation::run::explore;
 use trunkline_simulation::services::NoHooks;
 
 /// Asserts that `case` completes `changes` changes without a violation.
 fn check(case: Case, changes: u64) {
     Simulation::check(1, |world| async move {
-        let results = explore_with(world, Profile::Case(case), Arc::new(NoHooks)).await;
+        let results = explore(world, Profile::Case(case), Arc::new(NoHooks)).await;
         assert_eq!(results.failures, Vec::<String>::new());
         assert_eq!(results.changes.values().sum::<u64>(), changes, "{:?}", results.changes);
     });

@@ -1,28 +1,32 @@
-//! Runs the production code of all five services in three datacenters.
+//! Runs a whole cluster under a simple load: without faults, through a power failure, and while it grows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_simulation::cluster::Cluster;
+use trunkline_api::v1::AckLevel;
+use trunkline_simulation::cluster::{Cluster, desired_cluster};
 use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Load, MapBuilder};
+use trunkline_testkit::{Client, Load, MapBuilder};
+use trunkline_types::{ClusterMap, Role};
+use trunkline_wire::internal::change_cluster_request::Operation;
 
 /// Interval between the pushes of one publisher.
-const PUSH_INTERVAL: Duration = Duration::from_millis(200);
+const PUSH_INTERVAL: Duration = Duration::from_millis(100);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const TOPIC: &str = "orders";
 
-async fn start(world: &World) -> (Cluster, Load) {
-    let map = MapBuilder::three_datacenters().build();
-    let cluster = Cluster::start(world, &map).await;
+async fn start(world: &World, map: &ClusterMap) -> (Cluster, Load) {
+    let cluster = Cluster::start(world, map).await;
     let log_world = world.clone();
     let log = Arc::new(move |line: String| log_world.log(line));
     let process = cluster.clients().process();
-    let load = Load::start(&process, "smoke", &cluster.clients_everywhere(), PUSH_INTERVAL, log).await;
+    let load = Load::start(&process, TOPIC, &cluster.clients_everywhere(), PUSH_INTERVAL, log).await;
     (cluster, load)
 }
 
 /// Runs without faults, and asserts that no warning or error is logged.
 async fn no_faults(world: World) {
-    let (cluster, load) = start(&world).await;
+    let (cluster, load) = start(&world, &MapBuilder::three_datacenters().build()).await;
     load.wait_for_acks(60).await;
     load.stop_and_verify().await;
     cluster.assert_alive();
@@ -36,56 +40,12 @@ fn healthy_cluster_logs_no_warnings() {
     Simulation::check(2, no_faults);
 }
 
-/// Pushes and pops at every datacenter while sea is cut off, and after it was healed.
-async fn a_datacenter_is_cut_off(world: World) {
-    let (cluster, load) = start(&world).await;
-    load.wait_for_acks(30).await;
-    cluster.cut_off("sea");
-    load.wait_for_acks(60).await;
-    tokio::time::sleep(Duration::from_secs(7)).await;
-    cluster.heal();
-    load.wait_for_acks(30).await;
-    load.stop_and_verify().await;
-    cluster.assert_alive();
-}
-
-#[test]
-fn delivery_order_survives_datacenter_partition() {
-    Simulation::check(2, a_datacenter_is_cut_off);
-}
-
-/// Crashes and restarts one node of each role in turn.
-async fn one_of_each_kind_crashes(world: World) {
-    let (mut cluster, load) = start(&world).await;
-    let datacenters = ["nyc", "mci", "sea"];
-    for kind in ["message-store-1", "message-id-1", "subscription-position-1", "push-1", "pop-1"] {
-        let datacenter = world.random.pick(&datacenters).expect("three");
-        let victim = format!("{datacenter}-{kind}");
-        load.wait_for_acks(15).await;
-        cluster.crash(&victim);
-        load.wait_for_acks(15).await;
-        cluster.start_node(&victim);
-        cluster.wait_until_ready().await;
-    }
-    load.stop_and_verify().await;
-    cluster.assert_alive();
-}
-
-#[test]
-fn acked_messages_survive_node_crashes() {
-    Simulation::check(2, one_of_each_kind_crashes);
-}
-
 /// Crashes all nodes at once under load.
 async fn all_power_fails(world: World) {
-    let (mut cluster, load) = start(&world).await;
+    let (mut cluster, load) = start(&world, &MapBuilder::three_datacenters().build()).await;
     load.wait_for_acks(30).await;
-    let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-    names.iter().for_each(|name| cluster.crash(name));
-    for name in &names {
-        cluster.start_node(name);
-    }
-    cluster.wait_until_ready().await;
+    cluster.crash_where(|_| true);
+    cluster.start_all().await;
     load.wait_for_acks(30).await;
     load.stop_and_verify().await;
     cluster.assert_alive();
@@ -94,4 +54,61 @@ async fn all_power_fails(world: World) {
 #[test]
 fn acked_messages_survive_power_failure() {
     Simulation::check(2, all_power_fails);
+}
+
+/// Reads the IDs and payloads of all messages of the topic in the client's datacenter.
+async fn read_all(client: &Client) -> Vec<(u64, String)> {
+    let mut all = Vec::new();
+    loop {
+        let read = client.read(TOPIC, all.len() as u64 + 1).await.expect("it can be read");
+        if read.messages.is_empty() {
+            return all;
+        }
+        all.extend(read.messages.into_iter().map(|received| {
+            let payload = received.message.unwrap_or_default().payload;
+            (received.message_id, String::from_utf8_lossy(&payload).into_owned())
+        }));
+    }
+}
+
+/// Adds two datacenters under load, then crashes the original one.
+async fn one_becomes_three(world: World) {
+    let sized = |builder: MapBuilder| ClusterMap {
+        replicas_per_datacenter: 1,
+        ..builder.nodes(Role::MessageStore, 1).build()
+    };
+    let (one, three) =
+        (sized(MapBuilder::with_datacenters(&["nyc"])), sized(MapBuilder::three_datacenters()));
+    let (mut cluster, load) = start(&world, &one).await;
+    load.wait_for_acks(50).await;
+    // The restart leaves both closed logs, which will be copied, and open logs, which will be replicated.
+    cluster.crash("nyc-message-store-1");
+    cluster.start_node("nyc-message-store-1");
+    cluster.wait_until_ready().await;
+    load.wait_for_acks(50).await;
+
+    cluster.start_new_nodes(&three);
+    cluster.admin().complete(Operation::AddDatacenters(desired_cluster(&three, three.placement()))).await;
+    cluster.wait_until_ready().await;
+    load.wait_for_acks(50).await;
+    load.stop_and_verify().await;
+    let clients = cluster.clients_everywhere();
+    let before = read_all(&clients[0]).await;
+    assert!(before.len() >= 150 && before.iter().zip(1..).all(|((id, _), number)| *id == number));
+
+    cluster.crash_where(|node| node.datacenter.0 == "nyc");
+    let pushed = async || clients[1].push(TOPIC, "after", AckLevel::Ordered, PUSH_TIMEOUT).await.ok();
+    let pushed = trunkline_testkit::eventually(PUSH_TIMEOUT * 6, "a push without nyc", pushed).await;
+    assert_eq!(pushed.message_id, before.len() as u64 + 1);
+    for client in &clients[1..] {
+        let arrived = async || (read_all(client).await.len() > before.len()).then_some(());
+        trunkline_testkit::eventually(PUSH_TIMEOUT, "the last message", arrived).await;
+        assert_eq!(read_all(client).await[..before.len()], before, "{}", client.name());
+    }
+    cluster.assert_alive();
+}
+
+#[test]
+fn grown_cluster_survives_losing_original_datacenter() {
+    Simulation::check(3, one_becomes_three);
 }

@@ -3,22 +3,19 @@
 //! Records decay on two stores. A third store stops, and one of the two keeps restarting at a fraction of the scrubbing
 //! interval. The randomized scenario cannot include this, because its clients read every message, which also repairs it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{AckLevel, Message, PushRequest, push_service};
 use trunkline_message_store::COLUMN_FAMILIES;
+use trunkline_testkit::eventually;
 use trunkline_testkit::storage::Damage;
-use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::Role;
 
-use crate::check::CORRUPTION_IS_REPAIRED;
+use super::setup::{Setup, small_map};
 use crate::cluster::Cluster;
-use crate::oracle::Violation;
 use crate::plan::index;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
+use crate::services::Options;
 
 const TOPIC: &str = "archive";
 /// Each batch has two messages, and is one row on disk.
@@ -34,17 +31,13 @@ fn payload(number: usize) -> String {
     format!("message {number:04}")
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if the cluster fails before the corruption.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().round_trips(70).groups(1, 1).build();
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let map = small_map().round_trips(70).build();
     let mut options = Options::default();
     options.message_store.scrub_interval = INTERVAL;
-    let mut cluster = Cluster::new(&world, &map, hooks, options);
-    cluster.start_all().await;
-    let client = cluster.clients_everywhere().remove(0);
+    let (mut cluster, clients) = setup.start_with(&map, options).await;
+    let client = &clients[0];
     client.create_topic(TOPIC).await.expect("there are no faults");
     let message = |number| Message { payload: payload(number).into(), ..Message::default() };
     // Concurrent pushes would share a batch.
@@ -65,13 +58,14 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         stores.iter().all(|store| cluster.disk(store).len(records) == BATCHES).then_some(())
     })
     .await;
-    sleep(Duration::from_secs(2 + world.random.below(INTERVAL.as_secs()))).await;
-    let [stopped, restarting, steady] = [(); 3].map(|()| stores.remove(index(&world.random, stores.len())));
+    sleep(Duration::from_secs(2 + setup.world.random.below(INTERVAL.as_secs()))).await;
+    let [stopped, restarting, steady] =
+        [(); 3].map(|()| stores.remove(index(&setup.world.random, stores.len())));
     cluster.crash(stopped);
     for store in [restarting, steady] {
         for first in (0..BATCHES).step_by(GROUP) {
-            let damage = if world.random.one_in(2) { Damage::Flipped } else { Damage::Unreadable };
-            let part = payload(first + index(&world.random, GROUP));
+            let damage = if setup.world.random.one_in(2) { Damage::Flipped } else { Damage::Unreadable };
+            let part = payload(first + index(&setup.world.random, GROUP));
             assert_eq!(cluster.disk(store).damage(records, part.as_bytes(), damage), 1);
         }
     }
@@ -84,9 +78,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         sleep(RESTART_INTERVAL).await;
     }
     cluster.assert_alive();
-    let violation = |(store, count)| {
-        let description = format!("{store} still has {count} corrupt batches after two scrubbing intervals");
-        Violation { invariant: CORRUPTION_IS_REPAIRED, description }.to_string()
-    };
+    let violation =
+        |(store, count)| format!("{store} still has {count} corrupt batches after two scrubbing intervals");
     remaining(&cluster).into_iter().filter(|(_, count)| *count > 0).map(violation).collect()
 }

@@ -19,9 +19,8 @@ use trunkline_testkit::{Client, MapBuilder};
 use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, ListenerKind, Routes};
 use trunkline_types::Role;
 
-use crate::check::SLOW_CLIENTS_ARE_BOUNDED;
+use super::setup::Setup;
 use crate::cluster::Cluster;
-use crate::oracle::Violation;
 use crate::pipes::{LinkConfig, Pipes};
 use crate::plan::between;
 use crate::services::{Options, PortHooks};
@@ -45,7 +44,7 @@ const DELIVERED_WITHIN: Duration = Duration::from_secs(90);
 ///
 /// # Panics
 /// Panics if the cluster fails before the slow clients connect.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
     let pipes = Pipes::new(&world.random);
     let link = LinkConfig {
         delay: Duration::from_millis(1),
@@ -62,13 +61,8 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         processes: Mutex::default(),
         listeners: Mutex::default(),
     };
-    let mut cluster = Cluster::new(
-        &world,
-        &MapBuilder::with_datacenters(&["nyc"]).build(),
-        Arc::new(servers),
-        Options::default(),
-    );
-    cluster.start_all().await;
+    let map = MapBuilder::with_datacenters(&["nyc"]).build();
+    let cluster = Cluster::start_with(&world, &map, Arc::new(servers), Options::default()).await;
     let process = cluster.clients().process();
     let network = Network::new(GrpcTransport::over(process.clone(), pipes.dialer(CLIENTS)));
     let client = Client::new(CLIENTS, network, "nyc-push-1:7000", POP);
@@ -102,9 +96,6 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     }
     findings.extend(served.err().map(|error| format!("a healthy client failed: {}", error.message())));
     findings
-        .into_iter()
-        .map(|description| Violation { invariant: SLOW_CLIENTS_ARE_BOUNDED, description }.to_string())
-        .collect()
 }
 
 async fn push(client: &Client) -> Result<u64, Status> {

@@ -4,20 +4,14 @@
 //! The randomized scenario has too few messages to fill a window. Here, a slow and a fast subscription read a large
 //! backlog. Their datacenter is then cut off, and both pop as fast as they can.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service, push_service};
-use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_testkit::{Client, eventually};
 
-use crate::check::DUPLICATES_ARE_BOUNDED;
-use crate::cluster::Cluster;
-use crate::oracle::Violation;
-use crate::plan::between;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
+use super::setup::{Setup, small_map};
 
 const TOPIC: &str = "backlog";
 const BATCH: u32 = 1_000;
@@ -34,17 +28,10 @@ const POP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the consumers keep popping in the datacenter that is cut off. Several commits time out in this time.
 const PARTITION: Duration = Duration::from_secs(20);
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if the cluster fails before the partition, or if the run would test nothing.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let mut clients = cluster.clients_everywhere();
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let (cluster, clients) = setup.start(&small_map().round_trips(150).build()).await;
     push_backlog(&clients).await;
-    clients.rotate_left(between(&world.random, 0, 2));
     let (old, new) = (&clients[0], &clients[1]);
 
     let [mut slow, mut fast] = ["slow", "fast"].map(|name| Consumer::new(old, name));
@@ -65,7 +52,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     cluster.cut_off(old.name());
     let (slow, fast) = tokio::join!(slow.fail_over(new), fast.fail_over(new));
     cluster.assert_alive();
-    world.log(format_args!("slow: {slow:?}, fast: {fast:?}"));
+    setup.world.log(format_args!("slow: {slow:?}, fast: {fast:?}"));
     assert!(slow.duplicates > SLOW_WINDOW / 2, "{slow:?} tests nothing");
     assert!(fast.duplicates > FAST_WINDOW / 2, "{fast:?} tests nothing");
     [slow.check(SLOW_WINDOW, SLOW_BATCH), fast.check(FAST_WINDOW, BATCH)].into_iter().flatten().collect()
@@ -156,10 +143,9 @@ impl Failover {
     fn check(&self, window: usize, batch: u32) -> Option<String> {
         let Self { delivered_after_cut, duplicates } = *self;
         (delivered_after_cut > window || duplicates > window + batch as usize).then(|| {
-            let description = format!(
+            format!(
                 "{delivered_after_cut} deliveries after the partition and {duplicates} duplicates, with a window of {window}"
-            );
-            Violation { invariant: DUPLICATES_ARE_BOUNDED, description }.to_string()
+            )
         })
     }
 }

@@ -4,25 +4,19 @@
 //! The owner loses each permission in turn, and a message then fails. Its dispatcher's datacenter is cut off, so another
 //! pop server takes over. Neither may copy the message until the permission is granted again.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::v1::{self, AckLevel, pop_service};
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
-use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
+use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::access::Permission::{Consume, Push};
 use trunkline_types::access::PolicyChange;
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::ChangePolicyRequest;
 use trunkline_wire::internal::map_service::CHANGE_POLICY;
 
-use crate::check::ACCESS_FOLLOWS_POLICY;
-use crate::cluster::Cluster;
-use crate::oracle::Violation;
-use crate::plan::between;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
+use super::setup::{Setup, small_map};
 
 const TOPIC: &str = "salaries";
 const DEAD: &str = "partner";
@@ -32,25 +26,16 @@ const OWNER: &str = "owner";
 const BLOCKED_FOR: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a message is not dead-lettered although the owner has both permissions.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(setup: Setup) -> Vec<String> {
     let grants = [(OWNER, Consume, TOPIC), (OWNER, Push, DEAD)];
-    let map = ClusterMap {
-        policy: fixture::policy(&grants),
-        ..MapBuilder::three_datacenters().groups(1, 1).build()
-    };
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let mut clients = cluster.clients_everywhere();
-    clients.rotate_left(between(&world.random, 0, 2));
+    let map = ClusterMap { policy: fixture::policy(&grants), ..small_map().build() };
+    let (cluster, clients) = setup.start(&map).await;
     let (first, second) = (&clients[0], &clients[1]);
-    let origin = world.network.process("owner", &first.name().into());
-    let as_owner = world.network.network_as(&origin, fixture::principal(OWNER));
+    let origin = setup.world.network.process("owner", &first.name().into());
+    let as_owner = setup.world.network.network_as(&origin, fixture::principal(OWNER));
     subscribe(first, &Client::new(first.name(), as_owner, first.address(), first.pop_address())).await;
-    let administrator = world.network.network(&origin);
+    let administrator = setup.world.network.network(&origin);
 
     let mut violations = Vec::new();
     for (moved, grant) in grants.into_iter().enumerate() {
@@ -68,9 +53,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         fail_messages(second).await;
         cluster.heal();
         if eventually(TIMEOUT, "a read", async || count_dead_letters(second).await).await > moved {
-            let description =
-                format!("a dead letter was copied after the {} permission was revoked", grant.1);
-            violations.push(Violation { invariant: ACCESS_FOLLOWS_POLICY, description }.to_string());
+            violations.push(format!("a dead letter was copied after the {} permission was revoked", grant.1));
         }
         commit(&administrator, &map, &PolicyChange::Grant(owner, one)).await;
         let has_moved = async || {

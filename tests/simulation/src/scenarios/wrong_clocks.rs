@@ -5,7 +5,6 @@
 //! checks of [`crate::features`], these make no allowance for any fault.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,16 +12,13 @@ use tokio::time::sleep;
 use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{self, AckLevel, pop_service, push_service};
 use trunkline_rpc::Process;
-use trunkline_testkit::{Client, MapBuilder, Random, eventually};
+use trunkline_testkit::{Client, Random, eventually};
 use trunkline_types::Role;
 use trunkline_wire::convert::timestamp;
 
-use crate::check::NOTHING_IS_EARLY;
+use super::setup::{Setup, small_map};
 use crate::cluster::Cluster;
-use crate::oracle::Violation;
 use crate::plan::index;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
 
 const TOPIC: &str = "timers";
 const PURGED: &str = "purged";
@@ -42,25 +38,20 @@ struct Seen {
     read_ms: u64,
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a call fails while there is no fault.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().round_trips(70).groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let (clients, clock) = (cluster.clients_everywhere(), cluster.clients().process());
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let (mut cluster, clients) = setup.start(&small_map().round_trips(70).build()).await;
+    let clock = cluster.clients().process();
     clients[0].create_topic(TOPIC).await.expect("there are no faults");
     clients[0].subscribe(PURGED, CONSUMER).await.expect("there are no faults");
     sleep(2 * SECOND).await;
     let mut findings = check_purges(&clients, &clock).await;
 
-    let random = world.random.fork("faults");
+    let random = setup.world.random.fork("faults");
     let wrong = index(&random, clients.len());
     let (wrong, correct) = (clients[wrong].name(), &clients[(wrong + 1) % clients.len()]);
     let error_ms = ERRORS_MS[index(&random, ERRORS_MS.len())];
-    world.log(format_args!("the clocks of {wrong} are off by {error_ms} ms"));
+    setup.world.log(format_args!("the clocks of {wrong} are off by {error_ms} ms"));
     for name in nodes(&cluster, wrong, |_| true) {
         cluster.set_clock_offset_ms(&name, error_ms);
     }
@@ -80,8 +71,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         findings
             .extend((first > id).then(|| format!("a read from the push of ID {id} started at ID {first}")));
     }
-    let violation = |description| Violation { invariant: NOTHING_IS_EARLY, description }.to_string();
-    findings.into_iter().map(violation).collect()
+    findings
 }
 
 /// Pushes a message in each datacenter, and at once skips it in each datacenter: by time, and by a seek to the end.
@@ -121,9 +111,7 @@ async fn start_of_read(client: &Client, topic: &str, at_ms: u64) -> Option<u64> 
 }
 
 fn nodes(cluster: &Cluster, datacenter: &str, has_role: impl Fn(Role) -> bool) -> Vec<String> {
-    let matches =
-        |name: &&str| cluster.node(name).datacenter.0 == datacenter && has_role(cluster.node(name).role);
-    cluster.names().filter(matches).map(str::to_owned).collect()
+    cluster.names_where(|node| node.datacenter.0 == datacenter && has_role(node.role))
 }
 
 async fn restart(cluster: &mut Cluster, random: &Random, names: &[String]) {

@@ -5,7 +5,6 @@
 //! from each other, which the servers cannot tell from a long election. Meanwhile, a Read, a Pop and a Consume stream
 //! wait in every datacenter.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -14,13 +13,10 @@ use trunkline_api::Status;
 use trunkline_api::cause::Cause;
 use trunkline_api::v1::{AckLevel, ConsumeRequest, ConsumeStart, PopRequest, ReadRequest, pop_service};
 use trunkline_testkit::network::Side;
-use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_testkit::{Client, eventually};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
-use crate::check::CUT_OFF_IS_REPORTED;
-use crate::cluster::Cluster;
-use crate::oracle::Violation;
-use crate::services::{Options, PortHooks};
+use super::setup::{Setup, small_map};
 use crate::simulation::World;
 
 /// Has one message. Each datacenter has its own subscription, which is named after it and has acknowledged that message.
@@ -39,15 +35,9 @@ enum Call {
     Consume,
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if the cluster fails before the first partition.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let clients = cluster.clients_everywhere();
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let (cluster, clients) = setup.start(&small_map().build()).await;
     consume_one_message(&clients).await;
 
     let mut findings = Vec::new();
@@ -60,10 +50,10 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
             (client.name(), call, result, Instant::now())
         });
         let partition = async {
-            sleep(Duration::from_millis(500 + world.random.below(1_000))).await;
+            sleep(Duration::from_millis(500 + setup.world.random.below(1_000))).await;
             match isolated {
                 Some(client) => cluster.cut_off(client.name()),
-                None => separate_voters(&world, &clients),
+                None => separate_voters(&setup.world, &clients),
             }
             Instant::now()
         };
@@ -92,8 +82,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         sleep(RECOVERY).await;
     }
     cluster.assert_alive();
-    let violation = |description| Violation { invariant: CUT_OFF_IS_REPORTED, description }.to_string();
-    findings.into_iter().map(violation).collect()
+    findings
 }
 
 /// Cuts the links between the message-id nodes of the clients' datacenters.

@@ -2,24 +2,19 @@
 //! datacenter is cut off and after all pop servers restart. It receives none while its owner may not consume the topic (G5).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 use trunkline_api::v1::{self, AckLevel, StallReason, pop_service, push_service};
 use trunkline_testkit::fakes::{FakeWebhooks, WebhookCall};
-use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
+use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::access::Permission::Consume;
 use trunkline_types::access::PolicyChange;
 use trunkline_types::{ClusterMap, Role};
 
-use crate::check::ACCESS_FOLLOWS_POLICY;
-use crate::cluster::Cluster;
-use crate::oracle::Violation;
-use crate::plan::between;
-use crate::revoked_owner::commit;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
+use super::revoked_owner::commit;
+use super::setup::{Setup, small_map};
+use crate::services::Options;
 
 const TOPIC: &str = "orders";
 const CONSUMER: &str = "hook";
@@ -31,26 +26,20 @@ const KEYS: u64 = 3;
 const BLOCKED_FOR: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a message does not arrive, or overtakes one with the same key.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(setup: Setup) -> Vec<String> {
     let (policy, endpoints) = (fixture::policy(&[(OWNER, Consume, TOPIC)]), FakeWebhooks::default());
     endpoints.respond(|call| {
         let fails = call.id().is_multiple_of(5) && call.headers["trunkline-attempt"] == "1";
         (Duration::from_millis(call.id() % 7 * 40), if fails { 500 } else { 200 })
     });
-    let map = ClusterMap { policy: policy.clone(), ..MapBuilder::three_datacenters().groups(1, 1).build() };
+    let map = ClusterMap { policy: policy.clone(), ..small_map().build() };
     let mut options = Options { webhooks: Some(endpoints.ports()), ..Options::default() };
     options.pop.webhook_allow = vec!["public".to_owned()];
-    let mut cluster = Cluster::new(&world, &map, hooks, options);
-    cluster.start_all().await;
-    let mut clients = cluster.clients_everywhere();
-    clients.rotate_left(between(&world.random, 0, 2));
-    let (first, origin) = (&clients[0], world.network.process("owner", &clients[0].name().into()));
+    let (mut cluster, clients) = setup.start_with(&map, options).await;
+    let (first, origin) = (&clients[0], setup.world.network.process("owner", &clients[0].name().into()));
     first.create_topic(TOPIC).await.expect("there are no faults");
-    let as_owner = world.network.network_as(&origin, fixture::principal(OWNER));
+    let as_owner = setup.world.network.network_as(&origin, fixture::principal(OWNER));
     subscribe(&Client::new(first.name(), as_owner, first.address(), first.pop_address())).await;
     push(first, 0).await;
     wait_for_phase(&endpoints, 0).await;
@@ -64,13 +53,11 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     cluster.heal();
 
     push(other, 3).await;
-    for datacenter in &map.datacenters {
-        cluster.crash(&fixture::node(Role::Pop, &datacenter.name, 1).name);
-    }
+    cluster.crash_where(|node| node.role == Role::Pop);
     cluster.start_all().await;
     wait_for_phase(&endpoints, 3).await;
 
-    let administrator = world.network.network(&origin);
+    let administrator = setup.world.network.network(&origin);
     let (owner, grant) = policy.grants.into_iter().next().expect("the policy has one principal");
     commit(&administrator, &map, &PolicyChange::Revoke(owner.clone(), grant.clone())).await;
     for client in &clients {
@@ -87,9 +74,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     assert_key_order(&endpoints.calls());
     cluster.assert_alive();
     let description = "a message went to a webhook after its owner's permission was revoked".to_owned();
-    Vec::from_iter(
-        has_leaked.then(|| Violation { invariant: ACCESS_FOLLOWS_POLICY, description }.to_string()),
-    )
+    Vec::from_iter(has_leaked.then_some(description))
 }
 
 async fn subscribe(owner: &Client) {

@@ -3,7 +3,6 @@
 //!
 //! These guarantees hold only between changes of the dispatcher, so the scenario has no faults.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,13 +12,10 @@ use trunkline_api::v1::{
     PushRequest, pop_service, push_service,
 };
 use trunkline_rpc::{Receiver, Sender};
-use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_testkit::{Client, eventually};
 
-use crate::check::BUFFERING_IS_SAFE;
-use crate::cluster::Cluster;
-use crate::oracle::Violation;
+use super::setup::{Setup, small_map};
 use crate::plan::between;
-use crate::services::{Options, PortHooks};
 use crate::simulation::World;
 
 const CONSUMER: &str = "workers";
@@ -41,25 +37,19 @@ enum AfterNack {
     GoOn,
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a call fails, or if a message does not arrive.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let client = cluster.clients_everywhere().swap_remove(between(&world.random, 0, 2));
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let (cluster, clients) = setup.start(&small_map().build()).await;
+    let client = &clients[0];
     let mut findings = Vec::new();
     for (topic, after_nack) in [("released", AfterNack::Release), ("continued", AfterNack::GoOn)] {
-        create(&client, topic).await;
-        let consume = check_order(&world, &client, topic, after_nack);
-        findings.push(tokio::join!(push(&client, topic, MESSAGES), consume).1);
+        create(client, topic).await;
+        let consume = check_order(&setup.world, client, topic, after_nack);
+        findings.push(tokio::join!(push(client, topic, MESSAGES), consume).1);
     }
-    findings.push(check_silent_stream(&client, "unread").await);
+    findings.push(check_silent_stream(client, "unread").await);
     cluster.assert_alive();
-    let violation = |description| Violation { invariant: BUFFERING_IS_SAFE, description }.to_string();
-    findings.into_iter().flatten().map(violation).collect()
+    findings.into_iter().flatten().collect()
 }
 
 /// Consumes all messages and nacks some at random. Returns a finding if the client ever skips a message.

@@ -3,7 +3,6 @@
 //! Most scripts put one member close to the leader and all others far away. That member then has each entry long before a
 //! quorum does, so a wrong commit shows without a lucky crash.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,8 +12,8 @@ use trunkline_testkit::MapBuilder;
 use trunkline_testkit::network::Side;
 use trunkline_types::{ClusterMap, Node};
 
+use super::setup::Setup;
 use crate::raft::RaftCluster;
-use crate::services::PortHooks;
 use crate::simulation::World;
 
 /// The first one has the leader.
@@ -61,7 +60,7 @@ trunkline_testkit::named_enum! {
 ///
 /// # Panics
 /// Panics if the group does not reach a state that the script needs.
-pub async fn explore_with(world: World, script: Script, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<String> {
     let first_map = match script {
         Script::EarlierTerm | Script::Learner | Script::EqualProposals => map(3, None),
         Script::FiveVoters => map(5, Some("mci")),
@@ -77,7 +76,7 @@ pub async fn explore_with(world: World, script: Script, hooks: Arc<dyn PortHooks
     tokio::select! {
         biased;
         _ = violations.wait_for(|found| !found.is_empty()) => {}
-        () = Box::pin(run(&world, script, &mut cluster)) => {}
+        () = Box::pin(run_script(&world, script, &mut cluster)) => {}
     }
     violations.borrow().clone()
 }
@@ -91,7 +90,7 @@ fn map(count: usize, near: Option<&str>) -> ClusterMap {
     }
 }
 
-async fn run(world: &World, script: Script, cluster: &mut RaftCluster) {
+async fn run_script(world: &World, script: Script, cluster: &mut RaftCluster) {
     let voters = cluster.voters();
     let (leader, second, third) = (&voters[0], &voters[1], &voters[2]);
     wait_until("the first leader", || cluster.term_led_by(leader).is_some()).await;

@@ -7,12 +7,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 use trunkline_api::v1::AckLevel;
 use trunkline_testkit::network::Side;
-use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
+use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::{Role, SupportedVersions};
 
-use crate::check::UPGRADES_ARE_SAFE;
+use super::setup::{Setup, small_map};
 use crate::cluster::{Admin, Cluster};
-use crate::oracle::Violation;
 use crate::plan::index;
 use crate::services::{Options, PortHooks};
 use crate::simulation::World;
@@ -25,28 +24,22 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the old pop server is asked for a message, with a pause of a second.
 const READS: usize = 10;
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a node does not start with a binary that the cluster allows, if a node with another binary keeps running
 /// although it reaches a voter, or if the upgrade cannot be finalized in the end.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let result = run(&world, hooks).await;
-    let violation = |description| Violation { invariant: UPGRADES_ARE_SAFE, description }.to_string();
-    result.err().map(violation).into_iter().collect()
+pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
+    Vec::from_iter(run_script(&world, hooks).await.err())
 }
 
-async fn run(world: &World, hooks: Arc<dyn PortHooks>) -> Result<(), String> {
-    let map = MapBuilder::three_datacenters().groups(1, 1).build();
+async fn run_script(world: &World, hooks: Arc<dyn PortHooks>) -> Result<(), String> {
+    let map = small_map().build();
     let mut cluster = Cluster::new(world, &map, hooks, Options::default());
     let mut clients = cluster.clients_everywhere();
     clients.rotate_left(index(&world.random, 3));
     let (outdated, current) = (&clients[0], &clients[1]);
     let old_pop = fixture::node(Role::Pop, &outdated.name().into(), 1).name;
     let straggler = map.nodes[index(&world.random, map.nodes.len())].name.as_str();
-    let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-    for name in names.iter().filter(|name| **name != old_pop && name.as_str() != straggler) {
-        cluster.install(name, NEW);
+    for name in cluster.names_where(|node| node.name != old_pop && node.name != straggler) {
+        cluster.install(&name, NEW);
     }
     cluster.start_all().await;
     let admin = cluster.admin();

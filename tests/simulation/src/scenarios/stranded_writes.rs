@@ -1,22 +1,19 @@
 //! Checks I13 with a script: unacknowledged writes of two keys are stranded in one datacenter. Another one then changes the
 //! first key and deletes the second. After the fault, compaction must leave only the changed value in every datacenter.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{Message, PushRequest, push_service, topic_service};
 use trunkline_testkit::network::Side;
-use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
+use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::Role;
 use trunkline_types::invariants::CONDITIONAL_WRITES;
 
+use super::setup::{Setup, small_map};
 use crate::check::KEYS_ARE_CURRENT;
-use crate::cluster::Cluster;
 use crate::features::compaction::create_request;
 use crate::oracle::Violation;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
 
 const TOPIC: &str = "prices";
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,16 +32,10 @@ pub enum Stranded {
     InTransit,
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a connected datacenter accepts no write, or a stranded write is acknowledged.
-pub async fn explore_with(world: World, place: Stranded, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let mut clients = cluster.clients_everywhere();
-    clients.rotate_left(crate::plan::index(&world.random, 3));
+pub(super) async fn run(setup: Setup, place: Stranded) -> Vec<String> {
+    let map = small_map().build();
+    let (cluster, clients) = setup.start(&map).await;
     let (isolated, other) = (&clients[0], &clients[1]);
     isolated.call(topic_service::CREATE_TOPIC, &create_request(TOPIC)).await.expect("there are no faults");
     let first = [("changed", Some("first")), ("deleted", Some("first"))];
@@ -60,7 +51,7 @@ pub async fn explore_with(world: World, place: Stranded, hooks: Arc<dyn PortHook
             sleep(CALL_TIMEOUT).await;
             let server = Side::Node(fixture::node(Role::Push, &isolated.name().into(), 1).name);
             for store in map.nodes_of(Role::MessageStore) {
-                world.network.slow_one_way(&server, &Side::Node(store.name.clone()), TRANSIT);
+                setup.world.network.slow_one_way(&server, &Side::Node(store.name.clone()), TRANSIT);
             }
         }
     }

@@ -2,7 +2,6 @@
 //! connection stays open, as it does if its close is lost. Afterward, the client rewinds on purpose.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -11,16 +10,13 @@ use trunkline_kafka_wire::messages::{
     SyncGroupRequest,
 };
 use trunkline_kafka_wire::{Client, ErrorCode, Topic};
-use trunkline_testkit::{MapBuilder, fixture};
+use trunkline_testkit::fixture;
 use trunkline_transport::Socket;
 use trunkline_types::Role;
-use trunkline_types::invariants::COMMITTED_OFFSETS;
 use trunkline_types::limits::SERVER_PAUSE_MIN;
 
+use super::setup::{Setup, small_map};
 use crate::cluster::Cluster;
-use crate::oracle::Violation;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
 
 const TOPIC: &str = "payments";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
@@ -29,16 +25,11 @@ const RECOVERY: Duration = Duration::from_secs(30);
 
 type Connection = Client<Box<dyn Socket>>;
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a gateway that is not paused fails a request.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().round_trips(20).groups(1, 1).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    cluster.clients_everywhere()[0].create_topic(TOPIC).await.expect("there are no faults");
-    let long = SERVER_PAUSE_MIN + Duration::from_millis(world.random.below(60_000));
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let (cluster, clients) = setup.start(&small_map().round_trips(20).build()).await;
+    clients[0].create_topic(TOPIC).await.expect("there are no faults");
+    let long = SERVER_PAUSE_MIN + Duration::from_millis(setup.world.random.below(60_000));
     let script = async {
         let mut violations = Vec::new();
         // The first pause is too short to be detected, so only the commit epoch protects the member.
@@ -46,9 +37,9 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
             sleep(RECOVERY).await;
             let offsets = strand_commit(&cluster, home, is_member, pause).await.expect("the gateways serve");
             if offsets != [30, 1] {
-                let description =
-                    format!("the commits of 30 and 1 were confirmed, and the reads returned {offsets:?}");
-                violations.push(Violation { invariant: COMMITTED_OFFSETS, description }.to_string());
+                violations.push(format!(
+                    "the commits of 30 and 1 were confirmed, and the reads returned {offsets:?}"
+                ));
             }
         }
         violations
@@ -117,18 +108,4 @@ async fn join(connection: &mut Connection, group: &str) -> io::Result<(String, i
 async fn confirm(connection: &mut Connection, commit: &OffsetCommitRequest) -> io::Result<()> {
     assert_eq!(connection.call(commit).await?.topics[0].partitions[0].error_code, ErrorCode::NONE);
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Simulation;
-    use crate::services::NoHooks;
-
-    #[test]
-    fn commit_in_a_paused_gateway_does_not_undo_a_later_one() {
-        Simulation::check(2, |world| async move {
-            assert_eq!(explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
-        });
-    }
 }

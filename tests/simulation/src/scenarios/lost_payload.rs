@@ -1,42 +1,35 @@
 //! Checks G24 with a script: a store loses its disk while the others fetch the first large payload of one of its logs.
 //! The remaining stores have only some of the chunks, so they cannot write the record. They must delete those chunks.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{AckLevel, Message};
-use trunkline_testkit::{MapBuilder, eventually};
+use trunkline_testkit::eventually;
 use trunkline_types::{ByteSize, Node, Role};
 use trunkline_wire::internal::ReplaceNode;
 use trunkline_wire::internal::change_cluster_request::Operation;
 
-use crate::check::DELETIONS_REACH_THE_STORAGE;
+use super::setup::{Setup, small_map};
 use crate::cluster::{Cluster, node_reference};
 use crate::load::large;
-use crate::oracle::{Violation, deleted_data};
+use crate::oracle::deleted_data;
 use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX};
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
+use crate::services::Options;
 
 const TOPIC: &str = "films";
 /// In chunks of `CHUNK_BYTES`, this takes several seconds to cross the WAN.
 const PAYLOAD_BYTES: usize = 150_000;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if the followers never have only a part of the payload.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map =
-        MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).round_trips(70).groups(1, 1).build();
+pub(super) async fn run(setup: Setup) -> Vec<String> {
+    let map = small_map().nodes(Role::MessageStore, 1).round_trips(70).build();
     let mut options = Options::default();
     (options.push.inline_bytes_max, options.push.chunk_bytes) =
         (ByteSize(INLINE_BYTES_MAX), ByteSize(CHUNK_BYTES));
-    let mut cluster = Cluster::new(&world, &map, hooks, options);
-    cluster.start_all().await;
-    let client = cluster.clients_everywhere().remove(0);
+    let (mut cluster, clients) = setup.start_with(&map, options).await;
+    let client = &clients[0];
     client.create_topic(TOPIC).await.expect("there are no faults");
     let (origin, followers): (Vec<_>, Vec<_>) =
         map.nodes_of(Role::MessageStore).partition(|store| store.datacenter == client.name().into());
@@ -67,9 +60,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         sleep(Duration::from_secs(1)).await;
     }
     cluster.assert_alive();
-    let violation =
-        |description| Violation { invariant: DELETIONS_REACH_THE_STORAGE, description }.to_string();
-    partial_payloads(&cluster, &followers).await.into_iter().map(violation).collect()
+    partial_payloads(&cluster, &followers).await
 }
 
 /// Returns a description for each of `stores` that has chunks without a record.

@@ -12,20 +12,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use trunkline_ports::NodeContext;
-use trunkline_testkit::MapBuilder;
 use trunkline_types::access::{
     CredentialId, IssuedCredential, PolicyChange, PrincipalName, Revocation, UNIX_SECONDS_MAX,
 };
 use trunkline_types::limits::REVOCATIONS_MAX;
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
-use crate::check::REVOCATIONS_HOLD;
+use super::revoked_owner::commit;
+use super::setup::{Setup, small_map};
 use crate::cluster::Cluster;
-use crate::oracle::Violation;
 use crate::plan::index;
-use crate::revoked_owner::commit;
 use crate::services::{Options, PortHooks};
-use crate::simulation::World;
 
 /// The time from a commit until every connected server rejects the credential.
 const BOUND: Duration = Duration::from_secs(5);
@@ -67,8 +64,7 @@ impl Servers {
             for (tokens, is_revoked, decision) in [(revoked, true, "accepts"), (valid, false, "rejects")] {
                 for Token { label, principal, issued } in tokens {
                     if map.policy.revocations.rejects(principal, issued) != is_revoked {
-                        let description = format!("{server} {decision} the {label} token of {principal}");
-                        violations.push(Violation { invariant: REVOCATIONS_HOLD, description }.to_string());
+                        violations.push(format!("{server} {decision} the {label} token of {principal}"));
                     }
                 }
             }
@@ -95,18 +91,14 @@ impl Token {
     }
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if a revocation cannot be committed.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
     let expired: Vec<Token> =
         (1..REVOCATIONS_MAX).map(|number| Token::new(&format!("expired {number}"), "alice", 0, 1)).collect();
-    let mut map = MapBuilder::three_datacenters().groups(1, 1).build();
+    let mut map = small_map().build();
     map.policy.revocations = expired.iter().map(Token::revocation).collect();
     let servers = Arc::new(Servers { hooks, maps: Mutex::default() });
-    let mut cluster = Cluster::new(&world, &map, servers.clone(), Options::default());
-    cluster.start_all().await;
+    let mut cluster = Cluster::start_with(&world, &map, servers.clone(), Options::default()).await;
     // `commit` calls this voter.
     let voter = map.members_of(Role::MessageId).next().expect("a cluster has voters");
     let origin = world.network.process("administrator", &voter.datacenter);

@@ -19,6 +19,7 @@ use trunkline_types::invariants::{Invariant, LOCAL_AVAILABILITY};
 use trunkline_types::{ByteSize, ClusterMap, Role};
 
 use self::traffic::{PAYLOAD_BYTES, Push, SMALL_TENANT, Traffic};
+use super::setup::Setup;
 use crate::check::OVERLOAD_IS_SHED;
 use crate::cluster::Cluster;
 use crate::oracle::Violation;
@@ -119,11 +120,8 @@ struct Run {
     findings: Vec<String>,
 }
 
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
 /// Panics if the cluster fails without load.
-pub async fn explore_with(world: World, script: Script, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<String> {
     let mut run = Run::start(world, script, hooks).await;
     run.offer(50, 50, Duration::from_secs(2)).await;
     let normal = run.expect_normal("at first").await;
@@ -284,9 +282,7 @@ impl Run {
     /// Cuts off a datacenter for `duration`, and checks that no push fails until its backlog has drained.
     async fn interrupt(&mut self, is_down: bool, duration: Duration) {
         let start = self.offer(70, 70, Duration::from_secs(2)).await.start;
-        let is_absent = |name: &&str| self.cluster.node(name).datacenter.0 == ABSENT && is_down;
-        let stopped: Vec<String> = self.cluster.names().filter(is_absent).map(str::to_owned).collect();
-        stopped.iter().for_each(|name| self.cluster.crash(name));
+        let stopped = self.cluster.crash_where(|node| is_down && node.datacenter.0 == ABSENT);
         self.cluster.cut_off(ABSENT);
         self.offer(70, 70, duration).await;
         self.cluster.heal();

@@ -1,0 +1,110 @@
+//! The table of scenarios. The tests run each with the correct build, and `make mutants` with a deliberate bug.
+//!
+//! A script returns a sentence for each violation of its guarantee. It panics if the cluster fails in another way, or does
+//! not reach a state that the script needs. To add one, give it a variant, a row in [`Scenario::run`] and a test.
+
+mod bit_rot;
+mod buffering_clients;
+mod cut_off;
+pub mod early_commits;
+mod lost_payload;
+pub mod overload;
+mod paused_gateway;
+mod replaced_dispatcher;
+mod revoked_credentials;
+mod revoked_owner;
+mod setup;
+mod slow_clients;
+pub mod stranded_writes;
+mod upgrade;
+mod webhooks;
+mod wrong_clocks;
+
+use std::sync::Arc;
+
+use futures::future::{FutureExt as _, LocalBoxFuture};
+use trunkline_types::invariants::{COMMITTED_OFFSETS, Invariant};
+
+use self::setup::Setup;
+use crate::oracle::Violation;
+use crate::plan::Profile;
+use crate::services::PortHooks;
+use crate::simulation::World;
+use crate::{check, run};
+
+/// The randomized run, or a script that needs something which that run lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scenario {
+    /// The randomized run.
+    Faults(Profile),
+    /// Needs exact timing between Raft nodes.
+    EarlyCommits(early_commits::Script),
+    /// Needs a CPU, disks and links that take time.
+    Overload(overload::Script),
+    /// Needs keys that are not written again.
+    StrandedWrites(stranded_writes::Stranded),
+    /// Needs messages that are never read.
+    BitRot,
+    /// Needs a dispatcher that stays.
+    BufferingClients,
+    /// Needs idle readers.
+    CutOff,
+    /// Needs a fault in the middle of a transfer.
+    LostPayload,
+    /// Needs an offset that is not committed again.
+    PausedGateway,
+    /// Needs a large backlog.
+    ReplacedDispatcher,
+    /// Needs a full list of revocations.
+    RevokedCredentials,
+    /// Needs to know when a revoke has reached every server.
+    RevokedOwner,
+    /// Needs the real transport.
+    SlowClients,
+    /// Needs nodes with different binaries.
+    Upgrade,
+    /// Needs HTTP endpoints, and to know when a revoke has reached every server.
+    Webhooks,
+    /// Needs times that are exact to the millisecond.
+    WrongClocks,
+}
+
+impl Scenario {
+    /// Runs the scenario with `hooks` applied to every node, and returns its violations.
+    pub fn run(self, world: World, hooks: Arc<dyn PortHooks>) -> LocalBoxFuture<'static, Vec<String>> {
+        let setup = Setup { world: world.clone(), hooks: hooks.clone() };
+        match self {
+            // These name the violated guarantees themselves.
+            Self::Faults(profile) => {
+                run::explore(world, profile, hooks).map(|run| run.failures).boxed_local()
+            }
+            Self::EarlyCommits(script) => early_commits::run(setup, script).boxed_local(),
+            Self::Overload(script) => overload::run(setup, script).boxed_local(),
+            Self::StrandedWrites(place) => stranded_writes::run(setup, place).boxed_local(),
+
+            Self::BitRot => checks(check::CORRUPTION_IS_REPAIRED, bit_rot::run(setup)),
+            Self::BufferingClients => checks(check::BUFFERING_IS_SAFE, buffering_clients::run(setup)),
+            Self::CutOff => checks(check::CUT_OFF_IS_REPORTED, cut_off::run(setup)),
+            Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
+            Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),
+            Self::ReplacedDispatcher => {
+                checks(check::DUPLICATES_ARE_BOUNDED, replaced_dispatcher::run(setup))
+            }
+            Self::RevokedCredentials => checks(check::REVOCATIONS_HOLD, revoked_credentials::run(setup)),
+            Self::RevokedOwner => checks(check::ACCESS_FOLLOWS_POLICY, revoked_owner::run(setup)),
+            Self::SlowClients => checks(check::SLOW_CLIENTS_ARE_BOUNDED, slow_clients::run(setup)),
+            Self::Upgrade => checks(check::UPGRADES_ARE_SAFE, upgrade::run(setup)),
+            Self::Webhooks => checks(check::ACCESS_FOLLOWS_POLICY, webhooks::run(setup)),
+            Self::WrongClocks => checks(check::NOTHING_IS_EARLY, wrong_clocks::run(setup)),
+        }
+    }
+}
+
+/// Reports the findings of `script` as violations of `invariant`.
+fn checks(
+    invariant: Invariant,
+    script: impl Future<Output = Vec<String>> + 'static,
+) -> LocalBoxFuture<'static, Vec<String>> {
+    let violation = move |description| Violation { invariant, description }.to_string();
+    script.map(move |findings| findings.into_iter().map(violation).collect()).boxed_local()
+}

@@ -1,0 +1,146 @@
+//! Runs each scenario with the correct build. `make sim` runs the randomized one with many more seeds.
+
+use std::sync::Arc;
+
+use trunkline_simulation::Simulation;
+use trunkline_simulation::plan::Profile;
+use trunkline_simulation::run::explore;
+use trunkline_simulation::scenarios::overload::Bottleneck::{Cpu, Disk, Wan};
+use trunkline_simulation::scenarios::overload::Script;
+use trunkline_simulation::scenarios::stranded_writes::Stranded;
+use trunkline_simulation::scenarios::{Scenario, early_commits};
+use trunkline_simulation::services::NoHooks;
+
+fn check(seeds: u64, scenario: Scenario) {
+    Simulation::check(seeds, |world| async move {
+        assert_eq!(scenario.run(world, Arc::new(NoHooks)).await, Vec::<String>::new(), "{scenario:?}");
+    });
+}
+
+#[test]
+fn guarantees_hold_under_random_faults() {
+    Simulation::check(4, |world| async {
+        let results = explore(world, Profile::Mixed, Arc::new(NoHooks)).await;
+        assert_eq!(results.failures, Vec::<String>::new());
+        assert!(results.acked > 0 && !results.faults.is_empty() && !results.features.is_empty());
+    });
+}
+
+#[test]
+fn scrubbing_repairs_unread_records() {
+    check(2, Scenario::BitRot);
+}
+
+#[test]
+fn buffered_keys_stay_in_order_and_unread_messages_keep_their_attempts() {
+    check(1, Scenario::BufferingClients);
+}
+
+#[test]
+fn waiting_readers_learn_only_of_their_own_partition() {
+    check(3, Scenario::CutOff);
+}
+
+#[test]
+fn followers_delete_their_part_of_a_lost_payload() {
+    check(3, Scenario::LostPayload);
+}
+
+#[test]
+fn commit_in_a_paused_gateway_does_not_undo_a_later_one() {
+    check(2, Scenario::PausedGateway);
+}
+
+#[test]
+fn duplicates_stay_within_commit_window() {
+    check(2, Scenario::ReplacedDispatcher);
+}
+
+#[test]
+fn revocation_reaches_every_server_and_survives_pruning() {
+    check(2, Scenario::RevokedCredentials);
+}
+
+#[test]
+fn dead_letters_move_only_while_their_owner_has_both_permissions() {
+    check(1, Scenario::RevokedOwner);
+}
+
+#[test]
+fn slow_clients_cannot_starve_others() {
+    check(8, Scenario::SlowClients);
+}
+
+#[test]
+fn old_binaries_run_only_until_an_upgrade_is_finalized() {
+    check(12, Scenario::Upgrade);
+}
+
+#[test]
+fn webhook_survives_failures_and_stops_at_a_revocation() {
+    check(10, Scenario::Webhooks);
+}
+
+#[test]
+fn wrong_clocks_of_one_datacenter_make_nothing_early() {
+    check(3, Scenario::WrongClocks);
+}
+
+#[test]
+fn stranded_write_replaces_neither_a_value_nor_a_tombstone() {
+    check(3, Scenario::StrandedWrites(Stranded::InStore));
+}
+
+#[test]
+fn write_in_transit_replaces_neither_a_value_nor_a_tombstone() {
+    check(3, Scenario::StrandedWrites(Stranded::InTransit));
+}
+
+#[test]
+fn followers_commit_early_only_where_it_is_safe() {
+    for script in early_commits::Script::ALL {
+        check(10, Scenario::EarlyCommits(script));
+    }
+}
+
+#[test]
+fn excess_is_shed_if_the_cpu_is_short() {
+    check(2, Scenario::Overload(Script::Excess(Cpu, 10)));
+}
+
+#[test]
+fn backlog_of_a_cut_rejects_no_push() {
+    check(2, Scenario::Overload(Script::Cut(Cpu, 4)));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn excess_is_shed_at_any_bottleneck() {
+        for (bottleneck, factor) in [(Cpu, 3), (Disk, 3), (Disk, 10), (Wan, 3), (Wan, 10)] {
+            check(2, Scenario::Overload(Script::Excess(bottleneck, factor)));
+        }
+    }
+
+    #[test]
+    fn excess_is_shed_at_150_ms() {
+        for (bottleneck, factor) in [(Cpu, 10), (Wan, 3)] {
+            check(2, Scenario::Overload(Script::DistantExcess(bottleneck, factor)));
+        }
+    }
+
+    #[test]
+    fn returning_datacenter_rejects_no_push() {
+        for bottleneck in [Cpu, Disk, Wan] {
+            check(2, Scenario::Overload(Script::Cut(bottleneck, 4)));
+            check(2, Scenario::Overload(Script::Cut(bottleneck, 15)));
+            check(2, Scenario::Overload(Script::Outage(bottleneck)));
+        }
+    }
+
+    #[test]
+    fn backlog_is_read_from_the_local_stores() {
+        check(2, Scenario::Overload(Script::Backlog));
+    }
+}
