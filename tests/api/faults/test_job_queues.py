@@ -1,4 +1,4 @@
-"""Stuck messages, nack delays across a failover, the limit on extensions, and idle subscriptions."""
+"""Nack delays on a stream, and idle subscriptions."""
 
 import json
 import re
