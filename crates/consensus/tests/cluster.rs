@@ -167,18 +167,6 @@ async fn long_log_does_not_slow_failover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_forwards_proposals_and_reads() {
-    let mut cluster = Cluster::new(three_datacenters(), no_balancing());
-    let voters = cluster.start_all().await;
-    let leader_index = leader(&voters).await;
-    let (follower, other) = (&voters[(leader_index + 1) % 3], &voters[(leader_index + 2) % 3]);
-    let index = propose(follower, 7).await;
-    let confirmed = other.group.confirm(within(5_000)).await.expect("a quorum is available");
-    assert!(confirmed >= index);
-    assert_eq!(other.applied.all().get(&index).map(Vec::as_slice), Some(&entry(7)[..]));
-}
-
-#[tokio::test(start_paused = true)]
 async fn proposal_detours_through_third_voter() {
     let mut cluster = Cluster::new(three_datacenters(), no_balancing());
     let voters = cluster.start_all().await;

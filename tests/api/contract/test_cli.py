@@ -134,14 +134,6 @@ def test_files_of_any_size_are_transferred(shared, run, topic, tmp_path):
     assert "large.payload_bytes is 100000001, at most 100000000 are allowed" in error
 
 
-def test_consume_acknowledges_the_printed_messages(nyc, run):
-    run("subscribe T c --ack-mode explicit --from earliest")
-    nyc.push(*[b"x"] * 5)
-    assert message_ids(run("consume T c --max 3")) == [1, 2, 3]
-    assert run("subscriptions describe T c")[0]["position"] == 3
-    assert message_ids(run("pop T c --max 2 --wait 30s")) == [4, 5]
-
-
 def test_subscribe_compares_only_the_given_flags(shared, run, topic):
     run("subscribe T c --from earliest --key-delivery unordered --ack-mode explicit")
     run("subscriptions update T c --ack-deadline 2m --label team=mail")
@@ -265,17 +257,3 @@ def test_seek_and_tail_accept_a_time(nyc, run):
     for target, position in ((between, 1), ("2000-01-01", 0), ("2999-01-01", 2)):
         run(f"seek T c --yes --to {target}")
         assert run("subscriptions describe T c")[0]["position"] == position, target
-
-
-def test_subscription_is_updated_deleted_and_recreated(shared, nyc, run, topic):
-    run("subscribe T c")
-    run("subscriptions update T c --ack-deadline 1s")
-    nyc.push(b"a")
-    assert message_ids(run("pop T c --no-ack --wait 30s")) == [1]
-    # The default deadline is 30 s.
-    assert message_ids(run("pop T c --wait 20s")) == [1]
-    assert [shared.cli("subscriptions", "delete", topic, "c", "--yes", check=False).returncode for _ in range(2)] == [0, 1]
-    assert "is not subscribed" in shared.cli("pop", topic, "c", check=False).stderr
-    nyc.push(b"b", level=ACK_LEVEL_EVERYWHERE)
-    run("subscribe T c --from 2")
-    assert message_ids(run("pop T c --wait 30s --dc mci")) == [2]

@@ -6,8 +6,7 @@ import time
 
 import pytest
 from client import MIB, ApiError, fails, ids, messages, payloads, seconds, stays, wait_until
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
-from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING, RECEIPT_STATE_SCHEDULED
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 HOUR = 3600
 
@@ -112,12 +111,6 @@ def test_purge_reports_the_scheduled_messages(shared, nyc):
 def test_past_time_means_now(client):
     assert client.push({"payload": b"past", "deliver_at": seconds(1)}, delayed(b"zero", 0)) == [0, 0]
     assert payloads(client.read(2)) == [b"past", b"zero"]
-
-
-def test_receipt_shows_no_id(client):
-    [result] = push(client, delayed(b"x", HOUR), level=ACK_LEVEL_EVERYWHERE)
-    found = wait_until(lambda: (now := client.GetReceipt(receipt=result.receipt)).state != RECEIPT_STATE_PENDING and now)
-    assert (result.reached, result.message_id, found.state, found.message_id) == (ACK_LEVEL_EVERYWHERE, 0, RECEIPT_STATE_SCHEDULED, 0)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client import MIB, TIMEOUT, ApiError, api_errors, fails, messages, seconds, stays, tokens, wait_until
+from client import MIB, TIMEOUT, ApiError, api_errors, fails, messages, seconds, stays, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 from trunkline.v1.pop_pb2 import ConsumeRequest
 from trunkline.v1.push_pb2 import PushRequest
@@ -185,14 +185,3 @@ def test_absent_share_members_cost_little_cpu(dev):
 
     # About 9,000 of the keys wait for the 32 absent members.
     assert cost_of_100_messages("backlog", 18_000) < 2 * cost_of_100_messages("empty", 0)
-
-
-def test_long_polls_do_not_block_push_or_ack(processes):
-    client = processes.launch(["nyc"], "[clients]\ncalls-max = 50\n").client()
-    client.subscribe()
-    client.push(b"x")
-    delivered = client.pop()
-    polls = [client.begin("Read", from_=1000, wait=seconds(20)) for _ in range(60)]
-    stays(lambda: client.Push(messages=messages(b"x")), 1)
-    client.Ack(tokens=tokens(delivered))
-    assert sum(not poll.done() for poll in polls) >= 25

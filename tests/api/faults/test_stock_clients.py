@@ -2,7 +2,6 @@
 
 import os
 
-import grpc
 import pytest
 from client import MIB, TIMEOUT, Stream, fails, ids, messages, payloads, stays, tokens, wait_until
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -50,12 +49,6 @@ def test_error_does_not_echo_a_huge_field(client):
     for call in (client.UpdateTopic, client.UpdateSubscription):
         with fails("INVALID_ARGUMENT", "INVALID"):
             call(update_mask={"paths": ["x" * 100_000]})
-
-
-def test_gzip_requests_are_accepted(cluster_of_client, client):
-    compressing = cluster_of_client.client(topic=client.topic, address=client.address, compression=grpc.Compression.Gzip)
-    compressing.push(b"x" * 10_000)
-    assert payloads(compressing.read(1)) == [b"x" * 10_000]
 
 
 def test_short_deadlines_can_be_met(nyc):

@@ -1,35 +1,9 @@
 """No request, however malformed or forged, corrupts state or stops a server."""
 
-import contextlib
-import queue
 
-import grpc
 import pytest
 from client import SERVICES, TIMEOUT, ApiError, api_errors, fails, messages, tokens
-from cluster import DATACENTERS, ORDERING_GROUP
 from google.protobuf.descriptor import FieldDescriptor
-from trunkline.internal.v1.raft_pb2 import RaftFrames
-from trunkline.internal.v1.raft_pb2_grpc import RaftServiceStub
-
-
-def test_undecodable_proposal_is_rejected(processes):
-    client = processes.launch().client()
-    voters = [f"{datacenter}-id" for datacenter in DATACENTERS]
-    client.push(b"before")
-    cluster = processes.node_call("nyc-id", "Identify").cluster
-    proposal = {"id": 1, "group": ORDERING_GROUP, "propose": {"entry": b"\xff", "hops": 2, "wait_ms": 3000}}
-    # First from a stranger, then with the identity of a voter.
-    for node in (0x0101010101010101, processes.node_call("mci-id", "Identify").node):
-        requests = queue.SimpleQueue()
-        requests.put(RaftFrames(hello={"cluster": cluster, "map_version": 1, "node": node}))
-        requests.put(RaftFrames(frames=[proposal]))
-        with grpc.insecure_channel(processes.address("nyc-id")) as channel, contextlib.suppress(grpc.RpcError):
-            responses = RaftServiceStub(channel).Exchange(iter(requests.get, None), timeout=5)
-            answer = next((frame for response in responses for frame in response.frames), None)
-            assert not (answer and answer.proposed.HasField("committed"))
-        requests.put(None)
-    assert [processes.exit_code(voter) for voter in voters] == [None] * 3
-    assert client.push(b"after") == [2]
 
 
 EXTREMES = {

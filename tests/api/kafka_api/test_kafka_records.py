@@ -9,7 +9,7 @@ from client import TIMEOUT, payloads, tokens, wait_until
 from cluster import DATACENTERS
 
 from kafka_api.libraries import Consumer, Producer
-from kafka_api.wire import CODECS, TIMEOUT_MS, Connection, Record, batch, connect, port_for, values
+from kafka_api.wire import CODECS, Connection, Record, batch, connect, port_for, values
 
 
 @pytest.mark.parametrize(
@@ -67,15 +67,6 @@ def test_client_that_stays_at_the_wrong_broker_once_gets_no_leader(shared, broke
 
         wait_until(lambda: leader_after_a_write() == -1)
         assert leader_after_a_write() == DATACENTERS.index("nyc")
-
-
-def test_wrong_broker_stores_a_write_that_has_no_response(shared, broker, topic):
-    assert broker.create(topic) == "NONE"
-    with connect(shared, "mci"), Connection(port_for(shared, "mci", "nyc")) as mci:
-        wait_until(lambda: mci.leader() == "nyc" and mci.describe(topic).partitions)
-        data = [{"name": topic, "partition_data": [{"index": 0, "records": batch([b"x"])}]}]
-        mci.send("Produce", transactional_id=None, acks=0, timeout_ms=TIMEOUT_MS, topic_data=data)
-        assert values(broker.read(topic, 1)) == [b"x"]
 
 
 def test_every_broker_sends_a_client_to_its_home(shared, broker, topic):

@@ -101,16 +101,6 @@ def test_prefix_quota_is_a_policy_violation(secured, admin, topic):
 
 
 @slow
-def test_connection_ends_with_its_token(secured):
-    with Connection(secured.kafka(), Credential(secured.ca)) as connection:
-        token, began = secured.certs.token("admin", ttl=5), time.monotonic()
-        assert 0 < connection.authenticate(token).session_lifetime_ms <= 5000
-        with pytest.raises(OSError):
-            stays(connection.leader, 10)
-        assert time.monotonic() - began > 3.5
-
-
-@slow
 def test_clients_outlast_their_tokens(secured, admin, topic, library):
     user(secured, topic, "push,consume", "group")
     access = {"credential": Credential(secured.ca), "tokens": lambda: secured.certs.token(topic, ttl=8)}

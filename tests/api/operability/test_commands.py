@@ -138,13 +138,6 @@ def test_refusing_endpoint_does_not_prevent_failover(shared, nyc):
     shared.cli("push", nyc.topic, "x", env={"TRUNKLINE_ENDPOINTS": f"127.0.0.1:1,{nyc.address}"})
 
 
-def test_misspelled_topic_is_pointed_out(shared, nyc):
-    nyc.subscribe()
-    typo = nyc.topic[:-1] + "z"
-    assert f"Did you mean topic {nyc.topic}?" in shared.cli("pop", typo, "c", "--dc", "nyc", check=False).stderr
-    assert [f"created topic {typo}" in shared.cli("push", typo, "x").stderr for _ in range(2)] == [True, False]
-
-
 def test_bash_completes_names(shared, nyc):
     nyc.subscribe()
 

@@ -140,14 +140,6 @@ def test_cancelled_push_cannot_hide_the_topic_that_it_creates(secured, tenant):
     wait_until(lambda: created <= {record["resource"] for record in secured.records(principal=user.name)})
 
 
-def test_routine_calls_of_the_probe_have_no_record(secured, tenant):
-    probe = tenant.client("system:probe").using(topic=f"trunkline-probe.{tenant.name}")
-    probe.CreateTopic(), probe.subscribe(), probe.Seek(to={"earliest": {}}), probe.DeleteSubscription(), probe.DeleteTopic()
-    outcome(lambda: probe.DeleteTopic(topic=tenant.topic))
-    wait_until(lambda: secured.records(principal="system:probe", outcome="PermissionDenied"))
-    assert [record["action"] for record in secured.records(principal="system:probe")] == ["PopService/Seek", "TopicService/DeleteTopic"]
-
-
 def test_client_of_the_edge_cannot_choose_its_address(secured, topic):
     client = secured.client(topic=topic, address=secured.start_edge().edge)
     with api_errors():

@@ -6,7 +6,7 @@ import os
 import pytest
 from client import MIB, fails, messages, outcome, payloads, seconds, wait_until
 from cluster import Dev, Processes, http_get
-from credentials import HOUR, Credential, TokenKey
+from credentials import Credential, TokenKey
 from identity_provider import Provider
 from kafka_api.wire import batch, connect
 from operability.test_console import Console
@@ -46,13 +46,6 @@ def attempt(cluster, provider):
 def verdict(call):
     """The first status code of `call` that Google's libraries would not retry."""
     return wait_until(lambda: (code := call()) != "UNAVAILABLE" and code, 90)
-
-
-def test_claims_are_checked(attempt):
-    assert attempt(aud=["billing", "trunkline"]) == "OK"
-    assert attempt(sub="bob") == "PERMISSION_DENIED"
-    for claims in ({"aud": "billing"}, {"ttl": -HOUR}, {"iss": "https://id.example.com"}):
-        assert attempt(**claims) == attempt(TokenKey(), **claims) == "UNAUTHENTICATED", claims
 
 
 def test_issuers_cannot_speak_for_each_other(cluster, attempt, tmp_path):

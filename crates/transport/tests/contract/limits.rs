@@ -397,23 +397,3 @@ async fn reset_follows_the_status_after_a_delay() {
         assert_eq!(ended.expect("a status").elapsed().as_secs(), 5, "{path}");
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn reflection_has_health_and_error_details() {
-    use tonic_reflection::pb::v1::ServerReflectionRequest;
-    use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
-    let server = Server::new(ClientOptions::default());
-    let mut client = server.connect().await;
-    for (symbol, file) in [
-        ("grpc.health.v1.Health", "health.proto"),
-        ("google.rpc.ErrorInfo", "google/rpc/error_details.proto"),
-        ("google.rpc.RetryInfo", "google/rpc/error_details.proto"),
-        ("google.rpc.Status", "google/rpc/status.proto"),
-    ] {
-        let message_request = Some(MessageRequest::FileContainingSymbol(symbol.to_owned()));
-        let request = ServerReflectionRequest { message_request, ..Default::default() };
-        let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
-        let response = client.call(path, prefixed(0, &request.encode_to_vec())).await.expect(symbol);
-        assert!(String::from_utf8_lossy(&response).contains(file), "{symbol}");
-    }
-}

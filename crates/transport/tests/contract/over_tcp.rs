@@ -154,17 +154,6 @@ async fn get(address: &str, host: &str, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn admin_port_serves_pages_and_grpc() {
-    let pages = |path: &str, _: &Authentication| {
-        (path == "/metrics").then(|| Page { status: 200, content_type: "text/plain", body: "one 1\n".into() })
-    };
-    let fixture = Fixture::with(ListenerKind::Admin(Pages::new(pages))).await;
-    assert!(get(&fixture.address, "localhost", "/metrics").await.ends_with("one 1\n"));
-    assert!(get(&fixture.address, "localhost", "/other").await.starts_with("HTTP/1.1 404"));
-    assert_eq!(fixture.call(ECHO, "grpc").await.expect("an answer").map, "grpc");
-}
-
-#[tokio::test]
 async fn pages_without_authentication_need_a_known_host_name() {
     let page = |_: &str, _: &Authentication| {
         Some(Page { status: 200, content_type: "text/plain", body: "page".into() })

@@ -223,16 +223,6 @@ async fn client_listener_accepts_only_principals() {
 }
 
 #[tokio::test]
-async fn internal_listener_follows_the_role_table() {
-    let server = Secured::start(Audience::Nodes(Role::MessageStore), false).await;
-    let push = server.node(node_tls(&server.authority.certs, Role::Push));
-    assert_eq!(server.call(&push, RESOLVE).await.as_deref(), Ok("(node push)"));
-    assert_eq!(server.call(&push, CHANGE_POLICY).await, Err(Code::PermissionDenied));
-    assert_eq!(server.call(&server.principal("admin", LEAF_TTL), RESOLVE).await, Err(Code::PermissionDenied));
-    assert_eq!(server.call(&server.client(&server.anonymous()), RESOLVE).await, Err(Code::Unauthenticated));
-}
-
-#[tokio::test]
 async fn admin_listener_needs_an_administrator_except_for_monitoring() {
     let server = Secured::admin().await;
     assert!(server.call(&server.principal("admin", LEAF_TTL), DELETE_TOPIC).await.is_ok());

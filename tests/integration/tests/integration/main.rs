@@ -3,7 +3,6 @@
 mod bench;
 mod client;
 mod configuration;
-mod large;
 mod one_machine;
 mod packaging;
 mod probe;

@@ -3,6 +3,7 @@
 mod alerts;
 mod changelogs;
 mod dashboards;
+mod large;
 mod processes;
 mod replace;
 mod resize;
