@@ -20,24 +20,20 @@ mod topic;
 use std::sync::Arc;
 
 use trunkline_api::{Message as _, v1};
-use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::services::BackupService;
 use trunkline_rpc::declaration::{new_subscription_target, target};
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 use trunkline_types::access::Permission;
 
-use self::offsets::OffsetCopier;
-use self::restore::Restorer;
-use self::save::Saver;
 use crate::error::PopError;
+use crate::shared::Shared;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::access::owners::holder_names;
 use crate::shared::calls::validate;
-use crate::shared::positions::PositionClient;
-use crate::shared::positions::offsets::OffsetClient;
-use crate::shared::stores::StoreClient;
 use crate::subscriptions::routing::DispatchRouter;
+use offsets::OffsetCopier;
+use restore::Restorer;
+use save::Saver;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {
@@ -48,28 +44,12 @@ pub(crate) struct BackupServer {
 }
 
 impl BackupServer {
-    pub(crate) fn new(
-        access: &Arc<AccessControl>,
-        peers: &PeerSelector,
-        topics: &Arc<TopicResolver>,
-        positions: &Arc<PositionClient>,
-        offsets: &OffsetClient,
-        stores: &Arc<StoreClient>,
-        dispatch: &Arc<DispatchRouter>,
-    ) -> Self {
-        let (ctx, topics, positions, stores) =
-            (peers.ctx().clone(), topics.clone(), positions.clone(), stores.clone());
+    pub(crate) fn new(shared: &Arc<Shared>, dispatch: Arc<DispatchRouter>) -> Self {
         Self {
-            access: access.clone(),
-            offsets: OffsetCopier { topics: topics.clone(), client: offsets.clone() },
-            saver: Saver {
-                ctx,
-                topics: topics.clone(),
-                positions: positions.clone(),
-                stores,
-                dispatch: dispatch.clone(),
-            },
-            restorer: Restorer::new(peers.clone(), topics, positions),
+            access: shared.access.clone(),
+            offsets: OffsetCopier { shared: shared.clone() },
+            saver: Saver { shared: shared.clone(), dispatch },
+            restorer: Restorer::new(shared.clone()),
         }
     }
 }

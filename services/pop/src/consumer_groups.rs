@@ -18,13 +18,11 @@ use prometheus_client::registry::Registry;
 use tokio::time::{Instant, timeout};
 use trunkline_api::{Message as _, v1};
 use trunkline_cluster::access::QuotaTracker;
-use trunkline_cluster::guard::ClientGuard;
 use trunkline_ports::services::{ConsumerGroupService, MembershipService as _};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{
     Audit, Budget, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs, Router,
 };
-use trunkline_runtime::Shutdown;
 use trunkline_types::ConsumerGroupName;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::COORDINATED_BYTES_MAX;
@@ -32,12 +30,10 @@ use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
 
 use crate::error::PopError;
-use crate::shared::calls::access::AccessControl;
+use crate::shared::Shared;
 use crate::shared::calls::validate::{self, deadline};
-use crate::shared::positions::offsets::OffsetClient;
-use crate::subscriptions::SubscriptionHandler;
+use crate::subscriptions::lag_scan::LagScans;
 use coordinators::Coordinators;
-use coordinators::task::TaskContext;
 use listing::ListingHandler;
 use offsets::OffsetHandler;
 
@@ -50,8 +46,7 @@ const WRONG_RESPONSE: PopError = PopError::MalformedResponse("result");
 
 /// Serves the calls of `ConsumerGroupService`.
 pub(crate) struct ConsumerGroupServer {
-    access: Arc<AccessControl>,
-    guard: Arc<ClientGuard>,
+    shared: Arc<Shared>,
     /// Counts the requests and responses of syncs. They have their own rate, so that no other debt prolongs a rebalance.
     syncs: QuotaTracker,
     coordinators: Arc<Coordinators>,
@@ -60,44 +55,15 @@ pub(crate) struct ConsumerGroupServer {
 }
 
 impl ConsumerGroupServer {
-    /// Starts the group coordinators. The server shares the clients and the lag scans of `subscriptions`.
-    pub(crate) fn start(
-        subscriptions: &SubscriptionHandler,
-        client: OffsetClient,
-        guard: &Arc<ClientGuard>,
-        shutdown: &Shutdown,
-        registry: &mut Registry,
-    ) -> Self {
-        let SubscriptionHandler { ctx, access, topics, starts, lag_scans, .. } = subscriptions;
+    /// Starts the group coordinators.
+    pub(crate) fn start(shared: &Arc<Shared>, lag_scans: LagScans, registry: &mut Registry) -> Self {
         let memory = Budget::new(COORDINATED_BYTES_MAX);
         Self {
-            access: access.clone(),
-            guard: guard.clone(),
-            syncs: QuotaTracker::new(ctx.map.clone()).for_streams(),
-            coordinators: Coordinators::start(TaskContext::new(
-                ctx.clone(),
-                client.clone(),
-                topics.clone(),
-                memory.clone(),
-                guard.clone(),
-                shutdown.clone(),
-                registry,
-            )),
-            offsets: OffsetHandler {
-                ctx: ctx.clone(),
-                access: access.clone(),
-                guard: guard.clone(),
-                topics: topics.clone(),
-                starts: starts.clone(),
-                client: client.clone(),
-                memory,
-            },
-            listings: ListingHandler {
-                access: access.clone(),
-                topics: topics.clone(),
-                lag_scans: lag_scans.clone(),
-                client,
-            },
+            shared: shared.clone(),
+            syncs: QuotaTracker::new(shared.ctx.map.clone()).for_streams(),
+            coordinators: Coordinators::start(shared, memory.clone(), registry),
+            offsets: OffsetHandler { shared: shared.clone(), memory },
+            listings: ListingHandler { shared: shared.clone(), lag_scans },
         }
     }
 
@@ -109,21 +75,21 @@ impl ConsumerGroupServer {
     /// Validates the name of a consumer group, and checks that `caller` has the permission on it.
     fn authorize(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
         let name = validate::consumer_group("consumer_group", name)?;
-        self.access.check_consumer_group(caller, &name)?;
+        self.shared.access.check_consumer_group(caller, &name)?;
         Ok(name)
     }
 
     /// Counts a heartbeat or a leave of `bytes` as a lookup, if it is unusually large.
     async fn admit_if_large(&self, caller: &Caller, bytes: usize, deadline: Instant) -> Result<(), PopError> {
         if bytes > FREE_REQUEST_BYTES_MAX {
-            self.guard.admit(caller, Cost::Lookup, bytes as u64, deadline).await?;
+            self.shared.guard.admit(caller, Cost::Lookup, bytes as u64, deadline).await?;
         }
         Ok(())
     }
 
     /// Like [`Self::authorize`], for a call that only reads. The monitor permission also allows it.
     fn authorize_reading(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
-        if self.access.is_monitor(caller) {
+        if self.shared.access.is_monitor(caller) {
             return validate::consumer_group("consumer_group", name);
         }
         self.authorize(caller, name)
@@ -189,16 +155,16 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let name = self.authorize(caller, &request.consumer_group)?;
         requests::join(&request)?;
         if let Some(properties) = &mut request.properties {
-            let is_denied = |topic: &str| !self.access.shows_offsets(caller, topic);
+            let is_denied = |topic: &str| !self.shared.access.shows_offsets(caller, topic);
             let has_denied_topics = properties.subscribed_topics().into_iter().flatten().any(is_denied);
             properties.has_denied_topics = has_denied_topics;
         }
-        self.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
+        self.shared.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
         let response = self.coordinators.run(&name, Call::Join(request), caller, deadline).await?;
         let Response::Join(response) = response else { return Err(WRONG_RESPONSE) };
-        self.guard.charge(caller, Cost::Change, response.encoded_len() as u64);
+        self.shared.guard.charge(caller, Cost::Change, response.encoded_len() as u64);
         // The permission may have been revoked during the wait.
-        self.access.check_consumer_group(caller, &name)?;
+        self.shared.access.check_consumer_group(caller, &name)?;
         Ok(response)
     }
 
@@ -218,7 +184,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
         let response = self.coordinators.run(&name, Call::Sync(request), caller, deadline).await?;
         let Response::Sync(response) = response else { return Err(WRONG_RESPONSE) };
         self.syncs.charge_bytes(caller, response.encoded_len() as u64);
-        self.access.check_consumer_group(caller, &name)?;
+        self.shared.access.check_consumer_group(caller, &name)?;
         Ok(response)
     }
 

@@ -2,8 +2,10 @@
 
 mod batches;
 pub(crate) mod delayed;
+pub(crate) mod fetching;
 pub(crate) mod following;
 mod ids;
+pub(crate) mod keys;
 pub(crate) mod reading;
 mod targets;
 
@@ -15,8 +17,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::{Status, status, v1};
-use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::services::LogService;
 use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Caller, Declaration, Limits, Needs, Peer, TrafficClass,
@@ -29,11 +29,9 @@ use trunkline_wire::internal::ExchangeGatewaysRequest;
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 
 use crate::error::{AccessError, PopError, invalid};
-use crate::log::reading::ReadHandler;
-use crate::shared::calls::access::AccessControl;
+use crate::shared::Shared;
 use crate::shared::calls::pacing::{Pacer, Poller};
 use crate::shared::calls::validate;
-use crate::shared::stores::StoreClient;
 use batches::BatchReader;
 use ids::IdFinder;
 
@@ -43,27 +41,14 @@ const SLOW_PRODUCERS_MAX: usize = 100;
 
 /// Serves the calls of the Kafka gateway and of other clients.
 pub(crate) struct LogServer {
-    access: Arc<AccessControl>,
-    topics: Arc<TopicResolver>,
-    stores: Arc<StoreClient>,
-    peers: PeerSelector,
-    pacer: Arc<Pacer>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) pacer: Arc<Pacer>,
 }
 
 impl LogServer {
-    pub(crate) fn new(
-        access: &Arc<AccessControl>,
-        reader: &ReadHandler,
-        peers: &PeerSelector,
-        pacer: &Arc<Pacer>,
-    ) -> Arc<Self> {
-        let (topics, stores) = (reader.topics.clone(), reader.stores.clone());
-        Arc::new(Self { access: access.clone(), topics, stores, peers: peers.clone(), pacer: pacer.clone() })
-    }
-
     /// Checks that `caller` has any permission on `topic`.
     fn check_visible(&self, caller: &Caller, topic: &TopicName) -> Result<(), AccessError> {
-        self.access.check_visible(caller, &[Permission::Push, Permission::Manage], topic)
+        self.shared.access.check_visible(caller, &[Permission::Push, Permission::Manage], topic)
     }
 }
 
@@ -86,7 +71,7 @@ impl LogService for LogServer {
         if let Some(index) = request.partitions.iter().position(|read| read.from == 0) {
             return Err(invalid(format!("partitions[{index}].from"), "must be at least 1"));
         }
-        let (access, topics, stores) = (&*self.access, &*self.topics, &*self.stores);
+        let Shared { access, topics, stores, .. } = &*self.shared;
         let positions = request.partitions.iter().map(|read| (&*read.topic, read.partition, read.from));
         // Without `min_bytes`, the call does not wait.
         let wait = request.wait.filter(|_| request.min_bytes > 0);
@@ -111,17 +96,17 @@ impl LogService for LogServer {
         let named = Vec::from_iter(queries.iter().map(|query| (query.topic.as_str(), query.partition)));
         let check = |topic: &TopicName| self.check_visible(caller, topic);
         // The router has counted this call as a lookup.
-        let mut targets = targets::resolve(&self.topics, &named, &check, &|| (), deadline).await;
+        let mut targets = targets::resolve(&self.shared.topics, &named, &check, &|| (), deadline).await;
         for (query, target) in queries.iter().zip(&mut targets) {
             if matches!(query.kind(), v1::IdQueryKind::Timestamp | v1::IdQueryKind::HighestTimestamp)
                 && let Ok(found) = &*target
-                && let Err(denied) = self.access.check(caller, Permission::Consume, &found.name)
+                && let Err(denied) = self.shared.access.check(caller, Permission::Consume, &found.name)
             {
                 *target = Err(PopError::from(denied).into());
             }
         }
-        let finder =
-            IdFinder { topics: &self.topics, stores: &self.stores, access: &self.access, caller, deadline };
+        let Shared { access, topics, stores, .. } = &*self.shared;
+        let finder = IdFinder { topics, stores, access, caller, deadline };
         let failed =
             |error: Status| v1::FoundId { error: Some(status::to_message(&error)), ..Default::default() };
         let results = finder.find_all(queries, &targets).await;
@@ -137,7 +122,7 @@ impl LogService for LogServer {
     ) -> Result<v1::ListSlowProducersResponse, PopError> {
         self.check_visible(&context.caller, &validate::topic(&request.topic)?)?;
         let (ctx, until) =
-            (self.peers.ctx(), validate::deadline(&context).min(Instant::now() + EXCHANGE_TIMEOUT));
+            (self.shared.peers.ctx(), validate::deadline(&context).min(Instant::now() + EXCHANGE_TIMEOUT));
         let map = ctx.map();
         let nodes = map.nodes_of(Role::MessageId);
         let nodes = Vec::from_iter(nodes.map(|node| Peer::new(node.address.as_str(), TrafficClass::Calls)));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use trunkline_api::{status, v1};
+use trunkline_cluster::topics::CreationLocks;
 use trunkline_delivery::dispatcher::{ClientReport, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
@@ -29,10 +30,10 @@ use trunkline_wire::internal::{
 
 use crate::error::{AccessError, PopError};
 use crate::log::delayed::{DelayedHandler, audit_target};
+use crate::log::fetching::FetchHandler;
 use crate::log::reading::ReadHandler;
-use crate::log::reading::fetching::FetchHandler;
-use crate::metrics::Metrics;
-use crate::shared::calls::access::{AccessControl, delivered_bytes, received_amount};
+use crate::shared::Shared;
+use crate::shared::calls::access::{delivered_bytes, received_amount};
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::shared::calls::pacing::{Pacer, Poller};
 use crate::shared::calls::validate;
@@ -44,7 +45,7 @@ use crate::subscriptions::consuming::spans::record_reads;
 use crate::subscriptions::consuming::stream::ConsumeHandler;
 use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
 use crate::subscriptions::dead_letters::RedriveHandler;
-use crate::subscriptions::lag_scan::HistoryQuery;
+use crate::subscriptions::lag_scan::{HistoryQuery, LagScans};
 use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::requested_options::RequestedOptions;
 use crate::subscriptions::routing::{DispatchRouter, forwarding};
@@ -53,18 +54,45 @@ use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 
 /// Serves the calls of clients.
 pub(crate) struct PopServer {
-    pub(crate) ctx: NodeContext,
-    pub(crate) access: Arc<AccessControl>,
-    pub(crate) pacer: Arc<Pacer>,
-    pub(crate) deliveries: Arc<DeliveryHandler>,
-    pub(crate) consumer: ConsumeHandler,
-    pub(crate) subscriptions: SubscriptionHandler,
-    pub(crate) administration: SubscriptionAdmin,
-    pub(crate) reader: Arc<ReadHandler>,
-    pub(crate) fetcher: FetchHandler,
-    pub(crate) redrives: RedriveHandler,
-    pub(crate) delayed: DelayedHandler,
-    pub(crate) metrics: Metrics,
+    shared: Arc<Shared>,
+    pacer: Arc<Pacer>,
+    deliveries: Arc<DeliveryHandler>,
+    consumer: ConsumeHandler,
+    subscriptions: SubscriptionHandler,
+    administration: SubscriptionAdmin,
+    reader: Arc<ReadHandler>,
+    fetcher: FetchHandler,
+    redrives: RedriveHandler,
+    delayed: DelayedHandler,
+}
+
+impl PopServer {
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        dispatch: &Arc<DispatchRouter>,
+        pacer: Arc<Pacer>,
+        lag_scans: LagScans,
+    ) -> Self {
+        let deliveries = Arc::new(DeliveryHandler { shared: shared.clone(), dispatch: dispatch.clone() });
+        let reader = Arc::new(ReadHandler { shared: shared.clone() });
+        Self {
+            shared: shared.clone(),
+            pacer,
+            deliveries: deliveries.clone(),
+            consumer: ConsumeHandler { shared: shared.clone(), deliveries, reader: reader.clone() },
+            subscriptions: SubscriptionHandler {
+                shared: shared.clone(),
+                creation_locks: CreationLocks::default(),
+                dispatch: dispatch.clone(),
+                lag_scans,
+            },
+            administration: SubscriptionAdmin { shared: shared.clone(), dispatch: dispatch.clone() },
+            fetcher: FetchHandler { shared: shared.clone() },
+            redrives: RedriveHandler::new(shared.clone(), reader.clone()),
+            reader,
+            delayed: DelayedHandler { shared: shared.clone() },
+        }
+    }
 }
 
 /// Validates an Ack, Nack, Release or ExtendDeadline.
@@ -167,7 +195,7 @@ impl PopService for PopServer {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
         let options = RequestedOptions::new(request.options.unwrap_or_default(), request.compare_mask)?;
         validate::distinct_dead_letter_topic(&topic, options.all())?;
-        self.access.check(&context.caller, Permission::Consume, &topic)?;
+        self.shared.access.check(&context.caller, Permission::Consume, &topic)?;
         if let Some(webhook) = &options.all().webhook {
             self.subscriptions.dispatch.webhooks().check(&context.caller, &topic, webhook)?;
         }
@@ -185,15 +213,15 @@ impl PopService for PopServer {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
         let subscriber = Subscriber::new(validate::pop(&request)?, caller);
         let pop = async {
-            let origin = Some(origin_of(caller, &self.deliveries.datacenter.0));
+            let origin = Some(origin_of(caller, &self.shared.ctx.identity.datacenter.0));
             let report = ClientReport { origin, ..ClientReport::default() };
-            if let Err(exceeded) = self.access.check_rate(caller) {
+            if let Err(exceeded) = self.shared.access.check_rate(caller) {
                 self.deliveries.run_throttled_pop(&subscriber, &request, report, deadline).await;
                 return Err(exceeded.into());
             }
-            self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
+            self.shared.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
             if validate::is_anonymous(&request) {
-                self.metrics.anonymous_pops.inc();
+                self.shared.metrics.anonymous_pops.inc();
             }
             let acknowledge =
                 || Box::pin(self.deliveries.acknowledge_early(&subscriber, &request, &report, deadline));
@@ -210,10 +238,10 @@ impl PopService for PopServer {
             paced.finish(size, || Poller::subscription(caller, &request.topic, &request.consumer));
             Ok::<_, PopError>(response)
         };
-        let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
-        self.access.charge(caller, delivered_bytes(&response.deliveries));
+        let response = self.shared.access.while_consuming(caller, &subscriber.topic, pop).await?;
+        self.shared.access.charge(caller, delivered_bytes(&response.deliveries));
         let messages = response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
-        self.access.record_read(caller, &subscriber.topic, messages.map(received_amount));
+        self.shared.access.record_read(caller, &subscriber.topic, messages.map(received_amount));
         Ok(response)
     }
 
@@ -288,7 +316,8 @@ impl PopService for PopServer {
         request: v1::GetSubscriptionRequest,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
-        let check = |topic: &TopicName| self.access.check_visible(caller, &[Permission::Manage], topic);
+        let check =
+            |topic: &TopicName| self.shared.access.check_visible(caller, &[Permission::Manage], topic);
         if !request.topic.is_empty() || !request.consumer.starts_with(ConsumerName::GLOBAL_MARKER) {
             let (topic, consumer) =
                 (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
@@ -297,7 +326,7 @@ impl PopService for PopServer {
         }
         let consumer = validate::consumer(&request.consumer)?;
         // A caller without any grant must not learn which names exist.
-        self.access.subscription_topics(caller)?;
+        self.shared.access.subscription_topics(caller)?;
         let stored = self.subscriptions.find_global(&consumer, deadline).await?;
         let topic = validate::topic(&stored.topic)?;
         check(&topic)
@@ -315,7 +344,7 @@ impl PopService for PopServer {
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let (size, after) = validate::page(&request)?;
         let list = ListQuery {
-            patterns: &self.access.subscription_topics(&context.caller)?,
+            patterns: &self.shared.access.subscription_topics(&context.caller)?,
             topic: &request.topic,
             consumer: &request.consumer,
             size,
@@ -337,11 +366,11 @@ impl PopService for PopServer {
     ) -> Result<v1::GetHistoryResponse, PopError> {
         let caller = &context.caller;
         if let Some(topic) = validate::optional_names(&request.topic, &request.consumer)? {
-            self.access.check_visible(caller, &[Permission::Push, Permission::Manage], &topic)?;
+            self.shared.access.check_visible(caller, &[Permission::Push, Permission::Manage], &topic)?;
         }
         let query = HistoryQuery {
-            traffic_topics: &self.access.visible_topics(caller),
-            lag_topics: &self.access.subscription_topics(caller)?,
+            traffic_topics: &self.shared.access.visible_topics(caller),
+            lag_topics: &self.shared.access.subscription_topics(caller)?,
             topic: &request.topic,
             consumer: &request.consumer,
         };
@@ -354,7 +383,7 @@ impl PopService for PopServer {
         request: v1::SeekRequest,
     ) -> Result<v1::SeekResponse, PopError> {
         let (topic, consumer, to) = validate::seek(&request)?;
-        let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
+        let seek_id = numeric_seek_id(&request.seek_id, || self.shared.ctx.process.random());
         let deadline = validate::deadline(&context);
         let subscription =
             self.administration.seek(&topic, &consumer, request.partition, &to, seek_id, deadline).await?;
@@ -373,7 +402,7 @@ impl PopService for PopServer {
             request.options.as_ref().unwrap_or(&Default::default()),
         )?;
         let (changes, deadline) = (OptionsUpdate::from_request(&request)?, validate::deadline(&context));
-        self.access.check(&context.caller, Permission::Manage, &topic)?;
+        self.shared.access.check(&context.caller, Permission::Manage, &topic)?;
         let subscription =
             self.administration.update(&context.caller, &topic, &consumer, &changes, deadline).await?;
         Ok(v1::UpdateSubscriptionResponse { subscription: Some(subscription) })
@@ -401,10 +430,10 @@ impl PopService for PopServer {
         let paced =
             self.pacer.admit(|| poller(from), wait, validate::deadline(&context), || ready(())).await?;
         request.wait = paced.wait.or(wait);
-        let response = self.reader.read_as(&self.access, caller, request, paced.deadline).await?;
+        let response = self.reader.read_as(caller, request, paced.deadline).await?;
         let size = paced.measure(response.messages.iter().map(received_amount), max_messages, max_bytes);
         paced.finish(size, || poller(response.next));
-        record_reads(&self.ctx.traces, caller, &topic, response.messages.iter());
+        record_reads(&self.shared.ctx.traces, caller, &topic, response.messages.iter());
         Ok(response)
     }
 
@@ -414,8 +443,8 @@ impl PopService for PopServer {
         request: v1::GetKeyRequest,
     ) -> Result<v1::GetKeyResponse, PopError> {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
-        let response = self.reader.get_key(&self.access, caller, &request, deadline).await?;
-        record_reads(&self.ctx.traces, caller, &request.topic, response.message.iter());
+        let response = self.reader.get_key(caller, &request, deadline).await?;
+        record_reads(&self.shared.ctx.traces, caller, &request.topic, response.message.iter());
         Ok(response)
     }
 
@@ -457,7 +486,7 @@ impl PopService for PopServer {
         let response = self.delayed.list(&context.caller, &request, validate::deadline(&context)).await?;
         if !response.content_hidden {
             let messages = response.messages.iter().filter_map(|delayed| delayed.message.as_ref());
-            self.access.record_read(&context.caller, &topic, messages.map(received_amount));
+            self.shared.access.record_read(&context.caller, &topic, messages.map(received_amount));
         }
         Ok(response)
     }

@@ -21,12 +21,11 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::status::reason;
+use trunkline_api::status::{self, reason};
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_api::{Code, status, v1};
-use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
+use trunkline_api::{Code, v1};
+use trunkline_cluster::topics::{CreationLocks, Reach};
 use trunkline_delivery::position::History;
-use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::{NamePattern, PROBE_TOPIC_PREFIX, Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
@@ -34,22 +33,19 @@ use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, 
 use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 
 use crate::error::{AccessError, PopError};
-use crate::log::reading::keys::reject_compacted;
-use crate::log::reading::partitions;
-use crate::log::reading::starts::{Start, StartResolver};
-use crate::metrics::Metrics;
-use crate::shared::calls::access::AccessControl;
+use crate::log::keys::reject_compacted;
 use crate::shared::calls::access::owners::{holder_names, owned_by};
 use crate::shared::positions::ownership::dead_letter_topic;
 use crate::shared::positions::{
-    ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
+    ChangeOutcome, ListFilter, NewSubscription, Owners, SubscriptionKey, position,
 };
-use crate::shared::stores::StoreClient;
-use crate::subscriptions::backlog::{PartitionLag, TotalLag, age, subtract_compacted};
-use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
-use crate::subscriptions::requested_options::RequestedOptions;
-use crate::subscriptions::routing::DispatchRouter;
-use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
+use crate::shared::starts::{Start, StartResolver};
+use crate::shared::{Shared, partitions};
+use backlog::{PartitionLag, TotalLag, age, subtract_compacted};
+use lag_scan::{LagScans, SubscriptionLag};
+use requested_options::RequestedOptions;
+use routing::DispatchRouter;
+use worker::diagnosis::{DescribeQuery, Described};
 
 /// Maximum number of concurrent requests of one listing.
 const CONCURRENCY_MAX: usize = 16;
@@ -65,14 +61,8 @@ const DELETION_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handler of the calls that create, describe and list subscriptions.
 pub(crate) struct SubscriptionHandler {
-    pub(crate) ctx: NodeContext,
-    pub(crate) access: Arc<AccessControl>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) creation_locks: CreationLocks,
-    pub(crate) metrics: Metrics,
-    pub(crate) topics: Arc<TopicResolver>,
-    pub(crate) positions: Arc<PositionClient>,
-    pub(crate) stores: Arc<StoreClient>,
-    pub(crate) starts: Arc<StartResolver>,
     pub(crate) dispatch: Arc<DispatchRouter>,
     pub(crate) lag_scans: LagScans,
 }
@@ -131,9 +121,10 @@ impl SubscriptionHandler {
                 if error.is_rpc_with(reason::OPTIONS_DIFFER) && error.code() == Code::FailedPrecondition => {}
             result => return result,
         }
-        let topic = self.topics.find(name, deadline).await?.ok_or(PopError::Contended)?;
+        let topic = self.shared.topics.find(name, deadline).await?.ok_or(PopError::Contended)?;
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
-        let existing = self.positions.find_confirmed(&key, deadline).await?.ok_or(PopError::Contended)?;
+        let existing =
+            self.shared.positions.find_confirmed(&key, deadline).await?.ok_or(PopError::Contended)?;
         requested.compare(&existing)?;
         self.record_use(caller, requested, &key, &existing, deadline).await?;
         Ok(subscribed((existing, false)))
@@ -162,16 +153,18 @@ impl SubscriptionHandler {
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
         let found = if may_push.is_ok() && start_if_new.is_ok() && quotas.is_empty() && !require_topic {
-            Some(self.topics.find_or_create(name, caller, deadline).await?)
+            Some(self.shared.topics.find_or_create(name, caller, deadline).await?)
         } else {
-            self.topics.find(name, deadline).await?.map(|topic| (topic, false))
+            self.shared.topics.find(name, deadline).await?.map(|topic| (topic, false))
         };
         // `None` if the subscription cannot exist yet.
         let existing_key = found
             .filter(|(_, is_new)| !is_new)
             .map(|(topic, _)| SubscriptionKey { topic, consumer: consumer.clone() });
         let topic_to_create = match dead_letter_topic {
-            Some(to) if may_push.is_ok() && self.topics.find_unconfirmed(&to, deadline).await.is_none() => {
+            Some(to)
+                if may_push.is_ok() && self.shared.topics.find_unconfirmed(&to, deadline).await.is_none() =>
+            {
                 Some(to)
             }
             _ => None,
@@ -179,9 +172,9 @@ impl SubscriptionHandler {
         let is_same = |existing: &StoredSubscription| requested.compare(existing).is_ok();
         if let Some(key) = &existing_key
             && (topic_to_create.is_some()
-                || self.positions.find_nearby(key, deadline).await?.is_some_and(|nearby| is_same(&nearby)))
+                || self.shared.positions.find_nearby(key, deadline).await?.is_some_and(|nearby| is_same(&nearby)))
             // The nearest voter may not have applied a creation or a deletion yet.
-            && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
+            && let Some(existing) = self.shared.positions.find_confirmed(key, deadline).await?
         {
             requested.compare(&existing)?;
             if self.record_use(caller, requested, key, &existing, deadline).await? {
@@ -196,20 +189,20 @@ impl SubscriptionHandler {
                 None if require_topic => return Err(PopError::NoTopic(name.clone())),
                 None => {
                     start_if_new?;
-                    self.topics.find_or_create(name, caller, deadline).await?
+                    self.shared.topics.find_or_create(name, caller, deadline).await?
                 }
             };
             let partitions = self.resolve_start(name, topic, is_new, &options, deadline).await?;
             if let Some(to) = topic_to_create {
-                self.topics.find_or_create(&to, caller, deadline).await?;
-                reject_compacted(&self.topics, &to, caller, deadline).await?;
+                self.shared.topics.find_or_create(&to, caller, deadline).await?;
+                reject_compacted(&self.shared.topics, &to, caller, deadline).await?;
             }
             Ok::<_, PopError>((lock, topic, partitions))
         };
         let (lock, topic, partitions) = match (prepare.await, existing_key) {
             // The error does not matter if the subscription exists, and the nearest voter lags.
             (Err(error), Some(key)) if Instant::now() < deadline => {
-                let existing = self.positions.find_confirmed(&key, deadline).await.ok().flatten();
+                let existing = self.shared.positions.find_confirmed(&key, deadline).await.ok().flatten();
                 return existing.filter(is_same).map(|existing| subscribed((existing, false))).ok_or(error);
             }
             (prepared, _) => prepared?,
@@ -231,8 +224,8 @@ impl SubscriptionHandler {
         deadline: Instant,
     ) -> Result<(), PopError> {
         let Some(to) = options.dead_letter_topic() else { return Ok(()) };
-        self.access.check_dead_letter_policy(caller, name, &to)?;
-        reject_compacted(&self.topics, &to, caller, deadline).await
+        self.shared.access.check_dead_letter_policy(caller, name, &to)?;
+        reject_compacted(&self.shared.topics, &to, caller, deadline).await
     }
 
     /// Returns the value of [`NewSubscription::partitions`] for the start position in `options`. The default is `Latest`.
@@ -250,7 +243,7 @@ impl SubscriptionHandler {
             let start = StartResolver::resolve_in_new_topic(&at, "options.start")?;
             Vec::from_iter(std::iter::once(start..start))
         } else {
-            let starts = self.starts.resolve(name, topic, 1, &at, "options.start", deadline).await?;
+            let starts = self.shared.starts.resolve(name, topic, 1, &at, "options.start", deadline).await?;
             starts.iter().map(Start::replayed).collect()
         };
         Ok(replayed.into_iter().map(|ids| (ids.start, History::new(ids))).collect())
@@ -264,8 +257,8 @@ impl SubscriptionHandler {
         lock: Option<OwnedMutexGuard<()>>,
         deadline: Instant,
     ) -> Result<(StoredSubscription, bool), PopError> {
-        let Some(lock) = lock else { return self.positions.create(new, deadline).await };
-        let positions = self.positions.clone();
+        let Some(lock) = lock else { return self.shared.positions.create(new, deadline).await };
+        let positions = self.shared.positions.clone();
         let (result_tx, result) = oneshot::channel();
         let task = async move {
             let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
@@ -274,7 +267,7 @@ impl SubscriptionHandler {
             // The caller may be gone.
             let _ = result_tx.send(created);
         };
-        self.ctx.process.spawn("create-subscription", trace::scope(trace::current(), task));
+        self.shared.ctx.process.spawn("create-subscription", trace::scope(trace::current(), task));
         let Ok(Ok(created)) = timeout_at(deadline, result).await else {
             let message = "the subscription was not created before the deadline; it may still be created, and a retry is safe";
             return Err(status::unavailable(reason::NO_QUORUM, message).into());
@@ -297,20 +290,20 @@ impl SubscriptionHandler {
         for (path, authority) in
             [("dead_letter.topic", &mut owners.dead_letter), ("webhook.url", &mut owners.webhook)]
         {
-            if requested.states(path) && self.access.owners.needs_renewal(authority, caller) {
+            if requested.states(path) && self.shared.access.owners.needs_renewal(authority, caller) {
                 *authority = owned_by(caller);
             }
         }
         if options.delete_after_idle.is_none() && owners == Owners::of(seen) {
             return Ok(true);
         }
-        let outcome = self.positions.update(key, seen, options, owners, &[], deadline).await?;
+        let outcome = self.shared.positions.update(key, seen, options, owners, &[], deadline).await?;
         Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
     /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.
     fn quotas(&self, topic: &TopicName) -> Vec<(TopicPrefix, u64)> {
-        let map = self.ctx.map();
+        let map = self.shared.ctx.map();
         let quotas = map.policy.quotas_of_topic(topic.as_str());
         quotas.filter_map(|(prefix, quota)| Some((prefix.clone(), quota.subscriptions?))).collect()
     }
@@ -346,7 +339,7 @@ impl SubscriptionHandler {
             existing.iter().any(|one| one.topic == topic.as_str() && one.consumer == consumer.as_str());
         match reached(&existing) {
             Some((prefix, limit)) if !exists => {
-                self.metrics.quota_rejections.inc();
+                self.shared.metrics.quota_rejections.inc();
                 Err(AccessError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit }.into())
             }
             _ => Ok(Some(lock)),
@@ -361,8 +354,9 @@ impl SubscriptionHandler {
         limit: usize,
         deadline: Instant,
     ) -> Result<Vec<StoredSubscription>, PopError> {
-        let pages = (0..self.ctx.map().position_groups).map(|group| {
-            self.positions
+        let pages = (0..self.shared.ctx.map().position_groups).map(|group| {
+            self.shared
+                .positions
                 .list(GroupId::position(group), filter, after.clone(), limit, deadline)
                 .map_ok(|listing| listing.subscriptions)
         });
@@ -377,12 +371,12 @@ impl SubscriptionHandler {
     ) -> Result<StoredSubscription, PopError> {
         let key = SubscriptionKey { topic: TopicId::ANY, consumer: consumer.clone() };
         let missing = || PopError::NoGlobalName(consumer.clone());
-        let nearby = self.positions.find(&key, deadline).await?.ok_or_else(missing)?;
+        let nearby = self.shared.positions.find(&key, deadline).await?.ok_or_else(missing)?;
         if self.deleted_topics(std::slice::from_ref(&nearby), deadline).await.is_empty() {
             return Ok(nearby);
         }
         // A subscription to another topic may have taken the name since.
-        let latest = self.positions.find_confirmed(&key, deadline).await?;
+        let latest = self.shared.positions.find_confirmed(&key, deadline).await?;
         latest.filter(|latest| latest.topic_id != nearby.topic_id).ok_or_else(missing)
     }
 
@@ -394,20 +388,18 @@ impl SubscriptionHandler {
         without_status: bool,
         deadline: Instant,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
-        let Some(topic) = self.topics.find(name, deadline).await? else {
-            return Err(PopError::NoTopic(name.clone()));
-        };
+        let topic = self.shared.find_topic(name, deadline).await?;
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         let missing = || PopError::NoSubscription(name.clone(), consumer.clone());
         if without_status {
-            let stored = self.positions.find(&key, deadline).await?.ok_or_else(missing)?;
+            let stored = self.shared.positions.find(&key, deadline).await?.ok_or_else(missing)?;
             return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
         }
-        let stored = self.positions.find_latest(&key, deadline).await?.ok_or_else(missing)?;
+        let stored = self.shared.positions.find_latest(&key, deadline).await?.ok_or_else(missing)?;
         let (subscription, mut status) = self.status(&key, &stored, true, deadline).await?;
         // The error text of a nack may quote the message.
         if let Some(attempts) = &mut status.oldest_attempts
-            && self.access.check(caller, Permission::Consume, name).is_err()
+            && self.shared.access.check(caller, Permission::Consume, name).is_err()
         {
             attempts.error.clear();
         }
@@ -424,8 +416,9 @@ impl SubscriptionHandler {
         deadline: Instant,
     ) -> Result<(v1::Subscription, v1::SubscriptionStatus), PopError> {
         let name = TopicName::new(stored.topic.as_str()).map_err(|_| PopError::MalformedResponse("topic"))?;
-        let ids = partitions::ids(&self.topics, &name, key.topic, stored.partitions.len(), deadline).await?;
-        let bounds = partitions::bounds(&self.topics, &self.stores, &ids, deadline).await?;
+        let ids =
+            partitions::ids(&self.shared.topics, &name, key.topic, stored.partitions.len(), deadline).await?;
+        let bounds = partitions::bounds(&self.shared.topics, &self.shared.stores, &ids, deadline).await?;
         let watermarks = bounds.iter().map(|bounds| bounds.watermark).collect();
         let query = DescribeQuery { watermarks, with_clients: with_details };
         let describe_deadline = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
@@ -451,7 +444,7 @@ impl SubscriptionHandler {
             (outstanding, attempted) = (reported.outstanding, attempted_partition(reported));
         }
         lags.iter_mut().zip(bounds).for_each(|(lag, bounds)| lag.set_bounds(bounds));
-        subtract_compacted(self.topics.client(), Vec::from_iter(&mut lags), deadline).await;
+        subtract_compacted(self.shared.topics.client(), Vec::from_iter(&mut lags), deadline).await;
         self.find_ages(key.topic, &mut lags, deadline).await;
         let dead_letters_blocked = self.dead_letters_blocked(stored, deadline).await.unwrap_or_default();
         let total = TotalLag::new(&lags);
@@ -463,7 +456,7 @@ impl SubscriptionHandler {
         let mut status = v1::SubscriptionStatus {
             outstanding,
             lag_growing: history.is_growing(&stored.topic, &stored.consumer, total.messages, total.age),
-            cut_off: self.topics.client().is_cut_off(&name),
+            cut_off: self.shared.topics.client().is_cut_off(&name),
             lag_messages: total.messages,
             lag_time: total.age.and_then(|age| prost_types::Duration::try_from(age).ok()),
             oldest_unacknowledged: oldest.map_or(0, |(_, id)| id.0),
@@ -481,10 +474,10 @@ impl SubscriptionHandler {
     /// Returns the cause and the next step, if the access policy or their topic forbids the subscription's dead letters.
     async fn dead_letters_blocked(&self, stored: &StoredSubscription, deadline: Instant) -> Option<String> {
         let (from, to) = (TopicName::new(stored.topic.as_str()).ok()?, dead_letter_topic(stored)?);
-        let owner = self.access.owner(&stored.dead_letter_owner);
-        let Err(denied) = self.access.owners.check(&stored.dead_letter_owner, &from, Some(&to)) else {
+        let owner = self.shared.access.owner(&stored.dead_letter_owner);
+        let Err(denied) = self.shared.access.owners.check(&stored.dead_letter_owner, &from, Some(&to)) else {
             let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
-            let checked = reject_compacted(&self.topics, &to, &owner, until).await;
+            let checked = reject_compacted(&self.shared.topics, &to, &owner, until).await;
             return matches!(checked, Err(PopError::Compacted(_))).then(|| {
                 format!(
                     "Messages cannot move to topic {to}, because it is compacted. Choose another dead-letter topic with \
@@ -512,15 +505,8 @@ impl SubscriptionHandler {
             let is_on_earlier_page = prefix < after.0.as_str() && !pattern.matches(&after.0);
             // Request one more, to find out whether there is another page.
             if !is_on_earlier_page && all.len() <= size {
-                all.extend(
-                    self.list_groups(
-                        ListFilter { prefix, topic, consumer, ..ListFilter::default() },
-                        &after,
-                        size + 1,
-                        deadline,
-                    )
-                    .await?,
-                );
+                let filter = ListFilter { prefix, topic, consumer, ..ListFilter::default() };
+                all.extend(self.list_groups(filter, &after, size + 1, deadline).await?);
             }
         }
         if all.is_empty() && patterns.iter().any(|pattern| pattern.matches(topic)) {
@@ -549,11 +535,11 @@ impl SubscriptionHandler {
     /// Fails if `topic` names a topic that may have subscriptions which this datacenter does not know yet.
     async fn check_ready(&self, topic: &str, deadline: Instant) -> Result<(), PopError> {
         let Ok(name) = TopicName::new(topic) else { return Ok(()) };
-        if self.topics.client().is_cut_off(&name) {
+        if self.shared.topics.client().is_cut_off(&name) {
             return Err(PopError::CutOff);
         }
         // The lookup fails while the topic is being restored.
-        self.topics.resolve(&name, deadline).await?;
+        self.shared.topics.resolve(&name, deadline).await?;
         Ok(())
     }
 
@@ -582,8 +568,9 @@ impl SubscriptionHandler {
                 .map_err(|_| PopError::MalformedResponse("subscription"))?;
             keys.push(SubscriptionKey { topic: lag.topic_id, consumer });
         }
-        let finds =
-            keys.into_iter().map(|key| async move { self.positions.find_nearby(&key, deadline).await });
+        let finds = keys
+            .into_iter()
+            .map(|key| async move { self.shared.positions.find_nearby(&key, deadline).await });
         let found: Vec<_> = futures::stream::iter(finds).buffered(CONCURRENCY_MAX).try_collect().await?;
         let page = self.page(found.into_iter().flatten().collect(), true, deadline).await;
         let mut rows: Vec<_> = page.subscriptions.into_iter().zip(page.statuses).collect();
@@ -644,8 +631,8 @@ impl SubscriptionHandler {
         }
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let (ordered_at, now) = futures::join!(
-            partitions::commit_times(&self.topics, &self.stores, &oldest, until),
-            self.topics.client().commit_time(topic, until)
+            partitions::commit_times(&self.shared.topics, &self.shared.stores, &oldest, until),
+            self.shared.topics.client().commit_time(topic, until)
         );
         for (lag, ordered_at) in lags.iter_mut().filter(|lag| lag.oldest().is_some()).zip(ordered_at) {
             lag.age = age(ordered_at, now);
@@ -656,8 +643,9 @@ impl SubscriptionHandler {
     async fn deleted_topics(&self, subscriptions: &[StoredSubscription], deadline: Instant) -> BTreeSet<u64> {
         let until = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
         let topics: BTreeSet<u64> = subscriptions.iter().map(|subscription| subscription.topic_id).collect();
+        let client = self.shared.topics.client();
         let checks = topics.into_iter().map(|topic| async move {
-            self.topics.client().is_deleted(TopicId(topic), Reach::Cluster, until).await.then_some(topic)
+            client.is_deleted(TopicId(topic), Reach::Cluster, until).await.then_some(topic)
         });
         futures::stream::iter(checks).buffered(CONCURRENCY_MAX).filter_map(std::future::ready).collect().await
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use trunkline_api::{Status, v1};
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::limits::{OFFSET_METADATA_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::{
@@ -14,13 +13,13 @@ use trunkline_wire::internal::{
 use super::restore::restored_ranges;
 use super::topic::{FoundTopic, with_id};
 use crate::error::{PopError, invalid};
+use crate::shared::Shared;
 use crate::shared::calls::validate;
-use crate::shared::positions::offsets::{OffsetClient, name_of};
+use crate::shared::positions::offsets::name_of;
 
 /// Handler of ListSavedOffsets and RestoreOffsets.
 pub(super) struct OffsetCopier {
-    pub(super) topics: Arc<TopicResolver>,
-    pub(super) client: OffsetClient,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl OffsetCopier {
@@ -34,7 +33,7 @@ impl OffsetCopier {
         if !request.page_token.is_empty() {
             validate::consumer_group("page_token", &request.page_token)?;
         }
-        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
         let query = ScanConsumerGroupsRequest {
             after: request.page_token,
             limit: u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX),
@@ -43,7 +42,7 @@ impl OffsetCopier {
             with_offsets: true,
             ..Default::default()
         };
-        let page = self.client.scan_all(query, deadline).await?;
+        let page = self.shared.offsets.scan_all(query, deadline).await?;
         let consumer_groups = page.consumer_groups.into_iter().map(to_saved).collect();
         Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token: page.next_after })
     }
@@ -56,7 +55,7 @@ impl OffsetCopier {
         let reference = with_id(request.topic.as_ref())?;
         let saved = request.offsets.unwrap_or_default();
         let name = validate::consumer_group("offsets.consumer_group", &saved.consumer_group)?;
-        let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::confirmed(self.shared.topics.client(), reference, deadline).await?;
         let ranges = restored_ranges(&found)?;
         validate::at_most("offsets.offsets", saved.offsets.len(), ranges.len(), "entries")?;
         let mut offsets = Vec::new();
@@ -65,7 +64,7 @@ impl OffsetCopier {
             offsets.push(StoredOffset { topic_id: found.id.0, committed, active: false });
         }
         let change = Change::Restore(WriteOffsets { member: None, offsets, commit_epoch: 0 });
-        match self.client.change(&name, saved.owner, change, deadline).await?.outcome() {
+        match self.shared.offsets.change(&name, saved.owner, change, deadline).await?.outcome() {
             ConsumerGroupOutcome::Done => Ok(v1::RestoreOffsetsResponse {}),
             // Only a size can be the reason for a rejection. The code differs from that of a commit, so that clients do not retry.
             ConsumerGroupOutcome::Rejected | ConsumerGroupOutcome::Full => {

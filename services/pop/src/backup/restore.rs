@@ -19,8 +19,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::{Message as _, status, v1};
 use trunkline_cluster::append::Upload;
-use trunkline_cluster::peers::{Candidate, PeerSelector};
-use trunkline_cluster::topics::TopicResolver;
+use trunkline_cluster::peers::Candidate;
 use trunkline_delivery::position::History;
 use trunkline_ports::Pacer;
 use trunkline_rpc::data_access::Amount;
@@ -38,11 +37,12 @@ use super::gaps;
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
 use crate::error::{PopError, invalid};
+use crate::shared::Shared;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::access::owners::owned_by;
 use crate::shared::calls::validate;
 use crate::shared::positions::{
-    CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, PositionClient, SubscriptionKey,
+    CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, SubscriptionKey,
 };
 use crate::shared::stores::append::Push;
 use crate::shared::stores::sizes::content_bytes;
@@ -54,9 +54,7 @@ const CONGESTED_RATE: u64 = 4 << 20;
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
-    peers: PeerSelector,
-    topics: Arc<TopicResolver>,
-    positions: Arc<PositionClient>,
+    shared: Arc<Shared>,
     /// Held while a large request is compressed.
     compressing: Mutex<()>,
     pacer: Pacer,
@@ -84,13 +82,9 @@ struct Destination {
 }
 
 impl Restorer {
-    pub(super) fn new(
-        peers: PeerSelector,
-        topics: Arc<TopicResolver>,
-        positions: Arc<PositionClient>,
-    ) -> Self {
-        let pacer = Pacer::bulk(&peers.ctx().load, CONGESTED_RATE, Duration::from_secs(1));
-        Self { peers, topics, positions, compressing: Mutex::default(), pacer }
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        let pacer = Pacer::bulk(&shared.ctx.load, CONGESTED_RATE, Duration::from_secs(1));
+        Self { shared, compressing: Mutex::default(), pacer }
     }
 
     pub(super) async fn begin(
@@ -105,10 +99,10 @@ impl Restorer {
             restored_partitions: request.further_partitions,
             ..request.options.unwrap_or_default()
         };
-        let created = self.topics.client().begin_restore(&name, options, deadline).await?;
+        let created = self.shared.topics.client().begin_restore(&name, options, deadline).await?;
         let topic_id = created.topic.ok_or(PopError::MalformedResponse("topic"))?.topic_id;
         let reference = v1::TopicReference { name: request.topic, topic_id, partition: 0 };
-        let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
+        let found = FoundTopic::confirmed(self.shared.topics.client(), &reference, deadline).await?;
         Ok(v1::BeginRestoreResponse { topic: Some(found.topic), next_id: found.next_id.0 })
     }
 
@@ -125,7 +119,7 @@ impl Restorer {
             dead_letter: restored_owner("subscription.dead_letter_owner", saved.dead_letter_owner, caller)?,
             webhook: restored_owner("subscription.webhook_owner", saved.webhook_owner, caller)?,
         };
-        let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::confirmed(self.shared.topics.client(), reference, deadline).await?;
         let restored = restored_ranges(&found)?;
         validate::distinct_dead_letter_topic(&found.name, &options)?;
         let further = saved.further_partitions;
@@ -163,7 +157,7 @@ impl Restorer {
             owners,
             partitions,
         };
-        let (stored, _) = self.positions.create(new, deadline).await?;
+        let (stored, _) = self.shared.positions.create(new, deadline).await?;
         if !acknowledged.is_empty() {
             self.acknowledge(&key, stored.instance, acknowledged).await?;
         }
@@ -188,7 +182,7 @@ impl Restorer {
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,
         };
-        match self.positions.commit(key, epoch, &progress, false).await {
+        match self.shared.positions.commit(key, epoch, &progress, false).await {
             CommitResult::Committed { .. } => Ok(()),
             CommitResult::Rejected(_) => Err(PopError::Contended),
             CommitResult::Failed(error) => Err(error.into()),
@@ -201,9 +195,10 @@ impl Restorer {
         deadline: Instant,
     ) -> Result<v1::RestoreProducersResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
-        let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::confirmed(self.shared.topics.client(), reference, deadline).await?;
         restored_ranges(&found)?;
-        self.topics.client().restore_producers(found.partition_id, request.producers, deadline).await?;
+        let client = self.shared.topics.client();
+        client.restore_producers(found.partition_id, request.producers, deadline).await?;
         Ok(v1::RestoreProducersResponse {})
     }
 
@@ -216,11 +211,11 @@ impl Restorer {
         let reference = with_id(request.topic.as_ref())?;
         let waiting = request.messages.first().is_some_and(|saved| saved.waiting);
         let records = batch(request.messages, waiting, request.gap_position.is_some())?;
-        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
         let to = destination(&found, "messages", waiting, request.gap_position, &records)?;
         self.record_push(caller, &found, &records, 0);
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
-        for store in self.peers.stores(to.topic.bucket()).iter() {
+        for store in self.shared.peers.stores(to.topic.bucket()).iter() {
             appended = self.append(store, &found, to, &records, None, deadline).await;
             let has_failed = matches!(&appended, Appended::Failed(error) if !error.is_rpc_with(status::reason::OVERLOADED));
             if !has_failed || Instant::now() >= deadline {
@@ -247,7 +242,8 @@ impl Restorer {
             record::restore("message", first.message.unwrap_or_default())?;
         let payload = chunked_payload(large, first.chunk_checksums)?;
         let found =
-            FoundTopic::confirmed(self.topics.client(), reference, validate::deadline(context)).await?;
+            FoundTopic::confirmed(self.shared.topics.client(), reference, validate::deadline(context))
+                .await?;
         let records = BTreeMap::from([(id, stored)]);
         let to = destination(&found, "message", waiting, first.gap_position, &records)?;
         let next_id = self.current_next_id(&found, to.topic, validate::deadline(context)).await?;
@@ -285,8 +281,8 @@ impl Restorer {
         deadline: Instant,
     ) -> Result<v1::FinishRestoreResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
-        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        let topic = self.topics.client().finish_restore(found.id, deadline).await?;
+        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
+        let topic = self.shared.topics.client().finish_restore(found.id, deadline).await?;
         Ok(v1::FinishRestoreResponse { topic: Some(topic) })
     }
 
@@ -299,7 +295,7 @@ impl Restorer {
         large_bytes: u64,
     ) {
         let sizes = records.values().map(|stored| content_bytes(&stored.content) + large_bytes);
-        self.peers.ctx().data_access.push(
+        self.shared.ctx.data_access.push(
             caller,
             &found.name,
             sizes.map(|bytes| Amount { messages: 1, bytes }),
@@ -313,9 +309,9 @@ impl Restorer {
         payload: &ChunkedPayload,
     ) -> Result<(Candidate, Upload), PopError> {
         let mut last_error = PopError::NoReplicaReachable;
-        for store in self.peers.stores(topic.bucket()).iter() {
+        for store in self.shared.peers.stores(topic.bucket()).iter() {
             match Upload::open(
-                self.peers.ctx(),
+                self.shared.peers.ctx(),
                 &store.peer.address,
                 topic,
                 None,
@@ -343,7 +339,7 @@ impl Restorer {
     ) -> Appended {
         let copy = |id: MessageId| records[&id].clone();
         let push = Push {
-            peers: &self.peers,
+            peers: &self.shared.peers,
             topic: to.topic,
             compression: match found.topic.options.as_ref().map(v1::TopicOptions::compression) {
                 // The producers may have compressed the messages. Without compression, they could exceed the disk, or
@@ -409,7 +405,7 @@ impl Restorer {
         match appended {
             Appended::All => Ok(to.last + 1),
             Appended::Discarded => {
-                let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+                let found = FoundTopic::confirmed(self.shared.topics.client(), reference, deadline).await?;
                 self.current_next_id(&found, to.topic, deadline).await
             }
             Appended::Failed(error) => Err(status::maybe_stored(&error.to_status()).into()),
@@ -424,12 +420,12 @@ impl Restorer {
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
         if to.is_compacted_log() {
-            return Ok(self.topics.client().next_id(to, deadline).await?);
+            return Ok(self.shared.topics.client().next_id(to, deadline).await?);
         }
         if !to.is_delay_log() {
             return Ok(found.next_id);
         }
-        Ok(self.topics.client().releases(found.partition_id, deadline).await?.1)
+        Ok(self.shared.topics.client().releases(found.partition_id, deadline).await?.1)
     }
 }
 

@@ -10,8 +10,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Message as _, v1};
-use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::NodeContext;
 use trunkline_rpc::Caller;
 use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::{Cutoff, DueKey, Releases};
@@ -22,11 +20,12 @@ use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 use super::record;
 use super::topic::{FoundTopic, with_id};
 use crate::error::{PopError, invalid};
+use crate::shared::Shared;
 use crate::shared::calls::access::received_amount;
 use crate::shared::calls::validate;
 use crate::shared::positions::ownership::history;
-use crate::shared::positions::{ListFilter, PositionClient, SubscriptionKey, position};
-use crate::shared::stores::{ReadBatch, ReadRange, StoreClient};
+use crate::shared::positions::{ListFilter, SubscriptionKey, position};
+use crate::shared::stores::{ReadBatch, ReadRange};
 use crate::subscriptions::routing::DispatchRouter;
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
 
@@ -41,10 +40,7 @@ const CONCURRENT_SUBSCRIPTIONS: usize = 16;
 
 /// Handler of the calls that read a topic for a backup.
 pub(super) struct Saver {
-    pub(super) ctx: NodeContext,
-    pub(super) topics: Arc<TopicResolver>,
-    pub(super) positions: Arc<PositionClient>,
-    pub(super) stores: Arc<StoreClient>,
+    pub(super) shared: Arc<Shared>,
     pub(super) dispatch: Arc<DispatchRouter>,
 }
 
@@ -59,15 +55,15 @@ impl Saver {
         if !request.page_token.is_empty() {
             validate::consumer(&request.page_token).map_err(|_| invalid_page_token())?;
         }
-        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
         let filter = ListFilter { topic: found.name.as_str(), confirmed: true, ..ListFilter::default() };
         let after = match request.page_token.as_str() {
             "" => Default::default(),
             token => (found.name.as_str().to_owned(), token.to_owned()),
         };
         // A limit per group could be used up by the subscriptions of a deleted topic with the same name.
-        let listings = (0..self.ctx.map().position_groups).map(|group| {
-            self.positions.list(GroupId::position(group), filter, after.clone(), usize::MAX, deadline)
+        let listings = (0..self.shared.ctx.map().position_groups).map(|group| {
+            self.shared.positions.list(GroupId::position(group), filter, after.clone(), usize::MAX, deadline)
         });
         let mut consumers: Vec<String> = try_join_all(listings)
             .await?
@@ -103,7 +99,9 @@ impl Saver {
         deadline: Instant,
     ) -> Result<Option<v1::SavedSubscription>, PopError> {
         let key = validate::key(topic, &validate::consumer(&consumer)?);
-        let Some(stored) = self.positions.find_confirmed(&key, deadline).await? else { return Ok(None) };
+        let Some(stored) = self.shared.positions.find_confirmed(&key, deadline).await? else {
+            return Ok(None);
+        };
         let reserved = self.first_reserved(&key, &stored, deadline).await.unwrap_or_default();
         let mut partitions = stored.partitions.iter().enumerate().map(|(partition, progress)| {
             saved_progress(
@@ -157,8 +155,8 @@ impl Saver {
             "" => 0,
             token => token.parse().map_err(|_| invalid_page_token())?,
         };
-        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        let page = self.topics.client().list_producers(found.partition_id, after, deadline).await?;
+        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
+        let page = self.shared.topics.client().list_producers(found.partition_id, after, deadline).await?;
         let next_page_token = if page.more { page.last_number.to_string() } else { String::new() };
         Ok(v1::ListSavedProducersResponse { producers: page.producers, next_page_token })
     }
@@ -169,11 +167,11 @@ impl Saver {
         deadline: Instant,
     ) -> Result<v1::GetTopicRangeResponse, PopError> {
         let reference = request.topic.unwrap_or_default();
-        let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
+        let found = FoundTopic::confirmed(self.shared.topics.client(), &reference, deadline).await?;
         let (mut next_id, mut released) = (found.next_id, None);
         if request.with_released {
             let (releases, current_next_id) =
-                self.topics.client().releases_and_next_id(found.partition_id, deadline).await?;
+                self.shared.topics.client().releases_and_next_id(found.partition_id, deadline).await?;
             if current_next_id < next_id {
                 return Err(PopError::NoTopic(found.name));
             }
@@ -182,14 +180,14 @@ impl Saver {
         let (compaction, mut next_position) = (found.compaction, 0);
         if compaction.is_some() && found.topic.is_restoring() {
             next_position =
-                self.topics.client().next_id(found.partition_id.compacted_log(), deadline).await?.0;
+                self.shared.topics.client().next_id(found.partition_id.compacted_log(), deadline).await?.0;
         }
         let kept = compaction.map_or(0, |compaction| compaction.end_position - compaction.first_position);
         Ok(v1::GetTopicRangeResponse {
             topic: Some(found.topic),
             first_id: found.earliest_id.0,
             last_id: next_id.0.saturating_sub(1),
-            cluster_id: self.ctx.envelope().cluster,
+            cluster_id: self.shared.ctx.envelope().cluster,
             released,
             compacted_below: compaction.map_or(0, |compaction| compaction.below.0),
             tombstones_removed_below: compaction.map_or(0, |compaction| compaction.tombstones_below.0),
@@ -213,7 +211,7 @@ impl Saver {
             return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
         }
         let FoundTopic { name, partition_id, .. } =
-            FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+            FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
         let response = if request.waiting {
             self.waiting_messages(partition_id, from, last, deadline).await?
         } else {
@@ -221,7 +219,7 @@ impl Saver {
         };
         let messages = response.messages.iter().filter_map(|saved| saved.received.as_ref());
         // Only a cluster-wide permission allows this call.
-        self.ctx.data_access.read(caller, &name, true, messages.map(received_amount));
+        self.shared.ctx.data_access.read(caller, &name, true, messages.map(received_amount));
         Ok(response)
     }
 
@@ -235,7 +233,7 @@ impl Saver {
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
         let mut range = read_range(topic, from..last + 1, deadline);
         let batch = loop {
-            let read = timeout_at(deadline, self.stores.read(range)).await;
+            let read = timeout_at(deadline, self.shared.stores.read(range)).await;
             let batch = read.map_err(|_| PopError::StoresUnreadable)??;
             // A lost message that follows an expired range needs a read of its own.
             if batch.lost || !batch.messages.is_empty() || batch.earliest <= range.from {
@@ -268,7 +266,7 @@ impl Saver {
         last: MessageId,
         deadline: Instant,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        let (releases, end) = self.topics.client().releases(topic, deadline).await?;
+        let (releases, end) = self.shared.topics.client().releases(topic, deadline).await?;
         let (from, until) = (from.max(releases.copied_below()), end.min(last + 1));
         let mut response =
             v1::ReadSavedMessagesResponse { waiting_next: from.0, waiting_end: end.0, ..Default::default() };
@@ -276,8 +274,9 @@ impl Saver {
             return Ok(response);
         }
         let range = read_range(topic.delay_log(), from..until, deadline);
-        let batch =
-            timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
+        let batch = timeout_at(deadline, self.shared.stores.read(range))
+            .await
+            .map_err(|_| PopError::StoresUnreadable)??;
         response.waiting_next = batch.first_retained(from).0;
         for saved in saved_messages(&batch, until - 1) {
             let Some(received) = saved.received.as_ref().filter(|_| !saved.lost) else { continue };
@@ -304,7 +303,7 @@ impl Saver {
         let id_of =
             |saved: &v1::SavedMessage| saved.received.as_ref().map_or(0, |received| received.message_id);
         let (first, last) = (MessageId(id_of(&messages[0])), MessageId(id_of(&messages[messages.len() - 1])));
-        let rows = self.stores.commit_times(topic, first, last, deadline).await?;
+        let rows = self.shared.stores.commit_times(topic, first, last, deadline).await?;
         for saved in messages.iter_mut().filter(|saved| saved.commit_time.is_none()) {
             let id = id_of(saved);
             // The row is missing if the message has just expired. The retry then starts after it.

@@ -2,18 +2,19 @@
 
 mod calls;
 mod ownership;
-pub(super) mod task;
+mod task;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use trunkline_api::{Status, status, v1};
 use trunkline_cluster::datacenter::is_in_service;
 use trunkline_ports::services::MembershipService;
-use trunkline_rpc::{Authentication, CallContext, Caller, Cost, Guard as _};
+use trunkline_rpc::{Authentication, Budget, CallContext, Caller, Cost, Guard as _};
 use trunkline_types::access::{Principal, PrincipalName};
 use trunkline_types::{ConsumerGroupName, GroupId};
 use trunkline_wire::convert::Malformed;
@@ -25,6 +26,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error::PopError;
+use crate::shared::Shared;
 use crate::shared::ownership::orphans::{Listed, OrphanFinder, SCAN_STEP_TIMEOUT};
 use crate::shared::ownership::registry::{OwnerRegistry, Slot};
 use crate::shared::ownership::{OwnerCall as _, OwnerRouter, Reply, Unanswered, forwarded_deadline, hash_of};
@@ -44,13 +46,14 @@ pub(crate) struct Coordinators {
 
 impl Coordinators {
     /// Also starts the scan for consumer groups without a group coordinator.
-    pub(super) fn start(context: TaskContext) -> Arc<Self> {
+    pub(super) fn start(shared: &Arc<Shared>, memory: Budget, registry: &mut Registry) -> Arc<Self> {
+        let context = TaskContext::new(shared.clone(), memory, registry);
         // The memory budget bounds the number of tasks.
         let tasks = OwnerRegistry::new(usize::MAX, context.running.clone());
-        let (ctx, shutdown) = (context.ctx.clone(), context.shutdown.clone());
+        let (ctx, shutdown) = (shared.ctx.clone(), shared.shutdown.clone());
         let owners = OwnerRouter::new(ctx, shutdown, "the group coordinator", tasks, Family::default());
         let coordinators = Arc::new(Self { context: Arc::new(context), owners });
-        coordinators.context.ctx.process.spawn("consumer-group-scan", coordinators.clone().scan());
+        shared.ctx.process.spawn("consumer-group-scan", coordinators.clone().scan());
         coordinators
     }
 
@@ -68,7 +71,8 @@ impl Coordinators {
     }
 
     async fn find_route(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<Route, PopError> {
-        let stored = self.context.offsets.find(name, FindConsumerGroupRequest::default(), deadline).await?;
+        let stored =
+            self.context.shared.offsets.find(name, FindConsumerGroupRequest::default(), deadline).await?;
         Ok(route_of(stored.unwrap_or_default()))
     }
 
@@ -76,7 +80,7 @@ impl Coordinators {
     async fn run_forwarded(&self, task: &TaskHandle, call: &MemberCall) -> Reply<Response> {
         if let (Call::Join(_), Some(payer)) = (&call.request, &call.payer) {
             let caller = Caller::new(Authentication::Principal(payer.clone()));
-            self.context.guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
+            self.context.shared.guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
         }
         call.run_local(task).await
     }
@@ -92,7 +96,7 @@ impl Coordinators {
         if !create {
             // The calls of former members must not cost a Raft entry each.
             let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
-            let Some(stored) = self.context.offsets.find(name, query, call.deadline).await? else {
+            let Some(stored) = self.context.shared.offsets.find(name, query, call.deadline).await? else {
                 return Ok(calls::unknown_member(&call.request));
             };
             if stored.fencing_token != token_seen {
@@ -117,7 +121,7 @@ impl Coordinators {
             let (inbox, commands) = mpsc::channel(task::INBOX_MAX);
             let registration = claim.register(TaskHandle { inbox, memory: self.context.memory.clone() });
             let task = task::run(self.context.clone(), name.clone(), acquisition, commands, registration);
-            self.context.ctx.process.spawn("group-coordinator", task);
+            self.context.shared.ctx.process.spawn("group-coordinator", task);
         }
         match self.owners.local().find(name) {
             Some(Slot::Owned(task)) => call.send(&task, memory).await,
@@ -128,9 +132,9 @@ impl Coordinators {
     /// Acquires the consumer groups that have members and no live group coordinator, so that dead members expire without any
     /// call. Also acquires the contested ones. Runs until the server drains.
     async fn scan(self: Arc<Self>) {
-        let ctx = &self.context.ctx;
+        let ctx = &self.context.shared.ctx;
         let mut finder = OrphanFinder::new(ctx.clone(), true);
-        while !self.context.shutdown.is_draining() {
+        while !self.context.shared.shutdown.is_draining() {
             sleep(SCAN_INTERVAL).await;
             finder.begin_scan();
             let count = if is_in_service(ctx) { ctx.map().position_groups } else { 0 };
@@ -149,8 +153,8 @@ impl Coordinators {
             ..Default::default()
         };
         loop {
-            let page =
-                self.context.offsets.scan(group, query.clone(), Instant::now() + SCAN_STEP_TIMEOUT).await?;
+            let until = Instant::now() + SCAN_STEP_TIMEOUT;
+            let page = self.context.shared.offsets.scan(group, query.clone(), until).await?;
             let mut listed = Vec::new();
             for stored in page.consumer_groups {
                 let Ok(name) = ConsumerGroupName::new(name_of(&stored)) else { continue };
@@ -191,7 +195,7 @@ impl MembershipService for Coordinators {
         context: CallContext,
         forwarded: ForwardMemberCallRequest,
     ) -> Result<ForwardMemberCallResponse, Status> {
-        self.context.ctx.check_sender(forwarded.envelope.as_ref())?;
+        self.context.shared.ctx.check_sender(forwarded.envelope.as_ref())?;
         let request = forwarded.call.ok_or(Malformed("call"))?;
         let name = ConsumerGroupName::new(calls::consumer_group(&request))
             .map_err(|_| Malformed("consumer_group"))?;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use trunkline_api::{Message as _, v1};
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
 use trunkline_types::access::{NamePattern, Permission};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
@@ -12,17 +11,14 @@ use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
 
 use crate::error::PopError;
-use crate::shared::calls::access::AccessControl;
+use crate::shared::Shared;
 use crate::shared::calls::validate;
-use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::lag_scan::LagScans;
 
 /// Handler of the calls that describe consumer groups.
 pub(super) struct ListingHandler {
-    pub(super) access: Arc<AccessControl>,
-    pub(super) topics: Arc<TopicResolver>,
+    pub(super) shared: Arc<Shared>,
     pub(super) lag_scans: LagScans,
-    pub(super) client: OffsetClient,
 }
 
 impl ListingHandler {
@@ -32,7 +28,7 @@ impl ListingHandler {
         deadline: Instant,
     ) -> Result<v1::GetConsumerGroupResponse, PopError> {
         let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
-        let found = self.client.find(&name, query, deadline).await?;
+        let found = self.shared.offsets.find(&name, query, deadline).await?;
         let stored = found.ok_or(PopError::NoConsumerGroup(name))?;
         let has_members = stored.membership.as_ref().is_some_and(|membership| !membership.members.is_empty());
         let coordinator = stored.coordinator.filter(|_| has_members).unwrap_or_default();
@@ -49,7 +45,7 @@ impl ListingHandler {
         request: v1::ListConsumerGroupsRequest,
         deadline: Instant,
     ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
-        let patterns = self.access.visible_consumer_groups(caller)?;
+        let patterns = self.shared.access.visible_consumer_groups(caller)?;
         validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "consumer groups")?;
         if !request.page_token.is_empty() {
             validate::consumer_group("page_token", &request.page_token)?;
@@ -57,8 +53,8 @@ impl ListingHandler {
         let mut topic = None;
         if !request.topic.is_empty() {
             let name = validate::topic(&request.topic)?;
-            self.access.check_visible(caller, &[Permission::Manage], &name)?;
-            topic = self.topics.confirm(&name, deadline).await?;
+            self.shared.access.check_visible(caller, &[Permission::Manage], &name)?;
+            topic = self.shared.topics.confirm(&name, deadline).await?;
             if topic.is_none() {
                 return Ok(v1::ListConsumerGroupsResponse::default());
             }
@@ -70,7 +66,7 @@ impl ListingHandler {
                 let total = snapshot.as_ref().map(|snapshot| {
                     snapshot.offsets().total(&summary.name, |lag| match topic {
                         Some(id) => lag.topic_id == id,
-                        None => self.access.shows_offsets(caller, &lag.topic),
+                        None => self.shared.access.shows_offsets(caller, &lag.topic),
                     })
                 });
                 summary.lag = Some(total.unwrap_or_default());
@@ -110,7 +106,7 @@ impl ListingHandler {
                 topic_id: topic.map_or(0, |id| id.0),
                 ..Default::default()
             };
-            let scanned = self.client.scan_all(query, deadline).await?;
+            let scanned = self.shared.offsets.scan_all(query, deadline).await?;
             let summaries = scanned.consumer_groups.into_iter().filter_map(|stored| stored.summary);
             page.consumer_groups.extend(summaries.filter(|summary| pattern.matches(&summary.name)));
             if !pattern.exact && !scanned.next_after.is_empty() {

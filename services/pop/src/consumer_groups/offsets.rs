@@ -8,9 +8,6 @@ use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{self, GroupError};
-use trunkline_cluster::guard::ClientGuard;
-use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::NodeContext;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Budget, Caller, Cost, Guard as _};
 use trunkline_types::limits::{
@@ -25,21 +22,15 @@ use trunkline_wire::internal::{
 
 use super::topics::{self, TopicOffset};
 use crate::error::PopError;
-use crate::log::reading::starts::StartResolver;
-use crate::shared::calls::access::{AccessControl, principal_tag};
+use crate::shared::Shared;
+use crate::shared::calls::access::principal_tag;
 use crate::shared::calls::validate;
-use crate::shared::positions::offsets::OffsetClient;
 use crate::subscriptions::backlog::{PartitionLag, offset_lag};
 use crate::subscriptions::lag_scan::{LagMeter, Measured};
 
 /// Handler of the calls that concern offsets.
 pub(super) struct OffsetHandler {
-    pub(super) ctx: NodeContext,
-    pub(super) access: Arc<AccessControl>,
-    pub(super) guard: Arc<ClientGuard>,
-    pub(super) topics: Arc<TopicResolver>,
-    pub(super) starts: Arc<StartResolver>,
-    pub(super) client: OffsetClient,
+    pub(super) shared: Arc<Shared>,
     /// Limits the changes in flight. The group coordinators share it.
     pub(super) memory: Budget,
 }
@@ -54,15 +45,15 @@ impl OffsetHandler {
         request: v1::CommitOffsetsRequest,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
-        let cached = topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        let cached = topics::resolve(&self.shared, caller, &request.offsets, deadline).await?;
         let (written, confirmed) = join(
             self.write(caller, name, request.clone(), cached.clone(), deadline),
-            topics::confirm(&self.topics, &cached, &request.offsets, deadline),
+            topics::confirm(&self.shared.topics, &cached, &request.offsets, deadline),
         )
         .await;
         let mut response = written?;
         confirmed?;
-        let current = topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        let current = topics::resolve(&self.shared, caller, &request.offsets, deadline).await?;
         let replaced =
             Vec::from_iter((0..cached.len()).filter(|&at| current[at].is_ok() && current[at] != cached[at]));
         if !replaced.is_empty() {
@@ -113,7 +104,7 @@ impl OffsetHandler {
                 // It counts as much as the lookup, whose quota thus bounds this debt.
                 let mut admitted = caller.clone();
                 admitted.is_admitted = true;
-                self.guard.admit(&admitted, Cost::Change, encoded_bytes, deadline).await?;
+                self.shared.guard.admit(&admitted, Cost::Change, encoded_bytes, deadline).await?;
             }
             response.error()
         };
@@ -131,20 +122,21 @@ impl OffsetHandler {
         let wanted = BTreeSet::from_iter(request.topics);
         // One check per topic, so that a concurrent revocation cannot make an offset seem absent.
         let (allowed, denied): (BTreeSet<String>, BTreeSet<String>) =
-            wanted.into_iter().partition(|topic| self.access.shows_offsets(caller, topic));
+            wanted.into_iter().partition(|topic| self.shared.access.shows_offsets(caller, topic));
         // This comes first, because a restore could write its offsets and finish between the two reads.
-        topics::reject_restoring(&self.topics, &allowed, deadline).await?;
+        topics::reject_restoring(&self.shared.topics, &allowed, deadline).await?;
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
-        let stored = self.client.find(name, query, deadline).await?.unwrap_or_default().offsets;
+        let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default().offsets;
         let wants_all = allowed.is_empty() && denied.is_empty();
         let mut offsets: Vec<TopicOffset> = stored
             .into_iter()
             .filter_map(|stored| Some((TopicId(stored.topic_id), stored.committed?)))
             .collect();
         offsets.retain(|(_, offset)| {
-            allowed.contains(&offset.topic) || (wants_all && self.access.shows_offsets(caller, &offset.topic))
+            allowed.contains(&offset.topic)
+                || (wants_all && self.shared.access.shows_offsets(caller, &offset.topic))
         });
-        topics::remove_deleted(&self.topics, &mut offsets, deadline).await?;
+        topics::remove_deleted(&self.shared.topics, &mut offsets, deadline).await?;
         offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         let lags = if request.with_lag { self.lags(&offsets, deadline).await } else { Vec::new() };
         Ok(v1::GetOffsetsResponse {
@@ -156,13 +148,13 @@ impl OffsetHandler {
 
     /// Measures the lag of each of `offsets`.
     async fn lags(&self, offsets: &[TopicOffset], deadline: Instant) -> Vec<v1::OffsetLag> {
-        let (layout, mut measured) = (self.topics.client().layout(), Vec::new());
+        let (layout, mut measured) = (self.shared.topics.client().layout(), Vec::new());
         for (index, (topic, offset)) in offsets.iter().enumerate() {
             if let Some(lag) = PartitionLag::at_offset(layout, *topic, offset) {
                 measured.push(Measured { subject: index, partitions: vec![lag], is_current: true });
             }
         }
-        LagMeter::new(self.ctx.clone(), self.topics.clone()).measure(&mut measured, deadline).await;
+        LagMeter::new(self.shared.clone()).measure(&mut measured, deadline).await;
         let mut lags = vec![v1::OffsetLag::default(); offsets.len()];
         for one in measured.iter().filter(|one| one.is_current) {
             let lag = &one.partitions[0];
@@ -179,11 +171,11 @@ impl OffsetHandler {
         deadline: Instant,
     ) -> Result<v1::ResetOffsetsResponse, PopError> {
         let (topic, to) = (validate::topic(&request.topic)?, validate::seek_target(request.to)?);
-        self.access.check_offsets(caller, &topic)?;
+        self.shared.access.check_offsets(caller, &topic)?;
         // The read is linearizable, so that a partition which was added in another datacenter is included.
-        let id = self.topics.confirm(&topic, deadline).await?;
+        let id = self.shared.topics.confirm(&topic, deadline).await?;
         let id = id.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
-        let starts = self.starts.resolve_seek(&topic, id, request.partition, 0, &to, deadline).await?;
+        let starts = self.shared.starts.resolve_seek(&topic, id, request.partition, 0, &to, deadline).await?;
         let offsets = Vec::from_iter(starts.into_iter().map(|(partition, ids)| v1::CommittedOffset {
             topic: request.topic.clone(),
             partition: partition.get(),
@@ -192,7 +184,8 @@ impl OffsetHandler {
         }));
         let error = if request.dry_run {
             let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
-            let summary = self.client.find(name, query, deadline).await?.and_then(|stored| stored.summary);
+            let summary =
+                self.shared.offsets.find(name, query, deadline).await?.and_then(|stored| stored.summary);
             let has_members = summary.is_some_and(|summary| summary.members > 0);
             if has_members { GroupError::NonEmptyGroup } else { GroupError::Unspecified }
         } else {
@@ -225,9 +218,9 @@ impl OffsetHandler {
                 ..Default::default()
             }));
         }
-        let cached = topics::resolve(&self.topics, &self.access, caller, &offsets, deadline).await?;
-        topics::confirm(&self.topics, &cached, &offsets, deadline).await?;
-        let resolved = topics::resolve(&self.topics, &self.access, caller, &offsets, deadline).await?;
+        let cached = topics::resolve(&self.shared, caller, &offsets, deadline).await?;
+        topics::confirm(&self.shared.topics, &cached, &offsets, deadline).await?;
+        let resolved = topics::resolve(&self.shared, caller, &offsets, deadline).await?;
         let change = Change::DeleteOffsets(RemoveOffsets { offsets: distinct(&resolved, offsets) });
         let response = self.change(caller, name, change, deadline).await?;
         if response.error() != GroupError::Unspecified {
@@ -267,7 +260,7 @@ impl OffsetHandler {
         let bytes = change.encoded_len() + name.as_str().len() + CONSUMER_GROUP_OVERHEAD_BYTES;
         let reserved = self.memory.try_reserve(principal_tag(caller), bytes);
         let _reserved = reserved.ok_or(PopError::Overloaded("too many changes of offsets are in flight"))?;
-        let response = self.client.change(name, principal_tag(caller), change, deadline).await?;
+        let response = self.shared.offsets.change(name, principal_tag(caller), change, deadline).await?;
         match response.outcome() {
             ConsumerGroupOutcome::Done => Ok(response),
             ConsumerGroupOutcome::Rejected if response.error() != GroupError::Unspecified => {

@@ -11,16 +11,15 @@ use trunkline_rpc::Caller;
 use trunkline_types::{PartitionCount, TopicId, TopicName};
 
 use crate::error::PopError;
-use crate::log::reading::partitions::{CONCURRENCY_MAX, try_all};
-use crate::shared::calls::access::AccessControl;
+use crate::shared::Shared;
+use crate::shared::partitions::{CONCURRENCY_MAX, try_all};
 
 /// An offset, and the ID of its topic.
 pub(super) type TopicOffset = (TopicId, CommittedOffset);
 
 /// Returns the topic ID of each of `offsets`, or the reason why `caller` cannot change it.
 pub(super) async fn resolve(
-    topics: &TopicResolver,
-    access: &AccessControl,
+    Shared { topics, access, .. }: &Shared,
     caller: &Caller,
     offsets: &[CommittedOffset],
     deadline: Instant,

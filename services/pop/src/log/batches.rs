@@ -20,11 +20,11 @@ use trunkline_types::{MessageId, TopicName};
 
 use super::targets::{self, Ranges};
 use crate::error::PopError;
-use crate::log::reading::partitions::CONCURRENCY_MAX;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::pacing::{Paced, Poller};
 use crate::shared::calls::validate;
 use crate::shared::calls::waiting::unless_cut_off;
+use crate::shared::partitions::CONCURRENCY_MAX;
 use crate::shared::stores::{ID_PAST_END, ReadBatch, ReadRange, StoreClient};
 use response::{Response, Room, Wanted};
 

@@ -7,10 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::{Message as _, status, v1};
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::target;
 use trunkline_types::access::Permission;
@@ -19,12 +17,12 @@ use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId, TopicId, TopicName};
 
 use crate::error::{PopError, invalid};
-use crate::log::reading::partitions::{CONCURRENCY_MAX, try_all};
-use crate::metrics::Metrics;
-use crate::shared::calls::access::{AccessControl, received_bytes};
+use crate::shared::Shared;
+use crate::shared::calls::access::received_bytes;
 use crate::shared::calls::validate;
+use crate::shared::partitions::{CONCURRENCY_MAX, try_all};
 use crate::shared::stores::memory::CachedMessage;
-use crate::shared::stores::{ReadBatch, ReadRange, StoreClient};
+use crate::shared::stores::{ReadBatch, ReadRange};
 
 /// How long a read waits for a message that is in the delay log but has not reached the store.
 const READ_WAIT: Duration = Duration::from_secs(1);
@@ -58,27 +56,14 @@ impl Page {
 
 /// Handler of the calls on delayed messages. The router has checked the manage permission.
 pub(crate) struct DelayedHandler {
-    access: Arc<AccessControl>,
-    topics: Arc<TopicResolver>,
-    stores: Arc<StoreClient>,
-    cancelled: Counter,
+    pub(crate) shared: Arc<Shared>,
 }
 
 impl DelayedHandler {
-    pub(crate) fn new(
-        access: &Arc<AccessControl>,
-        topics: &Arc<TopicResolver>,
-        stores: &Arc<StoreClient>,
-        metrics: &Metrics,
-    ) -> Self {
-        let cancelled = metrics.delayed_cancelled.clone();
-        Self { access: access.clone(), topics: topics.clone(), stores: stores.clone(), cancelled }
-    }
-
     /// Returns the number of waiting messages according to the nearest voter, or 0 if no voter responds.
     pub(crate) async fn count(&self, name: &TopicName, deadline: Instant) -> u64 {
         let until = deadline.min(Instant::now() + COUNT_TIMEOUT);
-        let Ok(Some(topic)) = self.topics.resolve(name, until).await else { return 0 };
+        let Ok(Some(topic)) = self.shared.topics.resolve(name, until).await else { return 0 };
         self.waiting(topic, false, until).await.map_or(0, |(total, _)| total)
     }
 
@@ -89,7 +74,7 @@ impl DelayedHandler {
         confirmed: bool,
         deadline: Instant,
     ) -> Result<(u64, Vec<TopicId>), PopError> {
-        let client = self.topics.client();
+        let client = self.shared.topics.client();
         let ranges =
             client.partition_ranges(topic, confirmed, deadline).await?.ok_or(PopError::TopicDeleted)?;
         let (layout, total) =
@@ -114,20 +99,20 @@ impl DelayedHandler {
             token => token.parse::<u64>().ok().and_then(PartitionedId::unpack),
         };
         let from = from.ok_or_else(|| invalid("page_token", "is not from an earlier response"))?;
-        self.access.check_rate(caller)?;
+        self.shared.access.check_rate(caller)?;
         let mut size = if request.page_size == 0 { u32::MAX } else { request.page_size };
         let mut bytes_target = RESPONSE_CONTENT_BYTES_MAX;
-        self.access.limit_batch(caller, &mut size, &mut bytes_target);
-        let topic = self.find(&name, deadline).await?;
+        self.shared.access.limit_batch(caller, &mut size, &mut bytes_target);
+        let topic = self.shared.find_topic(&name, deadline).await?;
         let (total_size, mut waiting) = self.waiting(topic, true, deadline).await?;
         waiting.retain(|partition| partition.partition() >= from.partition);
-        let content_hidden = self.access.check(caller, Permission::Consume, &name).is_err();
+        let content_hidden = self.shared.access.check(caller, Permission::Consume, &name).is_err();
         let response = v1::ListDelayedMessagesResponse { total_size, content_hidden, ..Default::default() };
         let mut page =
             Page { response, messages_max: PAGE_SIZE_MAX.min(size as usize), bytes_target, bytes: 0 };
         let (listed, later) = waiting.split_at(waiting.len().min(CONCURRENCY_MAX));
         let calls = Vec::from_iter(
-            listed.iter().map(|&partition| self.topics.client().releases(partition, deadline)),
+            listed.iter().map(|&partition| self.shared.topics.client().releases(partition, deadline)),
         );
         let states = try_all(calls).await?;
         for (&partition, (releases, end)) in listed.iter().zip(states) {
@@ -169,7 +154,7 @@ impl DelayedHandler {
             if page.is_full() || !fits {
                 return Some(id);
             }
-            self.access.charge(caller, [received_bytes(&received)]);
+            self.shared.access.charge(caller, [received_bytes(&received)]);
             page.bytes += bytes;
             page.response
                 .messages
@@ -190,7 +175,7 @@ impl DelayedHandler {
         if request.all != request.delay_ids.is_empty() {
             return Err(invalid("delay_ids", "must be empty if all is set, and must not be empty otherwise"));
         }
-        let topic = self.find(&name, deadline).await?;
+        let topic = self.shared.find_topic(&name, deadline).await?;
         let mut calls = Vec::new();
         if request.all {
             let (_, waiting) = self.waiting(topic, true, deadline).await?;
@@ -203,7 +188,7 @@ impl DelayedHandler {
             by_partition.entry(named.partition).or_default().insert(named.id);
         }
         for (partition, ids) in by_partition {
-            let partition = self.topics.client().layout().partition_id(topic, partition);
+            let partition = self.shared.topics.client().layout().partition_id(topic, partition);
             calls.push(self.cancel_in(caller, partition, Some(ids), deadline));
         }
         let is_atomic = calls.len() <= 1;
@@ -234,8 +219,8 @@ impl DelayedHandler {
         if keys.as_ref().is_some_and(Vec::is_empty) {
             return Ok((0, Vec::new()));
         }
-        let result = self.topics.client().cancel_delayed(partition, keys.as_deref(), deadline).await?;
-        self.cancelled.inc_by(result.cancelled);
+        let result = self.shared.topics.client().cancel_delayed(partition, keys.as_deref(), deadline).await?;
+        self.shared.metrics.delayed_cancelled.inc_by(result.cancelled);
         let cancelled =
             keys.unwrap_or_default().into_iter().filter(|key| !result.released.contains(&key.id.0));
         Ok((result.cancelled, cancelled.map(|key| delay_id(partition, key.id)).collect()))
@@ -250,7 +235,7 @@ impl DelayedHandler {
         ids: &BTreeSet<MessageId>,
         deadline: Instant,
     ) -> Result<Vec<DueKey>, PopError> {
-        let (releases, end) = self.topics.client().releases(partition, deadline).await?;
+        let (releases, end) = self.shared.topics.client().releases(partition, deadline).await?;
         let mut keys = Vec::new();
         for &id in ids {
             if (releases.waiting_from.max(MessageId::FIRST)..end).contains(&id) {
@@ -259,10 +244,6 @@ impl DelayedHandler {
             }
         }
         Ok(keys)
-    }
-
-    async fn find(&self, name: &TopicName, deadline: Instant) -> Result<TopicId, PopError> {
-        self.topics.find(name, deadline).await?.ok_or_else(|| PopError::NoTopic(name.clone()))
     }
 
     /// Reads the first of `ids` from the delay log of `partition`. Fails if it can neither return nor pass any of them.
@@ -278,8 +259,9 @@ impl DelayedHandler {
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             ..ReadRange::one(partition.delay_log(), caller.principal_tag(), ids.start, READ_WAIT, deadline)
         };
-        let batch =
-            timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
+        let batch = timeout_at(deadline, self.shared.stores.read(range))
+            .await
+            .map_err(|_| PopError::StoresUnreadable)??;
         if batch.is_empty(ids.start) { Err(PopError::Stale("delayed messages")) } else { Ok(batch) }
     }
 }

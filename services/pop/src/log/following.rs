@@ -16,12 +16,13 @@ use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
 
 use super::reading::{ReadHandler, ResponseLimits, entries};
 use crate::error::{PopError, invalid};
+use crate::shared::Shared;
 use crate::shared::calls::outbox::is_full;
 use crate::shared::calls::validate;
 use crate::shared::calls::waiting::unless_cut_off;
 use crate::shared::stores::ReadError;
 use crate::shared::stores::memory::{CachedMessage, MemoryReservation};
-use crate::shared::stores::partitions::{PartitionReader, Queued};
+use crate::shared::stores::reader::{PartitionReader, Queued};
 
 /// The interval at which a stream looks for added partitions in this server's cache. It is also the time for which a read
 /// waits for the other partitions before it reports the failure of one.
@@ -75,7 +76,7 @@ impl TopicFollower {
             (Followed::All, from.collect::<Result<_, _>>()?)
         };
         Ok(Self {
-            reservation: handler.memory.reservation(principal),
+            reservation: handler.shared.memory.reservation(principal),
             handler,
             principal,
             name,
@@ -109,7 +110,7 @@ impl TopicFollower {
         deadline: Instant,
         meter: Option<&dyn ResponseMeter>,
     ) -> Result<(TopicId, v1::PopResponse), PopError> {
-        let (topics, name) = (self.handler.topics.clone(), self.name.clone());
+        let (topics, name) = (self.handler.shared.topics.clone(), self.name.clone());
         // Messages can expire in the queue of a slow client. With several partitions, dropping it would restart their turns.
         if self.from.len() == 1 && self.reservation.bytes() > 0 && self.refresh_at <= Instant::now() {
             self.pause();
@@ -141,7 +142,7 @@ impl TopicFollower {
         until: Instant,
         deadline: Instant,
     ) -> Result<(TopicId, bool), PopError> {
-        let (topics, name) = (self.handler.topics.clone(), self.name.clone());
+        let (topics, name) = (self.handler.shared.topics.clone(), self.name.clone());
         let deleted = |_: ReadError| {
             topics.evict(&name);
             PopError::NoTopic(name.clone())
@@ -166,7 +167,7 @@ impl TopicFollower {
                 return Ok((reader.topic(), true));
             }
             if Instant::now() >= deadline {
-                return Err(self.handler.stores.timeout_error());
+                return Err(self.handler.shared.stores.timeout_error());
             }
             if !is_checked && Instant::now() >= until {
                 is_checked = true;
@@ -178,7 +179,7 @@ impl TopicFollower {
 
     /// Returns the reader, after it has been created or has received the added partitions.
     async fn refreshed_reader(&mut self, deadline: Instant) -> Result<&mut PartitionReader, PopError> {
-        let (ReadHandler { topics, stores, .. }, name) = (&*self.handler, &self.name);
+        let (Shared { topics, stores, .. }, name) = (&*self.handler.shared, &self.name);
         if self.reader.is_none() {
             let topic = self.handler.find_topic(name, self.topic_id, deadline).await?;
             let first = match self.followed {

@@ -14,8 +14,8 @@ use trunkline_types::{MessageId, TopicId};
 
 use super::targets::{Ranges, Target};
 use crate::error::PopError;
-use crate::log::reading::partitions::CONCURRENCY_MAX;
 use crate::shared::calls::access::AccessControl;
+use crate::shared::partitions::CONCURRENCY_MAX;
 use crate::shared::stores::{ReadRange, StoreClient};
 
 /// Maximum wait for a batch that a store in another datacenter has found.

@@ -1,16 +1,10 @@
 //! The Read call: reads one partition of a topic from a message ID or a time, without a subscription.
 
-pub(crate) mod fetching;
-pub(crate) mod keys;
-pub(crate) mod partitions;
-pub(crate) mod starts;
-
 use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::{Message as _, v1};
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::{BatchSize, Payload};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
@@ -19,13 +13,13 @@ use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RESPONSE_CONTENT_BYTES_
 use trunkline_types::{MessageId, TopicId, TopicName};
 
 use crate::error::PopError;
-use crate::shared::calls::access::{AccessControl, received_amount};
+use crate::shared::Shared;
+use crate::shared::calls::access::received_amount;
 use crate::shared::calls::validate::{self, ReadStart};
 use crate::shared::calls::waiting::unless_cut_off;
-use crate::shared::stores::memory::{CachedMessage, MemoryBudget};
+use crate::shared::stores::memory::CachedMessage;
 use crate::shared::stores::sizes::message_sizes;
-use crate::shared::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
-use starts::StartResolver;
+use crate::shared::stores::{ReadBatch, ReadError, ReadRange};
 
 /// Stores limit a read by the size of its batches, which includes their framing. A read asks for this many more bytes per
 /// message, and the result is cut by its content.
@@ -46,18 +40,14 @@ pub(crate) struct ResponseLimits {
 
 /// Handler of the Read call.
 pub(crate) struct ReadHandler {
-    pub(crate) topics: Arc<TopicResolver>,
-    pub(crate) stores: Arc<StoreClient>,
-    pub(crate) starts: Arc<StartResolver>,
-    /// Counts the messages that streams read ahead.
-    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 impl ReadHandler {
     /// Like [`Self::read`], and applies the permissions and the rate quota of `caller`.
     pub(crate) async fn read_as(
         &self,
-        access: &AccessControl,
+
         caller: &Caller,
         mut request: v1::ReadRequest,
         deadline: Instant,
@@ -65,6 +55,7 @@ impl ReadHandler {
         let (topic, _, messages_max, ..) = validate::read(&request)?;
         // In a Read, 0 stands for the highest limit.
         request.max_messages = u32::try_from(messages_max).unwrap_or(u32::MAX);
+        let access = &self.shared.access;
         let read = async {
             access.check_rate(caller)?;
             access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
@@ -99,10 +90,10 @@ impl ReadHandler {
         expected: u64,
         deadline: Instant,
     ) -> Result<TopicId, PopError> {
-        let mut topic = self.topics.resolve(name, deadline).await?;
+        let mut topic = self.shared.topics.resolve(name, deadline).await?;
         if topic.is_some_and(|topic| expected > topic.0) {
             // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
-            topic = self.topics.confirm(name, deadline).await?;
+            topic = self.shared.topics.confirm(name, deadline).await?;
         }
         match topic {
             None => Err(PopError::NoTopic(name.clone())),
@@ -127,7 +118,7 @@ impl ReadHandler {
             response.messages.is_empty() && response.expired.is_empty()
         };
         let call = pin!(self.read_stores(request, principal, allows_overrun, deadline));
-        unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
+        unless_cut_off(self.shared.topics.client(), &name, wait, call, is_empty).await
     }
 
     async fn read_stores(
@@ -147,17 +138,18 @@ impl ReadHandler {
         let until = (Instant::now() + wait).min(respond_by(deadline));
         loop {
             let topic = self.find_topic(&name, request.topic_id, deadline).await?;
+            let topics = &self.shared.topics;
             let partition =
-                self.topics.partition_id(&name, topic, "partition", request.partition, deadline).await?;
+                topics.partition_id(&name, topic, "partition", request.partition, deadline).await?;
             let from = match begin {
                 ReadStart::Id(id) => id,
-                ReadStart::Time(at_ms) => self.starts.at_time(partition, at_ms, deadline).await?,
+                ReadStart::Time(at_ms) => self.shared.starts.at_time(partition, at_ms, deadline).await?,
             };
             // Resolve a time only once, so that messages that arrive during the wait are included.
             begin = ReadStart::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
-            let read = self.stores.read(ReadRange {
+            let read = self.shared.stores.read(ReadRange {
                 messages_max,
                 overrun_max: batch_messages_max,
                 bytes_max: stored_max,
@@ -165,15 +157,15 @@ impl ReadHandler {
             });
             let batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
-                    self.topics.evict(&name);
+                    topics.evict(&name);
                     return Err(PopError::NoTopic(name));
                 }
                 Ok(Err(error)) => return Err(error.into()),
-                Ok(Ok(_)) if self.topics.client().is_known_deleted(topic) => {
+                Ok(Ok(_)) if topics.client().is_known_deleted(topic) => {
                     return Err(PopError::NoTopic(name));
                 }
                 Ok(Ok(batch)) => batch,
-                Err(_) => return Err(self.stores.timeout_error()),
+                Err(_) => return Err(self.shared.stores.timeout_error()),
             };
             // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
             // that case.

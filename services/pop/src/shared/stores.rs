@@ -12,11 +12,11 @@ mod filtering;
 mod keys;
 mod lag;
 pub(crate) mod memory;
-pub(crate) mod partitions;
 pub(crate) mod payloads;
 mod ranges;
 mod read_batch;
 mod read_link;
+pub(crate) mod reader;
 pub(crate) mod sizes;
 pub(crate) mod unopened;
 

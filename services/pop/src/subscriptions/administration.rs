@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_api::v1::start_position::At;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::HistoryLimits;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::{dead_letter_target, webhook_target};
@@ -21,13 +20,13 @@ use super::options_update::OptionsUpdate;
 use super::routing::DispatchRouter;
 use super::to_public;
 use crate::error::{AccessError, PopError};
-use crate::log::reading::keys::reject_compacted;
-use crate::log::reading::starts::StartResolver;
-use crate::shared::calls::access::AccessControl;
+use crate::log::keys::reject_compacted;
+use crate::shared::Shared;
 use crate::shared::calls::access::owners::{owned_by, with_destination_by};
+use crate::shared::calls::validate;
 use crate::shared::positions::change::SubscriptionChange;
 use crate::shared::positions::ownership::history;
-use crate::shared::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
+use crate::shared::positions::{ChangeOutcome, Owners, SubscriptionKey, position};
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
@@ -37,10 +36,7 @@ const ATTEMPTS_MAX: usize = 16;
 
 /// Handler of the calls that change an existing subscription.
 pub(crate) struct SubscriptionAdmin {
-    pub(crate) access: Arc<AccessControl>,
-    pub(crate) topics: Arc<TopicResolver>,
-    pub(crate) positions: Arc<PositionClient>,
-    pub(crate) starts: Arc<StartResolver>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) dispatch: Arc<DispatchRouter>,
 }
 
@@ -57,19 +53,14 @@ impl SubscriptionAdmin {
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
-        let moved =
-            self.starts.resolve_seek(name, key.topic, partition, seen.partitions.len(), to, deadline).await?;
+        let known = seen.partitions.len();
+        let moved = self.shared.starts.resolve_seek(name, key.topic, partition, known, to, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
-            match self.positions.seek(&key, &seen, seek_id, &moved, deadline).await? {
+            match self.shared.positions.seek(&key, &seen, seek_id, &moved, deadline).await? {
                 ChangeOutcome::Done((after_seek, previous_dispatcher)) => {
-                    self.notify_dispatcher(
-                        &key,
-                        previous_dispatcher,
-                        SubscriptionChange::Updated(Box::new(after_seek.clone())),
-                        deadline,
-                    )
-                    .await;
+                    let change = SubscriptionChange::Updated(Box::new(after_seek.clone()));
+                    self.notify_dispatcher(&key, previous_dispatcher, change, deadline).await;
                     return Ok(to_public(&after_seek));
                 }
                 ChangeOutcome::Conflict(current) => seen = *current,
@@ -105,26 +96,22 @@ impl SubscriptionAdmin {
             let mut filter_from = Vec::new();
             if options.filter != current.filter || changes.filter_from().is_some() {
                 // The count of filtered messages would otherwise reveal any attribute of any message.
-                self.access.check(caller, Permission::Consume, name)?;
+                self.shared.access.check(caller, Permission::Consume, name)?;
                 filter_from = self.resolve_filter_from(name, &seen, changes, deadline).await?;
             }
             // A caller that keeps the dead-letter policy needs no permission on its topic, and must not create it.
             if let Some(to) =
                 options.dead_letter_topic().filter(|_| options.dead_letter != current.dead_letter)
             {
-                self.topics.find_or_create(&to, caller, deadline).await?;
-                reject_compacted(&self.topics, &to, caller, deadline).await?;
+                self.shared.topics.find_or_create(&to, caller, deadline).await?;
+                reject_compacted(&self.shared.topics, &to, caller, deadline).await?;
             }
-            match self.positions.update(&key, &seen, options.into(), owners, &filter_from, deadline).await? {
+            let options = options.into();
+            match self.shared.positions.update(&key, &seen, options, owners, &filter_from, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
-                    self.notify_dispatcher(
-                        &key,
-                        dispatcher,
-                        SubscriptionChange::Updated(Box::new(updated.clone())),
-                        deadline,
-                    )
-                    .await;
+                    let change = SubscriptionChange::Updated(Box::new(updated.clone()));
+                    self.notify_dispatcher(&key, dispatcher, change, deadline).await;
                     return Ok(to_public(&updated));
                 }
                 ChangeOutcome::Conflict(current) => seen = *current,
@@ -154,11 +141,11 @@ impl SubscriptionAdmin {
         if let Some(to) =
             new.dead_letter_topic().filter(|_| take_ownership || new.dead_letter != old.dead_letter)
         {
-            self.access.check_dead_letter_policy(caller, name, &to)?;
+            self.shared.access.check_dead_letter_policy(caller, name, &to)?;
             if old.dead_letter_topic().as_ref() != Some(&to) {
                 owners.dead_letter = with_destination_by(&owners.dead_letter, caller);
-                let owner = self.access.owner(&owners.dead_letter);
-                if self.access.check(&owner, Permission::Push, &to).is_err() {
+                let owner = self.shared.access.owner(&owners.dead_letter);
+                if self.shared.access.check(&owner, Permission::Push, &to).is_err() {
                     return Err(AccessError::OwnerMayNotPush(owner.authentication).into());
                 }
             }
@@ -182,8 +169,8 @@ impl SubscriptionAdmin {
     ) -> Result<Vec<MessageId>, PopError> {
         let (topic, at) =
             (TopicId(seen.topic_id), changes.filter_from().unwrap_or(At::Latest(v1::Latest {})));
-        let starts =
-            self.starts.resolve(name, topic, seen.partitions.len(), &at, "filter_from", deadline).await?;
+        let known = seen.partitions.len();
+        let starts = self.shared.starts.resolve(name, topic, known, &at, "filter_from", deadline).await?;
         // Going back to expired messages would report them as expired, although they were acknowledged.
         let from = Vec::from_iter(starts.iter().map(|start| start.id.max(start.bounds.earliest)));
         let filters_max = HistoryLimits::new(from.len()).filters;
@@ -203,25 +190,20 @@ impl SubscriptionAdmin {
         deadline: Instant,
     ) -> Result<bool, PopError> {
         // Deleting a topic also deletes its subscriptions.
-        let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(false) };
+        let Some(topic) = self.shared.topics.find(name, deadline).await? else { return Ok(false) };
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
-        let mut seen = self.positions.find(&key, deadline).await?;
+        let mut seen = self.shared.positions.find(&key, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let Some(instance) = seen.map(|seen| seen.instance) else { return Ok(false) };
             if let ChangeOutcome::Done(previous_dispatcher) =
-                self.positions.delete(&key, instance, deadline).await?
+                self.shared.positions.delete(&key, instance, deadline).await?
             {
-                self.notify_dispatcher(
-                    &key,
-                    previous_dispatcher,
-                    SubscriptionChange::Deleted(instance),
-                    deadline,
-                )
-                .await;
+                let change = SubscriptionChange::Deleted(instance);
+                self.notify_dispatcher(&key, previous_dispatcher, change, deadline).await;
                 return Ok(true);
             }
             // That instance no longer exists, but the subscription may have been re-created.
-            seen = self.positions.find_confirmed(&key, deadline).await?;
+            seen = self.shared.positions.find_confirmed(&key, deadline).await?;
         }
         Err(PopError::Contended)
     }
@@ -233,12 +215,8 @@ impl SubscriptionAdmin {
         consumer: &ConsumerName,
         deadline: Instant,
     ) -> Result<(SubscriptionKey, StoredSubscription), PopError> {
-        let topic: Option<TopicId> = self.topics.find(name, deadline).await?;
-        let key = SubscriptionKey {
-            topic: topic.ok_or_else(|| PopError::NoTopic(name.clone()))?,
-            consumer: consumer.clone(),
-        };
-        match self.positions.find(&key, deadline).await? {
+        let key = validate::key(self.shared.find_topic(name, deadline).await?, consumer);
+        match self.shared.positions.find(&key, deadline).await? {
             Some(stored) => Ok((key, stored)),
             None => Err(PopError::NoSubscription(name.clone(), consumer.clone())),
         }

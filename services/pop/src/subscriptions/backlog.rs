@@ -9,7 +9,7 @@ use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
 use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicQuery};
 
-use crate::log::reading::partitions::Bounds;
+use crate::shared::partitions::Bounds;
 use crate::shared::positions::position;
 
 /// The readable messages of one partition that a subscription has not acknowledged.

@@ -9,17 +9,16 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 use trunkline_api::v1;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::spans::MessageTracer;
-use trunkline_rpc::{CallTrace, Caller, Process, ResponseMeter, Traces};
-use trunkline_runtime::Shutdown;
-use trunkline_types::{ConsumerName, DatacenterName, TopicName};
+use trunkline_rpc::{CallTrace, Caller, ResponseMeter, Traces};
+use trunkline_types::{ConsumerName, TopicName};
 
 use super::routing::DispatchRouter;
 use super::routing::forwarding::{DispatcherCall, RoutedPop};
 use crate::error::PopError;
+use crate::shared::Shared;
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::shared::calls::outbox::is_full;
 use crate::shared::calls::validate;
@@ -48,12 +47,7 @@ impl Subscriber {
 
 /// Handler of the calls that receive and settle deliveries.
 pub(crate) struct DeliveryHandler {
-    /// The datacenter of this server.
-    pub(crate) datacenter: DatacenterName,
-    pub(crate) process: Process,
-    pub(crate) traces: Traces,
-    pub(crate) shutdown: Shutdown,
-    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) dispatch: Arc<DispatchRouter>,
 }
 
@@ -81,9 +75,11 @@ impl DeliveryHandler {
         let call = pin!(self.call_dispatcher(subscriber, deadline, make_call));
         let is_empty =
             |response: &v1::PopResponse| response.deliveries.is_empty() && response.expired.is_empty();
-        let acks =
-            subscriber.tracer(&self.traces).map(|tracer| SettleSpans::of_pop(&tracer, &request.ack_tokens));
-        let response = unless_cut_off(self.topics.client(), &subscriber.topic, wait, call, is_empty).await;
+        let acks = subscriber
+            .tracer(&self.shared.ctx.traces)
+            .map(|tracer| SettleSpans::of_pop(&tracer, &request.ack_tokens));
+        let response =
+            unless_cut_off(self.shared.topics.client(), &subscriber.topic, wait, call, is_empty).await;
         if let Some(acks) = acks {
             acks.finish(response.as_ref().err());
         }
@@ -91,7 +87,7 @@ impl DeliveryHandler {
         if is_full(meter) && self.release_unsent(subscriber, &response).await {
             return Err(PopError::ConnectionFull);
         }
-        if let Some(tracer) = subscriber.tracer(&self.traces) {
+        if let Some(tracer) = subscriber.tracer(&self.shared.ctx.traces) {
             spans::record_deliveries(&tracer, &response.deliveries);
         }
         Ok(response)
@@ -109,7 +105,7 @@ impl DeliveryHandler {
         let spans = OnceLock::<SettleSpans>::new();
         let make_call = |key: &SubscriptionKey| -> Result<AckCall, PopError> {
             let mut op = make_op(key)?;
-            if let Some(tracer) = subscriber.tracer(&self.traces) {
+            if let Some(tracer) = subscriber.tracer(&self.shared.ctx.traces) {
                 spans.get_or_init(|| SettleSpans::of_op(&tracer, &mut op));
             }
             Ok(AckCall { op, principal, deadline })
@@ -131,7 +127,7 @@ impl DeliveryHandler {
         deadline: Instant,
     ) {
         let request = &v1::PopRequest { wait: None, ..request.clone() };
-        let until = deadline.min(Instant::now() + self.process.failure_timeout());
+        let until = deadline.min(Instant::now() + self.shared.ctx.process.failure_timeout());
         let make_call = |key: &SubscriptionKey| {
             let call = validate::pop_call(request, subscriber.principal, 0, key, until)?;
             Ok(RoutedPop { call: PopCall { report: report.clone(), messages_max: 0, ..call }, request })
@@ -160,8 +156,8 @@ impl DeliveryHandler {
 
     /// Reports to the dispatcher, in the background, that the download for the delivery `token` waits for a rate quota.
     pub(crate) fn report_throttled_download(self: &Arc<Self>, subscriber: Subscriber, token: Token) {
-        let (handler, until) = (self.clone(), Instant::now() + self.process.failure_timeout());
-        self.process.spawn("fetch-throttled", async move {
+        let (handler, until) = (self.clone(), Instant::now() + self.shared.ctx.process.failure_timeout());
+        self.shared.ctx.process.spawn("fetch-throttled", async move {
             // The report is repeated.
             let _ = handler.run_ack_op(&subscriber, until, |_| Ok(AckOp::Throttled(token))).await;
         });
@@ -178,7 +174,7 @@ impl DeliveryHandler {
         let release = |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &tokens, key)?));
         !response.deliveries.is_empty()
             && self
-                .run_ack_op(subscriber, Instant::now() + self.process.failure_timeout(), release)
+                .run_ack_op(subscriber, Instant::now() + self.shared.ctx.process.failure_timeout(), release)
                 .await
                 .is_ok()
     }
@@ -193,10 +189,10 @@ impl DeliveryHandler {
         deadline: Instant,
         make_call: impl Fn(&SubscriptionKey) -> Result<E, PopError>,
     ) -> Result<E::Response, PopError> {
-        if self.shutdown.is_draining() {
+        if self.shared.shutdown.is_draining() {
             return Err(PopError::Draining);
         }
-        let cached_id = self.topics.cached(topic).await;
+        let cached_id = self.shared.topics.cached(topic).await;
         let mut cached_error = None;
         if let Some(id) = cached_id {
             let key = validate::key(id, consumer);
@@ -209,7 +205,7 @@ impl DeliveryHandler {
                 result => return result,
             }
         }
-        let Some(id) = Box::pin(self.topics.find(topic, deadline)).await? else {
+        let Some(id) = Box::pin(self.shared.topics.find(topic, deadline)).await? else {
             return Err(PopError::NotSubscribed(topic.clone(), consumer.clone()));
         };
         if let Some(error) = cached_error.filter(|_| cached_id == Some(id)) {
@@ -228,7 +224,7 @@ impl DeliveryHandler {
         call: &E,
     ) -> Result<E::Response, PopError> {
         let result = self.dispatch.run(key, topic, call).await;
-        if self.topics.client().is_known_deleted(key.topic) {
+        if self.shared.topics.client().is_known_deleted(key.topic) {
             return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
         }
         result

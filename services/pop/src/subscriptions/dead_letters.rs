@@ -27,8 +27,6 @@ use std::time::Duration;
 use futures::stream::{self, Stream};
 use tokio::time::Instant;
 use trunkline_api::v1;
-use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
@@ -37,16 +35,17 @@ use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVE
 use trunkline_types::{MessageId, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
-pub(crate) use self::content::FailedSubscription;
-pub(crate) use self::redrive::RedriveHandler;
-
-use self::dedup_keys::{DedupKeyAllocator, with_origin};
-use self::spans::CopySpans;
 use crate::error::PopError;
-use crate::log::reading::keys::reject_compacted;
-use crate::shared::calls::access::{AccessControl, copied_amount, copied_bytes};
+use crate::log::keys::reject_compacted;
+use crate::shared::Shared;
+use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::stores::append::{Push, PushOutcome, compression_of};
 use crate::shared::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
+use dedup_keys::{DedupKeyAllocator, with_origin};
+use spans::CopySpans;
+
+pub(crate) use self::content::FailedSubscription;
+pub(crate) use self::redrive::RedriveHandler;
 
 /// Messages of one subscription that are pushed to its dead letter topic together.
 pub(crate) struct DeadLetterBatch {
@@ -90,22 +89,16 @@ impl DeadLetterMessage {
 
 /// Pushes the dead letters of all dispatchers on this server.
 pub(crate) struct DeadLetterPublisher {
-    peers: PeerSelector,
-    topics: Arc<TopicResolver>,
-    access: Arc<AccessControl>,
+    shared: Arc<Shared>,
     dedup_keys: Mutex<DedupKeyAllocator>,
     /// The memory that the dead letters in flight use.
     memory: Arc<MemoryBudget>,
 }
 
 impl DeadLetterPublisher {
-    pub(crate) fn new(
-        peers: PeerSelector,
-        topics: Arc<TopicResolver>,
-        access: Arc<AccessControl>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(shared: Arc<Shared>) -> Arc<Self> {
         let memory = MemoryBudget::new(DEAD_LETTER_BYTES_PER_SERVER_MAX);
-        Arc::new(Self { peers, topics, access, dedup_keys: Mutex::default(), memory })
+        Arc::new(Self { shared, dedup_keys: Mutex::default(), memory })
     }
 
     /// Returns an empty reservation, in which a subscription records the size of its dead letters in flight.
@@ -116,7 +109,7 @@ impl DeadLetterPublisher {
     /// Allocates a unique deduplication key for a dead letter to topic `to`. A new producer ID counts toward the quota of
     /// `owner`.
     pub(crate) fn next_dedup_key(&self, to: &TopicName, owner: &Caller) -> ProducerSeq {
-        let half = || u128::from(self.peers.ctx().process.random());
+        let half = || u128::from(self.shared.ctx.process.random());
         let generate_id = || {
             let id = ProducerId((half() << 64 | half()).to_be_bytes());
             owner.principal().map_or(id, |principal| principal.scope_producer(id))
@@ -126,7 +119,7 @@ impl DeadLetterPublisher {
 
     /// Returns the caller on whose behalf the dead letters of `subscription` are pushed.
     pub(crate) fn owner(&self, subscription: &StoredSubscription) -> Caller {
-        self.access.owner(&subscription.dead_letter_owner)
+        self.shared.access.owner(&subscription.dead_letter_owner)
     }
 
     /// Pushes a batch in as many parts as the rate quota of its owner requires, and yields the outcome of each. `timeout`
@@ -147,7 +140,7 @@ impl DeadLetterPublisher {
 
     /// Waits for the owner's rate quota, and pushes the messages that it admits. Leaves the others in `batch`.
     async fn push_part(&self, batch: &mut DeadLetterBatch, timeout: Duration) -> PushOutcome {
-        let quotas = self.access.stream_quotas();
+        let quotas = self.shared.access.stream_quotas();
         let size = |dead: &DeadLetterMessage| copied_bytes(&dead.received()) + dead.error_bytes();
         quotas.wait(&batch.owner).await;
         quotas.charge(&batch.owner, batch.messages.values().take(1).map(size));
@@ -170,6 +163,7 @@ impl DeadLetterPublisher {
         let spans = self.start_spans(batch);
         let append = Box::pin(self.append(batch, &mut outcome, deadline));
         let result = self
+            .shared
             .access
             .owners
             .while_allowed(&batch.authority, &batch.subscription.topic, Some(&batch.to), append)
@@ -183,7 +177,7 @@ impl DeadLetterPublisher {
 
     fn start_spans(&self, batch: &DeadLetterBatch) -> CopySpans {
         let DeadLetterBatch { to, owner, subscription, .. } = batch;
-        let (traces, consumer) = (&self.peers.ctx().traces, subscription.key.consumer.as_str());
+        let (traces, consumer) = (&self.shared.ctx.traces, subscription.key.consumer.as_str());
         let tracer = traces.messages(&owner.trace, owner.principal_tag(), to.as_str(), consumer);
         let messages = batch.messages.iter().map(|(id, dead)| (*id, dead.received()));
         CopySpans::start(tracer, Operation::DeadLetter, &subscription.topic, messages)
@@ -196,15 +190,15 @@ impl DeadLetterPublisher {
         outcome: &mut PushOutcome,
         deadline: Instant,
     ) -> Result<(), PopError> {
-        let topic = match self.topics.resolve(&batch.to, deadline).await? {
+        let topic = match self.shared.topics.resolve(&batch.to, deadline).await? {
             Some(topic) => topic,
-            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
+            None => self.shared.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
         };
-        reject_compacted(&self.topics, &batch.to, &batch.owner, deadline).await?;
-        let compression = compression_of(&self.topics, &batch.to, &batch.owner, deadline).await;
-        let cluster = self.peers.ctx().map().cluster;
+        reject_compacted(&self.shared.topics, &batch.to, &batch.owner, deadline).await?;
+        let compression = compression_of(&self.shared.topics, &batch.to, &batch.owner, deadline).await;
+        let cluster = self.shared.ctx.map().cluster;
         // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.
-        let push_time_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(0);
+        let push_time_ms = self.shared.topics.client().estimated_commit_time(topic).unwrap_or(0);
         let copy = |id: MessageId| {
             let DeadLetterMessage { dedup_key, exhausted } = &batch.messages[&id];
             let mut dead_letter = batch.subscription.dead_letter(exhausted, *dedup_key);
@@ -212,12 +206,13 @@ impl DeadLetterPublisher {
             with_origin(dead_letter, cluster, topic)
         };
         let large = batch.large().map(|PartitionedId { partition, id }| {
-            let source = self.topics.client().layout().partition_id(batch.subscription.key.topic, partition);
+            let source =
+                self.shared.topics.client().layout().partition_id(batch.subscription.key.topic, partition);
             MessageAddress { topic_id: source.0, message_id: id.0 }
         });
         let principal = batch.owner.principal_tag();
         let push = Push {
-            peers: &self.peers,
+            peers: &self.shared.peers,
             topic,
             compression,
             principal,
@@ -232,7 +227,7 @@ impl DeadLetterPublisher {
         Push { deduplicate: false, ..push }.run(at_producer_limit, outcome).await;
         if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
-            self.topics.evict(&batch.to);
+            self.shared.topics.evict(&batch.to);
         }
         Ok(())
     }
@@ -240,8 +235,8 @@ impl DeadLetterPublisher {
     /// Reports the messages `ids` of `batch` to the audit log, as a read and a push of its owner.
     fn record_copies(&self, batch: &DeadLetterBatch, ids: &BTreeSet<MessageId>) {
         let amounts = ids.iter().map(|id| copied_amount(&batch.messages[id].received()));
-        self.access.record_read(&batch.owner, &batch.subscription.topic, amounts.clone());
-        self.peers.ctx().data_access.push(&batch.owner, &batch.to, amounts);
+        self.shared.access.record_read(&batch.owner, &batch.subscription.topic, amounts.clone());
+        self.shared.ctx.data_access.push(&batch.owner, &batch.to, amounts);
     }
 
     /// Returns the first messages of `batch` for which the storage quotas have room. The others stay in their subscription.
@@ -254,7 +249,7 @@ impl DeadLetterPublisher {
         let mut admitted = BTreeSet::new();
         for (&id, dead) in &batch.messages {
             if let Err(error) =
-                self.access.admit_copies(&batch.to, topic, [&dead.received()], dead.error_bytes())
+                self.shared.access.admit_copies(&batch.to, topic, [&dead.received()], dead.error_bytes())
             {
                 outcome.error = error;
                 break;

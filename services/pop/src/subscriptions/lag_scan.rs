@@ -27,23 +27,24 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 use trunkline_api::v1::{Stall, StallReason};
-use trunkline_cluster::topics::{TopicClient, TopicResolver};
+use trunkline_cluster::topics::TopicClient;
 use trunkline_ports::{NodeContext, Pacer, Resource};
-use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::collector;
 use trunkline_types::limits::PAGE_SIZE_MAX;
 use trunkline_types::{GroupId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
 use trunkline_wire::internal::{ScanConsumerGroupsRequest, StoredConsumerGroup, StoredSubscription};
 
+use super::backlog::{PartitionLag, TotalLag};
+use super::webhooks::Webhooks;
 use crate::error::PopError;
 use crate::options::Options;
-use crate::shared::positions::offsets::{OffsetClient, name_of};
-use crate::shared::positions::{ListFilter, PositionClient};
-use crate::subscriptions::backlog::{PartitionLag, TotalLag};
-use crate::subscriptions::webhooks::Webhooks;
+use crate::shared::Shared;
+use crate::shared::positions::ListFilter;
+use crate::shared::positions::offsets::name_of;
+use offsets::{ConsumerGroupLag, ConsumerGroupLags};
+
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use meter::{LagMeter, Measured};
-use offsets::{ConsumerGroupLag, ConsumerGroupLags};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
 /// The subscriptions per call on a busy machine. Such a page occupies a thread for a few milliseconds.
@@ -84,12 +85,7 @@ pub(crate) struct LagScans {
 
 impl LagScans {
     /// Starts the task, exports its results through `registry`, and records their history.
-    pub(crate) fn start(
-        mut scanner: LagScanner,
-        options: &Options,
-        shutdown: Shutdown,
-        registry: &mut Registry,
-    ) -> Self {
+    pub(crate) fn start(mut scanner: LagScanner, options: &Options, registry: &mut Registry) -> Self {
         let (publish, latest) = watch::channel(Latest::None);
         let (exported, subscriptions_max) = (latest.clone(), options.metrics_subscriptions_max);
         registry.register_collector(collector(move |out| {
@@ -100,9 +96,10 @@ impl LagScans {
             })
         }));
         let (requested, interval) = (Arc::new(Notify::new()), options.lag_refresh_interval);
-        let (process, request) = (scanner.ctx.process.clone(), requested.clone());
-        let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
-        let pacer = scanner.pacer.clone();
+        let (process, request) = (scanner.shared.ctx.process.clone(), requested.clone());
+        let history =
+            MetricsHistory::start(scanner.shared.ctx.clone(), scanner.shared.topics.clone(), latest.clone());
+        let (pacer, shutdown) = (scanner.pacer.clone(), scanner.shared.shutdown.clone());
         process.spawn("lag-scan", async move {
             let (mut pause, mut count) = (interval, 0);
             loop {
@@ -112,14 +109,14 @@ impl LagScans {
                     () = shutdown.stopped() => return,
                     () = request.notified() => {}
                     () = sleep(pause) => {
-                        scanner.pacer.set_rate(if scanner.ctx.batching.is_busy() { busy_rate } else { u64::MAX });
+                        scanner.pacer.set_rate(if scanner.shared.ctx.batching.is_busy() { busy_rate } else { u64::MAX });
                     }
                 }
                 let snapshot = scanner.scan().await;
                 let found = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
                 // A failed scan must not make the next one start sooner.
                 count = if snapshot.has_all_groups() { found } else { count.max(found) };
-                pause = pause_after(&scanner.ctx, count, interval);
+                pause = pause_after(&scanner.shared.ctx, count, interval);
                 // A caller that has arrived during this scan requests another only if this one is too old for it.
                 request.notified().now_or_never();
                 publish.send_replace(Some(Arc::new(snapshot)));
@@ -223,10 +220,7 @@ fn positions_of(stored: &StoredConsumerGroup, layout: PartitionLayout) -> Vec<Me
 
 /// Runs one scan at a time.
 pub(crate) struct LagScanner {
-    ctx: NodeContext,
-    positions: Arc<PositionClient>,
-    offsets: OffsetClient,
-    topics: Arc<TopicResolver>,
+    shared: Arc<Shared>,
     webhooks: Arc<Webhooks>,
     /// The topics that had several partitions when they could last be listed.
     partition_counts: BTreeMap<TopicId, PartitionCount>,
@@ -236,19 +230,10 @@ pub(crate) struct LagScanner {
 }
 
 impl LagScanner {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        positions: Arc<PositionClient>,
-        offsets: OffsetClient,
-        topics: Arc<TopicResolver>,
-        webhooks: Arc<Webhooks>,
-    ) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, webhooks: Arc<Webhooks>) -> Self {
         Self {
-            meter: LagMeter::new(ctx.clone(), topics.clone()),
-            ctx,
-            positions,
-            offsets,
-            topics,
+            meter: LagMeter::new(shared.clone()),
+            shared,
             webhooks,
             partition_counts: BTreeMap::new(),
             pacer: Arc::new(Pacer::new(u64::MAX)),
@@ -257,11 +242,11 @@ impl LagScanner {
 
     async fn scan(&mut self) -> LagSnapshot {
         let started_at = Instant::now();
-        if let Some(topics) = list_topics(&self.ctx, self.topics.client()).await {
+        if let Some(topics) = list_topics(&self.shared.ctx, self.shared.topics.client()).await {
             let partitioned = topics.into_iter().filter(|topic| topic.partitions > PartitionCount::ONE);
             self.partition_counts = partitioned.map(|topic| (topic.id, topic.partitions)).collect();
         }
-        let groups = (0..self.ctx.map().position_groups).map(GroupId::position);
+        let groups = (0..self.shared.ctx.map().position_groups).map(GroupId::position);
         let listed = join_all(groups.map(|group| join(self.list(group), self.list_offsets(group)))).await;
         let has_all_groups = listed.iter().all(|(subscriptions, _)| subscriptions.is_some());
         let has_all_offsets = listed.iter().all(|(_, offsets)| offsets.is_some());
@@ -285,10 +270,10 @@ impl LagScanner {
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let is_paced = self.ctx.batching.is_busy() && Instant::now() < paced_until;
+            let is_paced = self.shared.ctx.batching.is_busy() && Instant::now() < paced_until;
             let limit = if is_paced { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
             let until = paced_until.min(Instant::now()) + LIST_TIMEOUT;
-            let page = self.positions.list(group, ListFilter::default(), after, limit, until).await;
+            let page = self.shared.positions.list(group, ListFilter::default(), after, limit, until).await;
             let page =
                 page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
             is_current &= !page.is_stale;
@@ -320,12 +305,12 @@ impl LagScanner {
 
     /// Returns the offsets of the consumer groups in one position group. Returns `None` if no voter responds.
     async fn list_offsets(&self, group: GroupId) -> Option<Vec<Measured<Subject>>> {
-        let (layout, until) = (self.topics.client().layout(), Instant::now() + LIST_TIMEOUT);
+        let (layout, until) = (self.shared.topics.client().layout(), Instant::now() + LIST_TIMEOUT);
         let (mut entries, mut after) = (Vec::new(), String::new());
         let limit = u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX);
         loop {
             let query = ScanConsumerGroupsRequest { after, limit, with_offsets: true, ..Default::default() };
-            let page = self.offsets.scan(group, query, until).await;
+            let page = self.shared.offsets.scan(group, query, until).await;
             let page =
                 page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list offsets")).ok()?;
             entries.extend(page.consumer_groups.iter().flat_map(|stored| positions_of(stored, layout)));
@@ -338,7 +323,7 @@ impl LagScanner {
 
     /// Returns the committed state of `stored` in each partition of its topic.
     fn committed(&self, stored: &StoredSubscription) -> Vec<PartitionLag> {
-        let (topic, layout) = (TopicId(stored.topic_id), self.topics.client().layout());
+        let (topic, layout) = (TopicId(stored.topic_id), self.shared.topics.client().layout());
         let listed = self.partition_counts.get(&topic).copied().unwrap_or_default();
         let partitions =
             PartitionCount::MAX.partitions().take(stored.partitions.len().max(listed.get() as usize));

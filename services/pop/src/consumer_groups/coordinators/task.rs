@@ -13,21 +13,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::{Code, Message as _};
 use trunkline_cluster::datacenter::wait_for_service;
-use trunkline_cluster::guard::ClientGuard;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
-use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Budget, Caller, Cost, Guard as _, Reservation};
-use trunkline_runtime::Shutdown;
 use trunkline_types::limits::CLOCK_JUMP_MAX;
 use trunkline_types::{ConsumerGroupName, TopicName};
 use trunkline_wire::internal::forward_member_call_request::Call;
 
 use super::calls::{Command, Growth, MemberCall, TaskHandle, WaitingCalls};
 use super::ownership::{Acquisition, Ownership};
+use crate::shared::Shared;
 use crate::shared::ownership::Unanswered;
 use crate::shared::ownership::registry::Registration;
-use crate::shared::positions::offsets::OffsetClient;
 
 pub(super) const INBOX_MAX: usize = 64;
 /// While there are calls, the fencing token is confirmed again after this time.
@@ -42,32 +38,19 @@ const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const GROWTH_LOOKUPS_MAX: usize = 16;
 
 /// The state that all tasks share.
-pub(crate) struct TaskContext {
-    pub(super) ctx: NodeContext,
-    pub(super) offsets: OffsetClient,
+pub(super) struct TaskContext {
+    pub(super) shared: Arc<Shared>,
     /// Counts the memberships and the waiting calls.
     pub(super) memory: Budget,
-    pub(super) guard: Arc<ClientGuard>,
-    pub(super) shutdown: Shutdown,
     pub(super) running: Gauge,
-    topics: Arc<TopicResolver>,
     rebalances: Counter,
     expired_members: Counter,
 }
 
 impl TaskContext {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        offsets: OffsetClient,
-        topics: Arc<TopicResolver>,
-        memory: Budget,
-        guard: Arc<ClientGuard>,
-        shutdown: Shutdown,
-        registry: &mut Registry,
-    ) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, memory: Budget, registry: &mut Registry) -> Self {
         let (running, rebalances, expired_members) = Default::default();
-        let context =
-            Self { ctx, offsets, memory, guard, shutdown, running, topics, rebalances, expired_members };
+        let context = Self { shared, memory, running, rebalances, expired_members };
         let to = registry.sub_registry_with_prefix("pop");
         to.register(
             "coordinated_consumer_groups",
@@ -91,18 +74,18 @@ impl TaskContext {
     async fn has_grown(&self, mut watched: Vec<(String, u32)>) -> bool {
         sleep(GROWTH_CHECK_INTERVAL).await;
         // The start is random, so that missing topics cannot use up the lookups of every check.
-        let start = usize::try_from(self.ctx.process.random()).unwrap_or(0) % watched.len().max(1);
+        let start = usize::try_from(self.shared.ctx.process.random()).unwrap_or(0) % watched.len().max(1);
         watched.rotate_left(start);
         let (deadline, mut lookups) = (Instant::now() + GROWTH_CHECK_INTERVAL, 0);
         for (name, covered) in watched {
             let Ok(name) = TopicName::new(name) else { continue };
-            let mut id = self.topics.cached(&name).await;
+            let mut id = self.shared.topics.cached(&name).await;
             if id.is_none() && lookups < GROWTH_LOOKUPS_MAX {
                 lookups += 1;
-                id = self.topics.find_unconfirmed(&name, deadline).await;
+                id = self.shared.topics.find_unconfirmed(&name, deadline).await;
             }
             if let Some(id) = id
-                && let Ok(Some(count)) = self.topics.partition_count(&name, id, deadline).await
+                && let Ok(Some(count)) = self.shared.topics.partition_count(&name, id, deadline).await
                 && count.get() > covered
             {
                 return true;
@@ -125,8 +108,8 @@ pub(super) async fn run(
         async { Task::acquire(&context, &name, acquisition).await?.run(&mut inbox, &mut calls).await };
     let reason = tokio::select! {
         biased;
-        () = context.shutdown.draining() => Unanswered::Retry(None),
-        () = wait_for_service(&context.ctx, false) => Unanswered::Retry(None),
+        () = context.shared.shutdown.draining() => Unanswered::Retry(None),
+        () = wait_for_service(&context.shared.ctx, false) => Unanswered::Retry(None),
         result = coordinate => result.err().unwrap_or(Unanswered::Retry(None)),
     };
     // Leave the registry before the callers retry, so that they do not find this task again.
@@ -170,7 +153,7 @@ impl<'a> Task<'a> {
     ) -> Result<Self, Unanswered> {
         let confirmed_at = Instant::now();
         let (ownership, membership) =
-            Ownership::acquire(&context.ctx, &context.offsets, name, acquisition).await?;
+            Ownership::acquire(&context.shared.ctx, &context.shared.offsets, name, acquisition).await?;
         tracing::debug!(consumer_group = %name, "acquired the consumer group");
         Ok(Self {
             context,
@@ -286,7 +269,7 @@ impl<'a> Task<'a> {
             matches!(request, Call::Join(_) | Call::Sync(_)).then(|| self.machine.counted_bytes());
         match request {
             Call::Join(request) => {
-                let process = &self.context.ctx.process;
+                let process = &self.context.shared.ctx.process;
                 let random = (u128::from(process.random()) << 64) | u128::from(process.random());
                 self.machine.join(now_ms, call, request, random);
             }
@@ -314,7 +297,7 @@ impl<'a> Task<'a> {
                 Effect::Save(membership) => {
                     self.saves += 1;
                     let bytes = ownership.name.as_str().len() + membership.encoded_len();
-                    self.context.guard.charge(&self.payer, Cost::Change, bytes as u64);
+                    self.context.shared.guard.charge(&self.payer, Cost::Change, bytes as u64);
                     self.start(ownership.save(self.saves, membership), true);
                 }
                 Effect::GenerationStarted => {

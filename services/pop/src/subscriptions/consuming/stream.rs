@@ -20,20 +20,18 @@ use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::status::reason;
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
-use trunkline_ports::NodeContext;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
-use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 
+use super::spans::record_reads;
+use super::{DeliveryHandler, Subscriber};
 use crate::error::{PopError, invalid};
 use crate::log::reading::ReadHandler;
-use crate::metrics::Metrics;
-use crate::shared::calls::access::{AccessControl, delivered_bytes};
+use crate::shared::Shared;
+use crate::shared::calls::access::delivered_bytes;
 use crate::shared::calls::decoded::AckOp;
 use crate::shared::calls::validate;
-use crate::subscriptions::consuming::spans::record_reads;
-use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
 use acks::{AckResults, PendingAcks};
 use credit::Credit;
 use source::{MessageSource, SourceBatch, prefix_with_start};
@@ -64,12 +62,9 @@ type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 
 /// Handler of the Consume call.
 pub(crate) struct ConsumeHandler {
-    pub(crate) access: Arc<AccessControl>,
-    pub(crate) shutdown: Shutdown,
-    pub(crate) ctx: NodeContext,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) deliveries: Arc<DeliveryHandler>,
     pub(crate) reader: Arc<ReadHandler>,
-    pub(crate) metrics: Metrics,
 }
 
 impl ConsumeHandler {
@@ -77,8 +72,8 @@ impl ConsumeHandler {
     async fn draining(&self) {
         tokio::select! {
             biased;
-            () = self.shutdown.draining() => {}
-            () = wait_for_service(&self.ctx, false) => {}
+            () = self.shared.shutdown.draining() => {}
+            () = wait_for_service(&self.shared.ctx, false) => {}
         }
     }
 
@@ -89,7 +84,7 @@ impl ConsumeHandler {
         caller: &Caller,
         requests: &mut Receiver<v1::ConsumeRequest>,
     ) -> Result<(), PopError> {
-        let until = Instant::now() + self.deliveries.process.failure_timeout();
+        let until = Instant::now() + self.shared.ctx.process.failure_timeout();
         let Ok(Ok(Some(v1::ConsumeRequest { start: Some(start), .. }))) =
             timeout_at(until, requests.next()).await
         else {
@@ -99,7 +94,7 @@ impl ConsumeHandler {
         let subscriber = Subscriber::new(names, caller);
         // A release of no deliveries reaches the dispatcher, and changes nothing.
         let release = self.deliveries.run_ack_op(&subscriber, until, |_| Ok(AckOp::Release(Vec::new())));
-        self.access.while_consuming(caller, &subscriber.topic, release).await.map(drop)
+        self.shared.access.while_consuming(caller, &subscriber.topic, release).await.map(drop)
     }
 
     /// Serves one stream until one side ends it, or the caller's permission is revoked.
@@ -109,10 +104,10 @@ impl ConsumeHandler {
         mut requests: Receiver<v1::ConsumeRequest>,
         responses: Responder<v1::ConsumeResponse>,
     ) -> Result<(), PopError> {
-        if self.shutdown.is_draining() {
+        if self.shared.shutdown.is_draining() {
             return Err(PopError::Draining);
         }
-        let _permit = match self.access.open_stream(&caller) {
+        let _permit = match self.shared.access.open_stream(&caller) {
             Ok(permit) => permit,
             Err(exceeded) => {
                 // Errors are ignored, because the client opens the stream again.
@@ -128,7 +123,7 @@ impl ConsumeHandler {
         caller.trace.set_names(&start.topic, &start.consumer);
         let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
         let serve = async {
-            let _open = self.metrics.track_stream();
+            let _open = self.shared.metrics.track_stream();
             let source = MessageSource::new(&self.deliveries, &self.reader, &caller, topic.clone(), &start)?;
             let mut stream = ConsumeStream::new(self, &caller, meter, source);
             stream.handle_request(first)?;
@@ -144,7 +139,7 @@ impl ConsumeHandler {
             }
             ended
         };
-        self.access.while_consuming(&caller, &topic, serve).await
+        self.shared.access.while_consuming(&caller, &topic, serve).await
     }
 }
 
@@ -252,7 +247,7 @@ impl<'a> ConsumeStream<'a> {
 
     /// Reports to the dispatcher why the stream does not pop, unless it does.
     fn report_pause(&self) {
-        let is_throttled = self.handler.access.stream_quotas().check(self.caller).is_err();
+        let is_throttled = self.handler.shared.access.stream_quotas().check(self.caller).is_err();
         let state = match self.pending_pop {
             None if self.credit.remaining().is_none() => v1::ClientState::NoCredit,
             None => v1::ClientState::NotReading,
@@ -299,7 +294,7 @@ impl<'a> ConsumeStream<'a> {
         let (messages, bytes) = self.credit.remaining()?;
         let mut max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
         let mut max_bytes = bytes.min(self.pop_bytes.min(POP_BYTES_MAX) as u64);
-        let (access, caller) = (self.handler.access.clone(), self.caller.clone());
+        let (access, caller) = (self.handler.shared.access.clone(), self.caller.clone());
         access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
         let fetch =
             self.source.pop(self.meter.clone(), max_messages, max_bytes, self.delivery, self.credit.unused());
@@ -329,7 +324,7 @@ impl<'a> ConsumeStream<'a> {
                 self.source.advance();
                 if let MessageSource::Topic { name, .. } = &self.source {
                     let messages = deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
-                    record_reads(&self.handler.ctx.traces, self.caller, name.as_str(), messages);
+                    record_reads(&self.handler.shared.ctx.traces, self.caller, name.as_str(), messages);
                 }
                 self.failing_since = None;
                 self.backoff.reset();
@@ -337,8 +332,8 @@ impl<'a> ConsumeStream<'a> {
                 let bytes: u64 = sizes.iter().sum();
                 self.credit.spend(sizes.len() as u64, bytes);
                 let amount = Amount { messages: sizes.len() as u64, bytes };
-                self.handler.access.record_read(self.caller, self.source.topic(), [amount]);
-                self.handler.access.stream_quotas().charge(self.caller, sizes);
+                self.handler.shared.access.record_read(self.caller, self.source.topic(), [amount]);
+                self.handler.shared.access.stream_quotas().charge(self.caller, sizes);
                 let is_empty = deliveries.is_empty() && expired.is_empty();
                 let response = v1::ConsumeResponse {
                     deliveries,
@@ -356,7 +351,7 @@ impl<'a> ConsumeStream<'a> {
                 if !is_transient || matches!(error, PopError::CutOff) || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
-                let pause = self.backoff.next(&self.handler.ctx.process);
+                let pause = self.backoff.next(&self.handler.shared.ctx.process);
                 self.pending_pop = self.pop(pause);
                 Ok(None)
             }

@@ -20,12 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use trunkline_api::{status, v1};
-use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::{History, Redrives};
 use trunkline_rpc::declaration::dead_letter_target;
 use trunkline_rpc::spans::Operation;
@@ -46,14 +43,14 @@ use super::content::{Destination, FailedSubscription};
 use super::dedup_keys::{forced_redrive_key, redrive_key, repeated_redrive_key};
 use super::spans::CopySpans;
 use crate::error::{PopError, invalid};
+use crate::log::keys::reject_compacted;
 use crate::log::reading::ReadHandler;
-use crate::log::reading::keys::reject_compacted;
-use crate::log::reading::partitions::try_all;
-use crate::metrics::Metrics;
-use crate::shared::calls::access::{AccessControl, copied_amount, copied_bytes};
+use crate::shared::Shared;
+use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::calls::validate;
+use crate::shared::partitions::try_all;
+use crate::shared::positions::SubscriptionKey;
 use crate::shared::positions::ownership::{dead_letter_topic, history};
-use crate::shared::positions::{PositionClient, SubscriptionKey};
 use crate::shared::stores::append::{Push, PushOutcome, compression_of};
 
 /// Maximum number of redrives of one server that continue if their call is cancelled.
@@ -68,13 +65,8 @@ const COMPARED_WAIT: Duration = Duration::from_secs(1);
 /// Handler of the calls that list and redrive dead letters. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RedriveHandler {
-    access: Arc<AccessControl>,
-    peers: PeerSelector,
-    topics: Arc<TopicResolver>,
-    positions: Arc<PositionClient>,
+    shared: Arc<Shared>,
     reader: Arc<ReadHandler>,
-    /// Counts the redriven messages.
-    redriven: Counter,
     /// Has [`DETACHED_MAX`] permits.
     detached: Arc<Semaphore>,
 }
@@ -160,23 +152,8 @@ struct Scan {
 type Batch = BTreeMap<MessageId, v1::DeadLetter>;
 
 impl RedriveHandler {
-    pub(crate) fn new(
-        access: &Arc<AccessControl>,
-        peers: &PeerSelector,
-        reader: &Arc<ReadHandler>,
-        positions: Arc<PositionClient>,
-        metrics: &Metrics,
-    ) -> Self {
-        let (topics, redriven) = (reader.topics.clone(), metrics.redriven.clone());
-        Self {
-            access: access.clone(),
-            peers: peers.clone(),
-            topics,
-            positions,
-            reader: reader.clone(),
-            redriven,
-            detached: Arc::new(Semaphore::new(DETACHED_MAX)),
-        }
+    pub(crate) fn new(shared: Arc<Shared>, reader: Arc<ReadHandler>) -> Self {
+        Self { shared, reader, detached: Arc::new(Semaphore::new(DETACHED_MAX)) }
     }
 
     /// Validates, authorizes and serves a ListDeadLetters.
@@ -190,7 +167,7 @@ impl RedriveHandler {
         validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "dead letters")?;
         let size = if request.page_size == 0 { PAGE_SIZE_MAX } else { request.page_size as usize };
         let token = PageToken::parse(&request.page_token)?;
-        let check = |permission| self.access.check(caller, permission, &names.topic);
+        let check = |permission| self.shared.access.check(caller, permission, &names.topic);
         check(Permission::Manage).or_else(|_| check(Permission::Consume))?;
         let target = self.find(names, false, deadline).await?;
 
@@ -225,12 +202,12 @@ impl RedriveHandler {
         let ids = request.ids.iter().map(|&id| validate::message_id("ids", id));
         let ids = ids.collect::<Result<BTreeSet<_>, _>>()?;
         let &first = ids.first().ok_or_else(|| invalid("ids", "must not be empty"))?;
-        self.access.check(caller, Permission::Manage, &names.topic)?;
-        self.access.check(caller, Permission::Push, &names.topic)?;
+        self.shared.access.check(caller, Permission::Manage, &names.topic)?;
+        self.shared.access.check(caller, Permission::Push, &names.topic)?;
         // An outdated state of the subscription could show a copy as skipped that it is about to deliver.
         let target = self.find(names, true, deadline).await?;
         caller.add_to_record(|| dead_letter_target(target.source.as_str()));
-        reject_compacted(&self.topics, &target.subscription.topic, caller, deadline).await?;
+        reject_compacted(&self.shared.topics, &target.subscription.topic, caller, deadline).await?;
 
         let last = *ids.range(..first + READ_MESSAGES_MAX as u64).next_back().unwrap_or(&first);
         let max_messages = u32::try_from(last - first + 1).unwrap_or(u32::MAX);
@@ -289,12 +266,12 @@ impl RedriveHandler {
         confirm: bool,
         deadline: Instant,
     ) -> Result<Target, PopError> {
-        let id = self.topics.find(&topic, deadline).await?.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
+        let id = self.shared.find_topic(&topic, deadline).await?;
         let key = SubscriptionKey { topic: id, consumer };
         let stored = if confirm {
-            self.positions.find_confirmed(&key, deadline).await?
+            self.shared.positions.find_confirmed(&key, deadline).await?
         } else {
-            self.positions.find(&key, deadline).await?
+            self.shared.positions.find(&key, deadline).await?
         };
         let Some(stored) = stored else { return Err(PopError::NoSubscription(topic, key.consumer)) };
         let source = source.or_else(|| dead_letter_topic(&stored)).ok_or_else(|| {
@@ -314,10 +291,10 @@ impl RedriveHandler {
         confirm: bool,
         deadline: Instant,
     ) -> Result<Scan, PopError> {
-        let (subscription, client) = (&target.subscription, self.topics.client());
+        let (subscription, client) = (&target.subscription, self.shared.topics.client());
         let read = v1::ReadRequest { topic: target.source.as_str().to_owned(), partition: Some(0), ..read };
         let v1::ReadResponse { messages, topic_id, next, watermark, .. } =
-            self.reader.read_as(&self.access, caller, read, deadline).await?;
+            self.reader.read_as(caller, read, deadline).await?;
         let parsed = Vec::from_iter(messages.into_iter().filter_map(|received| subscription.parse(received)));
         let mut count = PartitionCount::ONE;
         if parsed.iter().any(|dead_letter| dead_letter.original_partition > 0) {
@@ -403,7 +380,7 @@ impl RedriveHandler {
             let _ = result_tx.send(push.await);
             drop(permit);
         };
-        self.peers.ctx().process.spawn("redrive", trace::scope(trace::current(), task));
+        self.shared.ctx.process.spawn("redrive", trace::scope(trace::current(), task));
         result.await.map_err(|_| PopError::NoReplicaReachable)?
     }
 
@@ -429,13 +406,18 @@ impl RedriveHandler {
                 deadline,
             ));
         }
-        self.access.admit_copies(&subscription.topic, subscription.key.topic, messages.iter().copied(), 0)?;
-        self.peers.ctx().data_access.push(
+        self.shared.access.admit_copies(
+            &subscription.topic,
+            subscription.key.topic,
+            messages.iter().copied(),
+            0,
+        )?;
+        self.shared.ctx.data_access.push(
             caller,
             &subscription.topic,
             messages.iter().copied().map(copied_amount),
         );
-        self.access.charge(caller, messages.into_iter().map(copied_bytes));
+        self.shared.access.charge(caller, messages.into_iter().map(copied_bytes));
         join_all(pushes).await.into_iter().collect()
     }
 
@@ -465,11 +447,11 @@ impl RedriveHandler {
             };
             subscription.redriven(&batch[&id], skipped, state.to, key)
         };
-        let topic = self.topics.client().layout().partition_id(subscription.key.topic, partition);
+        let topic = self.shared.topics.client().layout().partition_id(subscription.key.topic, partition);
         let principal = caller.principal_tag();
-        let compression = compression_of(&self.topics, &subscription.topic, caller, deadline).await;
+        let compression = compression_of(&self.shared.topics, &subscription.topic, caller, deadline).await;
         let push = Push {
-            peers: &self.peers,
+            peers: &self.shared.peers,
             topic,
             compression,
             principal,
@@ -484,9 +466,10 @@ impl RedriveHandler {
             push.run(outcome.failed.clone(), &mut outcome).await;
             Ok(())
         };
-        let appended = self.access.while_copying(caller, &target.source, &subscription.topic, append).await;
+        let appended =
+            self.shared.access.while_copying(caller, &target.source, &subscription.topic, append).await;
         spans.finish(partition, &outcome, appended.as_ref().err().unwrap_or(&outcome.error));
-        self.redriven.inc_by(outcome.copies.len() as u64);
+        self.shared.metrics.redriven.inc_by(outcome.copies.len() as u64);
 
         let copies = outcome.copies.iter().map(|(&id, &copy)| (copy, first_key(id)));
         let copies = Redrives::new(copies.collect());
@@ -497,6 +480,7 @@ impl RedriveHandler {
         if !copies.is_empty() || !replaced.is_empty() {
             let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
             let recorded = self
+                .shared
                 .positions
                 .record_redrives(&subscription.key, partition, &copies, &replaced, first_redrives, until)
                 .await;
@@ -513,7 +497,7 @@ impl RedriveHandler {
     fn start_spans(&self, caller: &Caller, target: &Target, batch: &Batch) -> CopySpans {
         let (topic, consumer) =
             (target.subscription.topic.as_str(), target.subscription.key.consumer.as_str());
-        let tracer = self.peers.ctx().traces.messages(&caller.trace, caller.principal_tag(), topic, consumer);
+        let tracer = self.shared.ctx.traces.messages(&caller.trace, caller.principal_tag(), topic, consumer);
         let messages =
             batch.iter().filter_map(|(id, dead_letter)| Some((*id, dead_letter.message.as_ref()?)));
         CopySpans::start(tracer, Operation::Redrive, &target.source, messages)

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::NodeContext;
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::internal::TopicQuery;
 
 use super::STEP_TIMEOUT;
+use crate::shared::Shared;
 use crate::subscriptions::backlog::{PartitionLag, age, subtract_compacted};
 
 /// The positions of `subject` in partitions of one topic, and after a measurement their lags.
@@ -23,15 +22,14 @@ pub(crate) struct Measured<T> {
 
 /// Asks the stores and the ordering groups for backlogs and their ages.
 pub(crate) struct LagMeter {
-    ctx: NodeContext,
-    topics: Arc<TopicResolver>,
+    shared: Arc<Shared>,
     /// The commit times of the oldest messages in the backlogs of the last measurement, in Unix milliseconds.
     commit_times: BTreeMap<(TopicId, MessageId), u64>,
 }
 
 impl LagMeter {
-    pub(crate) fn new(ctx: NodeContext, topics: Arc<TopicResolver>) -> Self {
-        Self { ctx, topics, commit_times: BTreeMap::new() }
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, commit_times: BTreeMap::new() }
     }
 
     /// Sets the backlogs and their ages, and removes the entries of deleted topics. Takes three steps, and
@@ -39,13 +37,13 @@ impl LagMeter {
     pub(crate) async fn measure<T>(&mut self, entries: &mut Vec<Measured<T>>, deadline: Instant) {
         self.find_backlogs(entries, deadline).await;
         let lags = Vec::from_iter(entries.iter_mut().flat_map(|one| &mut one.partitions));
-        subtract_compacted(self.topics.client(), lags, step_deadline(deadline)).await;
+        subtract_compacted(self.shared.topics.client(), lags, step_deadline(deadline)).await;
         self.find_ages(entries, deadline).await;
     }
 
     /// Sets the backlogs of each entry, and removes those of deleted topics.
     async fn find_backlogs<T>(&self, entries: &mut Vec<Measured<T>>, deadline: Instant) {
-        let client = self.topics.client();
+        let client = self.shared.topics.client();
         let ids: BTreeSet<TopicId> =
             entries.iter().flat_map(|one| &one.partitions).map(|lag| lag.id).collect();
         let queries = Vec::from_iter(ids.iter().map(|id| TopicQuery { topic_id: id.0, message_id: 0 }));
@@ -68,7 +66,7 @@ impl LagMeter {
 
     /// Sets the age of each backlog, where it can be determined.
     async fn find_ages<T>(&mut self, entries: &mut [Measured<T>], deadline: Instant) {
-        let (client, map) = (self.topics.client(), self.ctx.map());
+        let (client, map) = (self.shared.topics.client(), self.shared.ctx.map());
         let mut missing: BTreeSet<(TopicId, MessageId)> =
             entries.iter().flat_map(|one| &one.partitions).filter_map(PartitionLag::oldest).collect();
         // Every topic of an ordering group has the same clock, so one topic per group is enough to read it.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
 use trunkline_api::v1;
@@ -16,6 +17,8 @@ use trunkline_types::{TopicName, hash64};
 use super::commands::WorkerRegistry;
 use super::subscription_metrics::SubscriptionMetrics;
 use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::shared::Shared;
 use crate::shared::positions::{OwnerEpoch, PositionClient, SubscriptionKey};
 use crate::shared::stores::StoreClient;
 use crate::shared::stores::memory::MemoryBudget;
@@ -41,6 +44,32 @@ pub(crate) struct WorkerContext {
     pub(crate) clock_origin: Instant,
     /// See `Options::idle_timeout`.
     pub(crate) idle_timeout: Duration,
+}
+
+impl WorkerContext {
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        options: &Options,
+        webhooks: Arc<Webhooks>,
+        workers: Arc<WorkerRegistry>,
+        registry: &mut Registry,
+    ) -> Self {
+        Self {
+            ctx: shared.ctx.clone(),
+            positions: shared.positions.clone(),
+            stores: shared.stores.clone(),
+            topics: shared.topics.clone(),
+            memory: shared.memory.clone(),
+            metrics: shared.metrics.clone(),
+            shutdown: shared.shutdown.clone(),
+            dead_letters: DeadLetterPublisher::new(shared.clone()),
+            webhooks,
+            registry: workers,
+            counts: SubscriptionMetrics::register(registry, options.metrics_subscriptions_max),
+            clock_origin: Instant::now(),
+            idle_timeout: options.idle_timeout,
+        }
+    }
 }
 
 /// The subscription that one worker dispatches. It never changes, and all components of the worker read it.

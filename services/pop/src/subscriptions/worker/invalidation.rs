@@ -11,7 +11,7 @@ use crate::shared::ownership::registry::Slot;
 use crate::shared::positions::SubscriptionKey;
 
 /// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
-pub(crate) fn watch(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
+pub(crate) fn watch_changes(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
     let (map, dispatched) = (ctx.map(), workers.clone());
     let topics = Watcher::start(ctx, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
         // A missed change needs no notification: new calls look the name up again, workers poll for deletions, and each Pop

@@ -15,7 +15,7 @@ use trunkline_types::{MessageId, Partition};
 use super::context::Dispatched;
 use crate::shared::stores::ReadError;
 use crate::shared::stores::memory::CachedMessage;
-use crate::shared::stores::partitions::{PartitionReader, Queued};
+use crate::shared::stores::reader::{PartitionReader, Queued};
 
 /// The reader stops after this long without a read or a waiting Pop.
 const STOP_AFTER: Duration = Duration::from_secs(15);

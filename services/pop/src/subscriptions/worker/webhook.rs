@@ -28,7 +28,7 @@ use trunkline_wire::internal::StoredSubscription;
 use super::commands::WorkerHandle;
 use super::context::{Dispatched, WorkerContext};
 use crate::error::PopError;
-use crate::log::reading::keys::reject_compacted;
+use crate::log::keys::reject_compacted;
 use crate::shared::calls::access::owners::holder_names;
 use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};

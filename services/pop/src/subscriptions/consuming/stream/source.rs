@@ -85,7 +85,7 @@ impl MessageSource {
         }
         let consumer = validate::consumer(&start.consumer).map_err(prefix_with_start)?;
         validate::key_shard("start.key_shard", key_shard)?;
-        let random = || deliveries.process.random();
+        let random = || deliveries.shared.ctx.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let subscriber = Arc::new(Subscriber::new((topic, consumer), caller));
         let close_guard = CloseGuard {
@@ -95,7 +95,7 @@ impl MessageSource {
             end: if start.keep_deliveries { StreamEnd::Detached } else { StreamEnd::Broken },
             last_acks: Vec::new(),
         };
-        let origin = origin_of(caller, &deliveries.datacenter.0);
+        let origin = origin_of(caller, &deliveries.shared.ctx.identity.datacenter.0);
         Ok(Self::Subscription { subscriber, origin, key_shard, round: 1, accept_batches, close_guard })
     }
 
@@ -145,7 +145,7 @@ impl MessageSource {
             state: state.into(),
         }));
         let (deliveries, subscriber) = (close_guard.deliveries.clone(), subscriber.clone());
-        close_guard.deliveries.process.spawn("consume-paused", async move {
+        close_guard.deliveries.shared.ctx.process.spawn("consume-paused", async move {
             // The report is repeated, and delivery does not depend on it.
             let _ =
                 deliveries.run_ack_op(&subscriber, Instant::now() + NOTIFY_TIMEOUT, |_| Ok(op.clone())).await;
@@ -233,7 +233,7 @@ pub(super) struct CloseGuard {
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        if self.deliveries.shutdown.is_draining() {
+        if self.deliveries.shared.shutdown.is_draining() {
             return;
         }
         let (deliveries, subscriber) = (self.deliveries.clone(), self.subscriber.clone());
@@ -242,7 +242,7 @@ impl Drop for CloseGuard {
             end: self.end,
             last_acks: std::mem::take(&mut self.last_acks),
         };
-        self.deliveries.process.spawn("consume-left", async move {
+        self.deliveries.shared.ctx.process.spawn("consume-left", async move {
             let deadline = Instant::now() + NOTIFY_TIMEOUT;
             if let Err(error) = deliveries.run_ack_op(&subscriber, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");

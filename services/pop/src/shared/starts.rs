@@ -14,10 +14,10 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
 
+use super::calls::validate::invalid_time;
+use super::partitions::{self, Bounds, try_all};
+use super::stores::{ReadError, ReadRange, StoreClient};
 use crate::error::PopError;
-use crate::log::reading::partitions::{self, Bounds, try_all};
-use crate::shared::calls::validate::invalid_time;
-use crate::shared::stores::{ReadError, ReadRange, StoreClient};
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
 /// for this much difference, which is the freshness objective.

@@ -11,8 +11,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::status::{reason, reason_of};
 use trunkline_api::{Code, Status, v1};
-use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::Token;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::spans::MESSAGE_ID;
@@ -24,6 +22,7 @@ use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 
 use crate::error::{PopError, invalid};
+use crate::shared::Shared;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::outbox::Outbox;
 use crate::shared::calls::validate;
@@ -34,9 +33,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Handler of the Fetch call.
 pub(crate) struct FetchHandler {
-    pub(crate) access: Arc<AccessControl>,
-    pub(crate) topics: Arc<TopicResolver>,
-    pub(crate) peers: PeerSelector,
+    pub(crate) shared: Arc<Shared>,
 }
 
 /// The reason that streaming from one store ended before the last chunk.
@@ -101,12 +98,12 @@ impl FetchHandler {
         };
         let download = self.download(&caller, &name, &request, deadline, responses, &on_throttled);
         let is_backup = request.waiting
-            || (self.access.may_back_up(&caller)
-                && self.access.check(&caller, Permission::Consume, &name).is_err());
+            || (self.shared.access.may_back_up(&caller)
+                && self.shared.access.check(&caller, Permission::Consume, &name).is_err());
         if is_backup {
-            return self.access.while_permitted(&caller, Permission::Backup, download).await;
+            return self.shared.access.while_permitted(&caller, Permission::Backup, download).await;
         }
-        self.access.while_consuming(&caller, &name, download).await
+        self.shared.access.while_consuming(&caller, &name, download).await
     }
 
     async fn download(
@@ -118,16 +115,16 @@ impl FetchHandler {
         responses: Responder<v1::FetchResponse>,
         on_throttled: &(dyn Fn() + Sync),
     ) -> Result<(), PopError> {
-        let lookup_deadline = trunkline_runtime::respond_by(deadline);
-        let Some(topic) = self.topics.resolve(name, lookup_deadline).await? else {
+        let until = trunkline_runtime::respond_by(deadline);
+        let Some(topic) = self.shared.topics.resolve(name, until).await? else {
             return Err(PopError::NoTopic(name.clone()));
         };
         let topic =
-            self.topics.partition_id(name, topic, "partition", request.partition, lookup_deadline).await?;
+            self.shared.topics.partition_id(name, topic, "partition", request.partition, until).await?;
         let topic = if request.waiting { topic.delay_log() } else { topic };
         let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
         let mut progress = FetchProgress {
-            access: &self.access,
+            access: &self.shared.access,
             caller,
             topic: name,
             location,
@@ -154,7 +151,7 @@ impl FetchHandler {
     /// Tries each store once. If all fail, returns an error that summarizes their failures.
     async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress<'_>) -> Result<(), PopError> {
         let (mut absent, mut corrupt, mut failed) = (None, None, None);
-        for store in self.peers.stores(topic.bucket()).iter() {
+        for store in self.shared.peers.stores(topic.bucket()).iter() {
             let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
             let outcome = self.stream_from(&peer, progress).await;
             while !progress.outbox.is_empty() && !matches!(outcome, Err(FetchError::Client(_))) {
@@ -188,7 +185,8 @@ impl FetchHandler {
     /// connection that all fetches share.
     async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress<'_>) -> Result<(), FetchError> {
         let mut source =
-            PayloadReader::open(self.peers.ctx(), peer, progress.location, progress.next_chunk).await?;
+            PayloadReader::open(self.shared.peers.ctx(), peer, progress.location, progress.next_chunk)
+                .await?;
         progress.send_header(&source.payload).await.map_err(FetchError::Client)?;
         let (quotas, caller) = (progress.access.stream_quotas(), progress.caller);
         let (count, mut next_request) = (source.payload.count(), progress.next_chunk);

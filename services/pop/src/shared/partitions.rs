@@ -8,8 +8,8 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
+use super::stores::StoreClient;
 use crate::error::PopError;
-use crate::shared::stores::StoreClient;
 
 /// Maximum number of partitions for which one request makes separate calls at the same time.
 pub(crate) const CONCURRENCY_MAX: usize = 16;

@@ -14,9 +14,9 @@ use trunkline_types::limits::RECORD_BYTES_MAX;
 use trunkline_types::{Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::{KeyPartition, OrderFindTopicResponse};
 
-use super::ReadHandler;
+use super::reading::ReadHandler;
 use crate::error::PopError;
-use crate::shared::calls::access::{AccessControl, received_amount};
+use crate::shared::calls::access::received_amount;
 use crate::shared::calls::validate;
 use crate::shared::stores::sizes::message_sizes;
 
@@ -43,13 +43,14 @@ impl ReadHandler {
     /// Validates, authorizes and serves a GetKey. It counts toward the rate quota as one message, even if it finds none.
     pub(crate) async fn get_key(
         &self,
-        access: &AccessControl,
+
         caller: &Caller,
         request: &v1::GetKeyRequest,
         deadline: Instant,
     ) -> Result<v1::GetKeyResponse, PopError> {
         let name = validate::topic(&request.topic)?;
         validate::at_most("key", request.key.len(), RECORD_BYTES_MAX, "bytes")?;
+        let access = &self.shared.access;
         let get = async {
             access.check_rate(caller)?;
             self.current_value(&name, caller, request, deadline).await
@@ -69,26 +70,26 @@ impl ReadHandler {
         request: &v1::GetKeyRequest,
         deadline: Instant,
     ) -> Result<Option<v1::ReceivedMessage>, PopError> {
-        let client = self.topics.client();
+        let client = self.shared.topics.client();
         if !request.consistent && client.is_cut_off(name) {
             return Err(PopError::CutOff);
         }
         let mut topic = self.find_topic(name, 0, deadline).await?;
         if request.partition.is_some() {
-            self.topics.partition_id(name, topic, "partition", request.partition, deadline).await?;
+            self.shared.topics.partition_id(name, topic, "partition", request.partition, deadline).await?;
         }
-        let cached = Box::pin(self.topics.for_push(name, caller, true, deadline)).await.ok();
+        let cached = Box::pin(self.shared.topics.for_push(name, caller, true, deadline)).await.ok();
         let guessed = match cached.filter(|cached| cached.is_compacted) {
             Some(cached) => self.searched(cached.id, cached.partitions, request.partition, |_| 0)?,
             None => Vec::new(),
         };
-        let first = self.stores.find_key(&request.key, &guessed, deadline);
+        let first = self.shared.stores.find_key(&request.key, &guessed, deadline);
         let (first, found) =
             join(first, client.find_with_partitions(name, request.consistent, deadline)).await;
 
         let OrderFindTopicResponse { topic: found, partitions: ranges, commit_time_ms, .. } = found?;
         if found.as_ref().is_none_or(|found| found.topic_id != topic.0) {
-            self.topics.evict(name);
+            self.shared.topics.evict(name);
         }
         let found = found.ok_or_else(|| PopError::NoTopic(name.clone()))?;
         if found.is_restoring() {
@@ -104,7 +105,7 @@ impl ReadHandler {
             self.searched(topic, count, request.partition, |partition| ranges[partition.index()].next_id)?;
         let lookup = match first {
             Ok(first) if first.covers(&wanted) => first,
-            Ok(_) | Err(_) => self.stores.find_key(&request.key, &wanted, deadline).await?,
+            Ok(_) | Err(_) => self.shared.stores.find_key(&request.key, &wanted, deadline).await?,
         };
 
         let now_ms = client.earliest_commit_time(topic).unwrap_or(commit_time_ms);
@@ -127,7 +128,7 @@ impl ReadHandler {
         number: Option<u32>,
         next_id: impl Fn(Partition) -> u64,
     ) -> Result<Vec<KeyPartition>, PopError> {
-        let layout = self.topics.client().layout();
+        let layout = self.shared.topics.client().layout();
         let wanted = |partition: Partition| KeyPartition {
             topic_id: layout.partition_id(topic, partition).0,
             at_least: next_id(partition),
