@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::time::Instant;
 use trunkline_testkit::{Random, SimulatedNetwork, process};
@@ -112,10 +113,7 @@ impl Simulation {
     /// # Panics
     /// Panics if a run panics or if two runs with the same seed differ.
     pub fn check<F: Future<Output = ()>>(count: u64, scenario: impl Fn(World) -> F + Sync) {
-        match requested_seeds(count) {
-            Some(seeds) => assert_all_deterministic(&seeds, &scenario),
-            None => drop(Self::new(1).run(scenario)),
-        }
+        check_seeds(None, count, &|world| Box::pin(scenario(world)));
     }
 
     /// Like [`Self::check`], but runs the seeds from 1 to `first` by default, and seed 1 twice.
@@ -123,11 +121,24 @@ impl Simulation {
     /// # Panics
     /// Panics if a run panics or if two runs with the same seed differ.
     pub fn check_first<F: Future<Output = ()>>(first: u64, count: u64, scenario: impl Fn(World) -> F + Sync) {
-        if let Some(seeds) = requested_seeds(count) {
-            return assert_all_deterministic(&seeds, &scenario);
+        check_seeds(Some(first), count, &|world| Box::pin(scenario(world)));
+    }
+}
+
+/// Implements [`Simulation::check`] and [`Simulation::check_first`]. It is not generic, so that the runtime is not compiled
+/// again for every test.
+fn check_seeds<'a>(
+    first: Option<u64>,
+    count: u64,
+    scenario: &(dyn Fn(World) -> LocalBoxFuture<'a, ()> + Sync),
+) {
+    match (requested_seeds(count), first) {
+        (Some(seeds), _) => assert_all_deterministic(&seeds, &scenario),
+        (None, None) => drop(Simulation::new(1).run(scenario)),
+        (None, Some(first)) => {
+            assert_deterministic(1, scenario);
+            (2..=first).for_each(|seed| drop(Simulation::new(seed).run(scenario)));
         }
-        assert_deterministic(1, &scenario);
-        (2..=first).for_each(|seed| drop(Self::new(seed).run(&scenario)));
     }
 }
 

@@ -8,6 +8,7 @@ mod backup;
 mod backup_tool;
 mod clients;
 pub(crate) mod compaction;
+mod consumer;
 mod consumer_groups;
 mod delays;
 mod job_queue;
@@ -17,7 +18,6 @@ mod partitions;
 mod redrive;
 mod restored_jobs;
 mod skips;
-mod subscription;
 
 use std::time::Duration;
 

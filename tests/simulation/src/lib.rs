@@ -3,6 +3,7 @@
 //!
 //! Infrastructure:
 //! - [`trunkline_test_cluster`]: the cluster, and the runtime on which a scenario runs.
+//! - [`calls`]: the calls that all simulated clients share.
 //! - [`raft`]: a cluster of bare Raft nodes with a recording state machine.
 //!
 //! The randomized fault scenario:
@@ -22,6 +23,7 @@
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
+pub mod calls;
 pub mod check;
 pub mod faults;
 pub mod features;

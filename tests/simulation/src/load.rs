@@ -6,7 +6,7 @@ mod batches;
 mod consumer;
 mod dead_letters;
 mod ephemeral;
-pub(crate) mod large;
+mod large;
 mod producer;
 mod publisher;
 mod reader;
@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::watch;
 use trunkline_api::v1::{
     CreateTopicRequest, GetReceiptRequest, ReadRequest, ReceiptState, TopicOptions, pop_service,
@@ -129,45 +130,37 @@ impl Load {
             .await;
         }
         let process = cluster.clients().process();
-        let mut tasks = vec![process.spawn("deleter", ephemeral::delete(shared.clone())).abort_on_drop()];
-        tasks.push(process.spawn("brief-producer", ephemeral::retry(shared.clone())).abort_on_drop());
-        for subscriber in &plan.subscribers {
-            let (shared, plan) = (shared.clone(), subscriber.clone());
-            let task = if plan.by_stream {
-                process.spawn("consumer", consumer::run(shared, plan))
+        let mut tasks = Vec::new();
+        let mut spawn =
+            |name, client: BoxFuture<'static, ()>| tasks.push(process.spawn(name, client).abort_on_drop());
+        spawn("deleter", ephemeral::delete(shared.clone()).boxed());
+        spawn("brief-producer", ephemeral::retry(shared.clone()).boxed());
+        for plan in plan.subscribers.iter().cloned() {
+            if plan.by_stream {
+                spawn("consumer", consumer::run(shared.clone(), plan).boxed());
             } else {
-                process.spawn("subscriber", subscriber::run(shared, plan))
-            };
-            tasks.push(task.abort_on_drop());
+                spawn("subscriber", subscriber::run(shared.clone(), plan).boxed());
+            }
         }
-        for replayer in &plan.replayers {
-            let (pops, moves) = (replayer.clone(), replayer.clone());
-            let task = process.spawn("replayer", replayer::pop(shared.clone(), pops));
-            tasks.push(task.abort_on_drop());
-            let task = process.spawn("mover", replayer::rewind(shared.clone(), moves));
-            tasks.push(task.abort_on_drop());
+        for plan in &plan.replayers {
+            spawn("replayer", replayer::pop(shared.clone(), plan.clone()).boxed());
+            spawn("mover", replayer::rewind(shared.clone(), plan.clone()).boxed());
         }
-        for publisher in &plan.publishers {
-            let publisher = publisher.clone();
-            let task = if publisher.by_stream {
-                process.spawn("stream-publisher", stream_publisher::run(shared.clone(), publisher))
+        for plan in plan.publishers.iter().cloned() {
+            if plan.by_stream {
+                spawn("stream-publisher", stream_publisher::run(shared.clone(), plan).boxed());
             } else {
-                process.spawn("publisher", publisher::run(shared.clone(), publisher))
-            };
-            tasks.push(task.abort_on_drop());
+                spawn("publisher", publisher::run(shared.clone(), plan).boxed());
+            }
         }
-        for producer in &plan.producers {
-            let task = producer::run(shared.clone(), producer.clone());
-            tasks.push(process.spawn("producer", task).abort_on_drop());
+        for plan in &plan.producers {
+            spawn("producer", producer::run(shared.clone(), plan.clone()).boxed());
         }
-        tasks.push(process.spawn("letters", dead_letters::run(shared.clone())).abort_on_drop());
+        spawn("letters", dead_letters::run(shared.clone()).boxed());
         for datacenter in 0..datacenters.len() {
-            let (publishing, reading) =
-                (ephemeral::publish(shared.clone(), datacenter), ephemeral::read(shared.clone(), datacenter));
-            tasks.push(process.spawn("brief-publisher", publishing).abort_on_drop());
-            tasks.push(process.spawn("brief-reader", reading).abort_on_drop());
-            let task = reader::run(shared.clone(), datacenter);
-            tasks.push(process.spawn("reader", task).abort_on_drop());
+            spawn("brief-publisher", ephemeral::publish(shared.clone(), datacenter).boxed());
+            spawn("brief-reader", ephemeral::read(shared.clone(), datacenter).boxed());
+            spawn("reader", reader::run(shared.clone(), datacenter).boxed());
         }
         let access = AccessLoad::start(&shared, cluster, &mut tasks);
         Self { shared, access, tasks: Cell::new(tasks) }

@@ -15,12 +15,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use trunkline_api::Status;
-use trunkline_api::v1::{self, AckLevel, consumer_group_service};
+use trunkline_api::v1::{self, AckLevel};
 use trunkline_testkit::Client;
 
 use super::backup_tool::{BackupTool, Saved};
-use super::clients::{Clients, describe, push};
-use super::subscription::{Subscription, id_of, tokens};
+use super::clients::{Clients, describe};
+use crate::calls::{Subscription, id_of, push, push_all, push_large, tokens};
 use crate::check::RESTORE_MATCHES_BACKUP;
 use crate::oracle::Feature;
 
@@ -81,32 +81,14 @@ impl Backup {
         let client = &self.clients.all()[0];
         client.create_topic(SOURCE).await?;
         client.subscribe(SOURCE, CONSUMER).await?;
-        let offsets =
-            vec![v1::CommittedOffset { topic: SOURCE.to_owned(), offset: OFFSET, ..Default::default() }];
-        let commit = v1::CommitOffsetsRequest {
-            consumer_group: CONSUMER.to_owned(),
-            commit_epoch: 0,
-            member: None,
-            offsets,
-        };
-        client.call(consumer_group_service::COMMIT_OFFSETS, &commit).await?;
+        Subscription { topic: SOURCE, consumer: CONSUMER }.commit_offset(client, OFFSET, 0).await?;
         push(client, SOURCE, AckLevel::Ordered, self.new_messages(5)).await?;
         let chunk_bytes = limits.chunk_bytes.as_u64();
         let large_bytes =
             usize::try_from(limits.inline_bytes_max.as_u64() + chunk_bytes).unwrap_or(usize::MAX);
         let payload: Bytes = (0..=250_u8).cycle().take(large_bytes).collect();
-        let message = Some(v1::Message { key: "large".to_owned(), ..v1::Message::default() });
-        let large = Some(v1::LargeMessage { message, payload_bytes: payload.len() as u64 });
-        let (topic, ack_level) = (SOURCE.to_owned(), AckLevel::Ordered.into());
-        let (requests, mut responses) = client.push_stream().await?;
-        // The response stream reports a failed send.
-        let _ = requests.send(&v1::PushStreamRequest { topic, ack_level, large, ..Default::default() }).await;
-        for data in chunks(&payload, chunk_bytes) {
-            let chunk = Some(v1::PayloadChunk { data, ..Default::default() });
-            let _ = requests.send(&v1::PushStreamRequest { chunk, ..Default::default() }).await;
-        }
-        drop(requests);
-        while responses.next().await?.is_some() {}
+        let header = v1::Message { key: "large".to_owned(), ..v1::Message::default() };
+        push_large(client, SOURCE, header, &payload, chunk_bytes).await?;
         push(client, SOURCE, AckLevel::Ordered, self.new_messages(20)).await.map(drop)
     }
 
@@ -221,17 +203,8 @@ impl Backup {
 
     /// Pushes to the copy until every message is ordered or is a duplicate. Returns the ID of the last one.
     async fn push_ordered(&self, messages: Vec<v1::Message>) -> Result<u64, Status> {
-        let attempt = async |client: &Client| {
-            let results = push(client, COPY, AckLevel::Ordered, messages.clone()).await?;
-            match results.iter().find_map(|result| result.error.as_ref()) {
-                Some(error) => Err(trunkline_api::status::from_message(error)),
-                None => Ok(results.last().map_or(0, |result| result.message_id)),
-            }
-        };
-        self.clients.retry(attempt).await
+        let attempt =
+            async |client: &Client| push_all(client, COPY, AckLevel::Ordered, messages.clone()).await;
+        Ok(self.clients.retry(attempt).await?.last().map_or(0, |result| result.message_id))
     }
-}
-
-fn chunks(payload: &Bytes, chunk_bytes: u64) -> impl Iterator<Item = Bytes> {
-    payload.chunks(usize::try_from(chunk_bytes).unwrap_or(usize::MAX)).map(|chunk| payload.slice_ref(chunk))
 }

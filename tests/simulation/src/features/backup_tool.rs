@@ -15,7 +15,8 @@ use trunkline_types::access::AccessPolicy;
 use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
 use trunkline_types::{FeatureState, FeatureVersion, checksum};
 
-use super::clients::{CALL_TIMEOUT, Clients, non_empty, not_readable_yet};
+use super::clients::{Clients, non_empty, not_readable_yet};
+use crate::calls::CALL_TIMEOUT;
 use crate::plan::between;
 
 /// The mean time that the listing of subscriptions takes, as in a cluster with many topics. Jobs fail meanwhile.

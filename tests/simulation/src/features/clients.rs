@@ -1,4 +1,4 @@
-//! The kit that all workloads share: clients, the phase of the run, the faults that limit a guarantee, and the results.
+//! The state that all workloads share: clients, the phase of the run, the faults that limit a guarantee, and the results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,20 +8,20 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
-use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, push_service};
+use trunkline_api::v1::{self, backup_service};
 use trunkline_api::{Message, Status};
 use trunkline_testkit::process::EPOCH_MS;
 use trunkline_testkit::{Client, Random};
 use trunkline_types::invariants::Invariant;
 use trunkline_types::{Bucket, ClusterMap, Partition, Role, TopicId, TopicName};
 
+use crate::calls::{CALL_TIMEOUT, read};
 use crate::cluster::{Cluster, Gateways};
 use crate::faults::FaultKind;
 use crate::oracle::{Deployment, Fault, Feature, MessageNumber, Oracle, Violation};
 use crate::plan::index;
 use crate::simulation::World;
 
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failed call.
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 /// The time after the recovery in which nodes reconnect, and abandoned calls can still take effect.
@@ -347,30 +347,6 @@ impl Clients {
     }
 }
 
-/// Makes one `Push` call, and returns the result of each message.
-pub(super) async fn push(
-    client: &Client,
-    topic: &str,
-    level: AckLevel,
-    messages: Vec<v1::Message>,
-) -> Result<Vec<v1::PushResult>, Status> {
-    let request =
-        v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
-    Ok(client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await?.results)
-}
-
-/// Makes one `Read` call, which waits for the message with the ID `from`.
-pub(super) async fn read(
-    client: &Client,
-    topic: &str,
-    partition: Partition,
-    from: u64,
-) -> Result<Vec<v1::ReceivedMessage>, Status> {
-    let (wait, partition) = ((CALL_TIMEOUT / 2).try_into().ok(), Some(partition.get()));
-    let request = v1::ReadRequest { topic: topic.to_owned(), partition, from, wait, ..Default::default() };
-    Ok(client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await?.messages)
-}
-
 /// Turns an empty page of messages into an error that is retried.
 pub(super) fn non_empty<T>(page: Vec<T>) -> Result<Vec<T>, Status> {
     if page.is_empty() { Err(not_readable_yet()) } else { Ok(page) }
@@ -378,12 +354,6 @@ pub(super) fn non_empty<T>(page: Vec<T>) -> Result<Vec<T>, Status> {
 
 pub(super) fn not_readable_yet() -> Status {
     Status::unavailable("the message has not reached this datacenter")
-}
-
-/// Returns the payload of a message as text.
-pub(super) fn text(received: &v1::ReceivedMessage) -> String {
-    String::from_utf8_lossy(received.message.as_ref().map_or(&[][..], |message| &message.payload))
-        .into_owned()
 }
 
 pub(super) fn describe(error: &Status) -> String {

@@ -17,7 +17,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
-use trunkline_api::status::from_message;
 use trunkline_api::v1::{self, AckLevel, ReceivedMessage, pop_service, topic_service};
 use trunkline_testkit::Client;
 use trunkline_types::invariants::{
@@ -25,8 +24,9 @@ use trunkline_types::invariants::{
 };
 
 use super::backup_tool::BackupTool;
-use super::clients::{CALL_TIMEOUT, Clients, PAUSE, describe, not_readable_yet, push};
-use super::subscription::{Consumer, ConsumerPlan, Subscription};
+use super::clients::{Clients, PAUSE, describe, not_readable_yet};
+use super::consumer::{Consumer, ConsumerPlan};
+use crate::calls::{CALL_TIMEOUT, Subscription, push_all};
 use crate::check::{KEYS_ARE_CURRENT, RESTORE_MATCHES_BACKUP};
 use crate::oracle::{Feature, KeyWrite, MessageNumber, payload};
 use crate::plan::index;
@@ -117,10 +117,7 @@ impl Compaction {
             producer_sequence: sequence.unwrap_or(0) as u64,
             ..self.message(write)
         };
-        let result = push(client, TOPIC, AckLevel::Unspecified, vec![message]).await?.remove(0);
-        if let Some(error) = &result.error {
-            return Err(from_message(error));
-        }
+        let result = push_all(client, TOPIC, AckLevel::Unspecified, vec![message]).await?.remove(0);
         if result.message_id > 0 {
             self.observe_id(write, result.message_id);
         }

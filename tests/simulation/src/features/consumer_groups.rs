@@ -14,7 +14,8 @@ use trunkline_api::v1::{self, GroupError, MemberIdentity, consumer_group_service
 use trunkline_testkit::Client;
 use trunkline_types::invariants::COMMITTED_OFFSETS;
 
-use super::clients::{CALL_TIMEOUT, Clients};
+use super::clients::Clients;
+use crate::calls::CALL_TIMEOUT;
 use crate::oracle::{Commit, CommitOutcome, Feature, GenerationSeen, OffsetRead};
 
 const TOPIC: &str = "payments";

@@ -19,7 +19,8 @@ use trunkline_types::Partition;
 use trunkline_types::invariants::{CONSECUTIVE_IDS, EVENTUAL_ORDERING};
 use trunkline_wire::convert::timestamp;
 
-use super::clients::{Clients, PAUSE, USUAL_LAG, ms, push, read};
+use super::clients::{Clients, PAUSE, USUAL_LAG, ms};
+use crate::calls::{push, read};
 use crate::oracle::{Feature, MessageNumber, payload};
 use crate::plan::index;
 

@@ -10,20 +10,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{
-    AckLevel, AckMode, ConsumeRequest, ConsumeStart, ExtendDeadlineRequest, Message, SubscriptionOptions,
-    pop_service,
-};
+use trunkline_api::v1::{AckMode, ExtendDeadlineRequest, SubscriptionOptions, pop_service};
 use trunkline_api::{Code, Status};
 use trunkline_testkit::Client;
 use trunkline_types::Role;
 
-use super::clients::{CALL_TIMEOUT, Clients, push};
-use super::subscription::{Subscription, id_of, tokens};
+use super::clients::Clients;
+use crate::calls::{CALL_TIMEOUT, Subscription, consume, id_of, push_backlog, tokens};
 use crate::check::SUBSCRIPTION_TIMERS_HOLD;
 use crate::oracle::Feature;
 
@@ -33,7 +29,6 @@ const SLOW: Subscription<'_> = Subscription { topic: "slow-jobs", consumer: "slo
 const POLLED: Subscription<'_> = Subscription { consumer: "polled", ..SLOW };
 const STREAMED: Subscription<'_> = Subscription { consumer: "streamed", ..SLOW };
 
-const BATCH: u32 = 1_000;
 /// One job in this many is nacked.
 const NACK_EVERY: u64 = 97;
 /// The delays of the nacked jobs, in turn. They end throughout the fault phase.
@@ -105,14 +100,10 @@ impl JobQueue {
 
     /// Creates a topic and a subscription, and pushes `count` messages.
     async fn fill(&self, subscription: Subscription<'_>, count: u32) -> Result<(), Status> {
-        let (client, job) =
-            (&self.clients.all()[0], Message { payload: Bytes::from_static(b"x"), ..Message::default() });
+        let first = &self.clients.all()[..1];
         self.clients.create_topic(subscription.topic).await;
-        subscription.create(client, options()).await?;
-        for pushed in (0..count).step_by(BATCH as usize) {
-            let batch = vec![job.clone(); BATCH.min(count - pushed) as usize];
-            push(client, subscription.topic, AckLevel::Ordered, batch).await?;
-        }
+        subscription.create(&first[0], options()).await?;
+        push_backlog(first, subscription.topic, count as usize, 1).await;
         Ok(())
     }
 
@@ -242,11 +233,7 @@ fn options() -> SubscriptionOptions {
 }
 
 async fn stream_without_credit(client: &Client) -> Result<(), Status> {
-    let (topic, consumer) = STREAMED.names();
-    let start = Some(ConsumeStart { topic, consumer, ..ConsumeStart::default() });
-    let (sender, mut receiver) = client.open(pop_service::CONSUME).await?;
-    // If the stream is closed, the receiver has the reason.
-    let _ = sender.send(&ConsumeRequest { start, ..ConsumeRequest::default() }).await;
+    let (_sender, mut receiver) = consume(client, &STREAMED.consume_request(0, 0)).await?;
     while receiver.next().await?.is_some() {}
     Err(Status::unknown("the stream has ended"))
 }

@@ -20,14 +20,14 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::v1::{
-    AckLevel, AckMode, AckRequest, ConsumeRequest, ConsumeStart, Delivery, DeliveryOptions, KeyDelivery,
-    Message, SubscriptionOptions, pop_service,
+    AckLevel, AckMode, AckRequest, Delivery, DeliveryOptions, KeyDelivery, Message, SubscriptionOptions,
+    pop_service,
 };
 use trunkline_api::{Code, Status};
 use trunkline_testkit::Client;
 
-use super::clients::{CALL_TIMEOUT, Clients, push};
-use super::subscription::{Subscription, dispatcher_of, id_of, tokens};
+use super::clients::Clients;
+use crate::calls::{CALL_TIMEOUT, Subscription, consume, dispatcher_of, id_of, push, tokens};
 use crate::check::{GLOBAL_NAMES_ARE_UNIQUE, LEASES_HOLD};
 use crate::oracle::Feature;
 
@@ -113,21 +113,14 @@ impl Leases {
 
     /// Opens a stream, and checks and collects its deliveries.
     async fn receive(&self, deliveries: &mut Vec<Delivery>) -> Result<(), Status> {
-        let ((topic, consumer), opened_at) = (WORKERS.names(), Instant::now());
-        let first = ConsumeRequest {
-            start: Some(ConsumeStart { topic, consumer, keep_deliveries: true, ..Default::default() }),
-            credit_messages: 1_000,
-            credit_bytes: 1 << 20,
-            delivery: Some(DeliveryOptions {
-                ack_deadline: ACK_DEADLINE.try_into().ok(),
-                outstanding_messages_max: OUTSTANDING_MAX,
-                ..Default::default()
-            }),
+        let (mut first, opened_at) = (WORKERS.consume_request(1_000, 1 << 20), Instant::now());
+        first.start.get_or_insert_default().keep_deliveries = true;
+        first.delivery = Some(DeliveryOptions {
+            ack_deadline: ACK_DEADLINE.try_into().ok(),
+            outstanding_messages_max: OUTSTANDING_MAX,
             ..Default::default()
-        };
-        let (sender, mut receiver) = self.clients.any().open(pop_service::CONSUME).await?;
-        // If the stream is closed, the receiver has the reason.
-        let _ = sender.send(&first).await;
+        });
+        let (_sender, mut receiver) = consume(self.clients.any(), &first).await?;
         while let Some(response) = receiver.next().await? {
             for delivery in response.deliveries {
                 self.check_delivery(&delivery, deliveries, opened_at);

@@ -22,8 +22,8 @@ use trunkline_types::invariants::{EVENTUAL_ORDERING, NO_SKIPPED_MESSAGES};
 
 use self::producers::{COUNTS, Producers, TOPIC};
 use self::workers::Workers;
-use super::clients::{CALL_TIMEOUT, Clients, PAUSE, describe};
-use super::subscription::Subscription;
+use super::clients::{Clients, PAUSE, describe};
+use crate::calls::{CALL_TIMEOUT, Subscription};
 use crate::check::PARTITIONS_ARE_CONSISTENT;
 use crate::oracle::Feature;
 use crate::plan::index;
@@ -112,8 +112,8 @@ impl Partitions {
     async fn check_seeks(&self, client: &Client) -> Result<(), Status> {
         let last_ids = self.clients.last_ids(TOPIC).await?;
         let (rewound, _) = last_ids[index(&self.clients.random, last_ids.len())];
-        let first = SOUGHT.seek(client, None, At::Latest(v1::Latest {})).await?;
-        let second = SOUGHT.seek(client, Some(rewound), At::Earliest(v1::Earliest {})).await?;
+        let first = SOUGHT.seek(client, None, At::Latest(v1::Latest {})).await?.generation;
+        let second = SOUGHT.seek(client, Some(rewound), At::Earliest(v1::Earliest {})).await?.generation;
         let (generation, positions) = SOUGHT.positions(client).await?;
         let first_id = self.clients.partition_range(TOPIC, rewound).await?.first_id;
         // A seek that had timed out can take effect at any time.

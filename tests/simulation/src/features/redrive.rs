@@ -21,8 +21,9 @@ use trunkline_api::v1::{
 use trunkline_testkit::Client;
 use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
 
-use super::clients::{CALL_TIMEOUT, Clients, push, text};
-use super::subscription::{Consumer, ConsumerPlan};
+use super::clients::Clients;
+use super::consumer::{Consumer, ConsumerPlan};
+use crate::calls::{CALL_TIMEOUT, push, text};
 use crate::oracle::Feature;
 
 const TOPIC: &str = "tasks";

@@ -16,8 +16,8 @@ use trunkline_api::v1::{self, AckLevel, AckMode};
 use trunkline_testkit::Client;
 
 use super::backup_tool::BackupTool;
-use super::clients::{Clients, describe, push};
-use super::subscription::{Subscription, id_of};
+use super::clients::{Clients, describe};
+use crate::calls::{Subscription, id_of, push};
 use crate::check::RESTORE_MATCHES_BACKUP;
 use crate::oracle::Feature;
 

@@ -22,8 +22,9 @@ use trunkline_types::Role;
 use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
 use trunkline_wire::convert::timestamp;
 
-use super::clients::{CALL_TIMEOUT, Clients, PAUSE, ms, push, text};
-use super::subscription::{Consumer, ConsumerPlan};
+use super::clients::{Clients, PAUSE, ms};
+use super::consumer::{Consumer, ConsumerPlan};
+use crate::calls::{CALL_TIMEOUT, push, text};
 use crate::oracle::Feature;
 use crate::plan::index;
 

@@ -14,9 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{
-    self, AckLevel, ConsumeRequest, ConsumeStart, PopRequest, PushStreamRequest, pop_service,
-};
+use trunkline_api::v1::{self, AckLevel, PushStreamRequest, pop_service};
 use trunkline_api::{Message, Status};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::{CallOptions, Peer, Process, Receiver, Sender, TrafficClass};
@@ -28,14 +26,14 @@ use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::{ChangePolicyRequest, GetPolicyRequest};
 
 use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
+use crate::calls::{Subscription, consume};
 use crate::cluster::Cluster;
 use crate::oracle::{AccessCall, Decision, Tenant};
 
 const PREFIX: &str = "tenant.";
 const TOPIC: &str = "tenant.events";
-/// The names of the two subscriptions.
-const POPPED: &str = "popped";
-const STREAMED: &str = "streamed";
+const POPPED: Subscription<'static> = Subscription { topic: TOPIC, consumer: "popped" };
+const STREAMED: Subscription<'static> = Subscription { topic: TOPIC, consumer: "streamed" };
 /// Timeout of a call, and of a stream's first response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for finishing the current round and the last one, after all nodes have recovered.
@@ -126,7 +124,7 @@ impl AccessLoad {
 
     async fn administer(self: Arc<Self>) {
         let client = &self.shared.clients[0][0];
-        for consumer in [POPPED, STREAMED] {
+        for consumer in [POPPED.consumer, STREAMED.consumer] {
             self.retry(format!("{consumer} is subscribed"), || async move {
                 client.subscribe(TOPIC, consumer).await.ok()
             })
@@ -221,14 +219,7 @@ impl AccessLoad {
         let index = self.record_start(tenant, "Push", datacenter);
         let pushed = client.push(TOPIC, &index.to_string(), AckLevel::Local, PUSH_TIMEOUT).await;
         let push_decision = self.record_end(index, pushed.as_ref().err());
-        let request = PopRequest {
-            topic: TOPIC.to_owned(),
-            consumer: POPPED.to_owned(),
-            client_id: client.name().to_owned(),
-            max_messages: 1,
-            wait: Duration::from_millis(1).try_into().ok(),
-            ..PopRequest::default()
-        };
+        let request = POPPED.pop_request(client.name(), 1, Duration::from_millis(1));
         let index = self.record_start(tenant, "Pop", datacenter);
         let popped = client.call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await;
         [push_decision, self.record_end(index, popped.as_ref().err())]
@@ -277,16 +268,8 @@ impl AccessLoad {
             result.error.is_none().then_some(())?;
             self.hold(describe("PushStream"), requests, responses);
 
-            let (requests, mut responses) = client.open(pop_service::CONSUME).await.ok()?;
-            let start =
-                ConsumeStart { topic: TOPIC.to_owned(), consumer: STREAMED.to_owned(), ..Default::default() };
-            let first = ConsumeRequest {
-                start: Some(start),
-                credit_messages: 1,
-                credit_bytes: 1_000,
-                ..Default::default()
-            };
-            requests.send(&first).await.ok()?;
+            let (requests, mut responses) =
+                consume(&client, &STREAMED.consume_request(1, 1_000)).await.ok()?;
             responses.next().await.ok()??;
             self.hold(describe("Consume"), requests, responses);
             Some(())

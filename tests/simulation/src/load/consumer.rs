@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::v1::{
-    ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse, ConsumeStart, pop_service,
-};
+use trunkline_api::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse};
 use trunkline_rpc::Sender;
 
 use super::subscriber::{ReceivedDelivery, Subscriber};
 use super::{ERROR_BACKOFF, LoadContext, batches};
+use crate::calls::consume;
 use crate::plan;
 
 /// The subscriber abandons a stream that is idle for this long. This is not an error, because there may be no
@@ -33,15 +32,8 @@ pub(super) async fn run(shared: Arc<LoadContext>, plan: plan::Subscriber) {
 
 /// Runs one stream. Returns `false` if it failed or the server closed it.
 async fn stream(subscriber: &mut Subscriber) -> bool {
-    let opened = subscriber.client().open(pop_service::CONSUME).await;
-    let Ok((sender, mut receiver)) = opened else { return false };
-    let (topic, consumer, client_id) = subscriber.names();
-    let accept_batches = subscriber.random.one_in(2);
-    let start = Some(ConsumeStart { topic, consumer, client_id, accept_batches, ..ConsumeStart::default() });
-    let first = ConsumeRequest { start, ..credit(CREDIT, CREDIT_BYTES) };
-    if sender.send(&first).await.is_err() {
-        return false;
-    }
+    let first = subscriber.consume_request(CREDIT, CREDIT_BYTES);
+    let Ok((sender, mut receiver)) = consume(subscriber.client(), &first).await else { return false };
     let responses = 1 + subscriber.random.below(30);
     for _ in 0..responses {
         match timeout_at(Instant::now() + IDLE_TIMEOUT, receiver.next()).await {
@@ -58,10 +50,6 @@ async fn stream(subscriber: &mut Subscriber) -> bool {
     true
 }
 
-fn credit(messages: u32, bytes: u64) -> ConsumeRequest {
-    ConsumeRequest { credit_messages: messages, credit_bytes: bytes, ..ConsumeRequest::default() }
-}
-
 /// Acks most deliveries in `response`. Nacks, extends or ignores the rest. Returns `false` if the stream has
 /// closed.
 async fn handle_response(
@@ -76,8 +64,9 @@ async fn handle_response(
     if received.is_empty() {
         return true;
     }
-    let mut request = credit(u32::try_from(received.len()).unwrap_or(0), CREDIT_BYTES / 10);
-    request.credit_bytes = deliveries.iter().map(bytes).sum();
+    let credit_messages = u32::try_from(received.len()).unwrap_or(0);
+    let credit_bytes = deliveries.iter().map(bytes).sum();
+    let mut request = ConsumeRequest { credit_messages, credit_bytes, ..ConsumeRequest::default() };
     let (mut acked, mut nacked) = (Vec::new(), Vec::new());
     for delivery in received {
         match subscriber.random.below(20) {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use trunkline_api::v1::{ReadRequest, ReceivedMessage, pop_service};
 
 use super::{ERROR_BACKOFF, LoadContext};
+use crate::calls::CALL_TIMEOUT;
 
 /// The dead-letter topic of all subscriptions in the run.
 pub(super) const TOPIC: &str = "dead-letters";
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(800);
 
 pub(super) async fn run(shared: Arc<LoadContext>) {

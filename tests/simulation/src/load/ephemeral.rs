@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_api::v1::{
-    self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
-    TopicOptions, pop_service, push_service, topic_service,
+    self, AckLevel, CreateTopicRequest, ReadRequest, TopicOptions, pop_service, topic_service,
 };
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, Random, fixture};
@@ -17,6 +16,7 @@ use trunkline_types::{DatacenterName, ProducerId, ProducerSeq, Receipt, Role};
 
 use super::producer::{random_producer_id, with_producer_seq};
 use super::{ERROR_BACKOFF, LoadContext};
+use crate::calls::{self, CALL_TIMEOUT, Subscription, delete_topic};
 use crate::oracle::{
     Deletion, EphemeralPush, EphemeralRetry, EphemeralTopics, MessageNumber, TopicUse, number_of, payload,
 };
@@ -26,7 +26,6 @@ pub(super) const SHORT_RETENTION_TOPIC: &str = "brief";
 pub(super) const RECREATED_TOPIC: &str = "reborn";
 /// The first message number used for these topics. The oracle's regular message numbers are lower.
 pub const FIRST_EPHEMERAL_MESSAGE: u64 = 5_000_000_000;
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const BYTES: usize = 200;
 const CONSUMER: &str = "deleter";
 const POP_WAIT: Duration = Duration::from_millis(300);
@@ -79,17 +78,16 @@ async fn push(shared: &LoadContext, datacenter: usize, topic: &str, level: AckLe
     let start_push = || shared.oracle.with(|record| record.ephemeral.start_push(topic, sent));
     let sent: Vec<MessageNumber> = std::iter::repeat_with(start_push).take(count).collect();
     let body = |&message| v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
-    let (topic, messages) = (topic.to_owned(), sent.iter().map(body).collect());
-    let request = PushRequest { topic, messages, ack_level: level.into(), ..Default::default() };
-    let Ok(response) = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await else {
+    let messages = sent.iter().map(body).collect();
+    let Ok(results) = calls::push(client, topic, level, messages).await else {
         return tokio::time::sleep(ERROR_BACKOFF).await;
     };
-    let stored = response.results.iter().filter(|result| result.error.is_none());
+    let stored = results.iter().filter(|result| result.error.is_none());
     let mut receipts = stored.filter_map(|result| Receipt::from_text(&result.receipt).ok());
-    if let Some(receipt) = receipts.next().filter(|_| request.topic == RECREATED_TOPIC) {
+    if let Some(receipt) = receipts.next().filter(|_| topic == RECREATED_TOPIC) {
         used(receipt.topic.0);
     }
-    for (message, result) in sent.into_iter().zip(&response.results) {
+    for (message, result) in sent.into_iter().zip(&results) {
         let topic_id = Receipt::from_text(&result.receipt).ok().map(|receipt| receipt.topic.0);
         shared.oracle.with(|record| {
             let push = record.ephemeral.push_mut(message);
@@ -139,11 +137,9 @@ async fn push_with_key(
     let sent = shared.oracle.now();
     let message = shared.oracle.with(|record| record.ephemeral.start_push(SHORT_RETENTION_TOPIC, sent));
     let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
-    let (topic, messages) = (SHORT_RETENTION_TOPIC.to_owned(), vec![with_producer_seq(body, Some(key))]);
-    let request = PushRequest { topic, messages, ack_level: level.into(), ..Default::default() };
-    let client = &shared.clients[datacenter][datacenter];
-    let response = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await.ok()?;
-    response.results.into_iter().next().filter(|result| result.error.is_none())
+    let (client, messages) =
+        (&shared.clients[datacenter][datacenter], vec![with_producer_seq(body, Some(key))]);
+    calls::push_all(client, SHORT_RETENTION_TOPIC, level, messages).await.ok()?.pop()
 }
 
 /// Reads both topics in the client's own datacenter, and sometimes rewinds to an earlier ID.
@@ -198,14 +194,9 @@ async fn read_recreated(shared: &LoadContext, datacenter: usize) {
 /// Pops only one message, so that the dispatcher keeps the others in memory.
 async fn pop_recreated(shared: &LoadContext, datacenter: usize) {
     let (client, used) = (&shared.clients[datacenter][datacenter], begin_use(shared, "Pop", datacenter));
-    let request = PopRequest {
-        topic: RECREATED_TOPIC.to_owned(),
-        consumer: CONSUMER.to_owned(),
-        client_id: format!("{CONSUMER}-{}", shared.oracle.now().as_millis()),
-        max_messages: 1,
-        wait: POP_WAIT.try_into().ok(),
-        ..PopRequest::default()
-    };
+    let client_id = format!("{CONSUMER}-{}", shared.oracle.now().as_millis());
+    let request =
+        Subscription { topic: RECREATED_TOPIC, consumer: CONSUMER }.pop_request(&client_id, 1, POP_WAIT);
     let Ok(response) = client.call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await else {
         return;
     };
@@ -235,14 +226,13 @@ pub(super) async fn delete(shared: Arc<LoadContext>) {
             continue;
         }
         let at = index(&random, shared.clients.len());
-        let request = DeleteTopicRequest { topic: RECREATED_TOPIC.to_owned(), if_drained: false };
         let client = &shared.clients[at][at];
         let _ = timeout(CALL_TIMEOUT, client.subscribe(RECREATED_TOPIC, CONSUMER)).await;
         use_recreated(&shared, at).await;
         let lagging = if random.one_in(3) { Vec::new() } else { metadata_links(&shared, at) };
         lagging.iter().for_each(|(from, to)| shared.world.network.slow_one_way(from, to, LAG));
         let uses_before = shared.oracle.with(|record| record.deletions.uses.len());
-        if client.call_with_timeout(CALL_TIMEOUT, topic_service::DELETE_TOPIC, &request).await.is_ok() {
+        if delete_topic(client, RECREATED_TOPIC).await.is_ok() {
             let deletion = Deletion { datacenter: at, uses_before, returned: shared.oracle.now() };
             shared.oracle.with(|record| record.deletions.returned.push(deletion));
             let creating = async {

@@ -3,13 +3,14 @@
 
 use bytes::Bytes;
 use trunkline_api::Status;
-use trunkline_api::v1::{self, LargeMessage, PayloadChunk, PushStreamRequest, ReceivedMessage};
+use trunkline_api::v1::{self, PushStreamRequest, ReceivedMessage};
 use trunkline_rpc::Sender;
 use trunkline_testkit::Random;
 use trunkline_types::ProducerSeq;
 
 use super::LoadContext;
 use super::producer::with_producer_seq;
+use crate::calls::large_requests;
 use crate::oracle::{MessageNumber, PUBLISHER_ABORTED, payload};
 use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX, index};
 
@@ -30,7 +31,7 @@ pub(super) async fn send(
     let payload = Bytes::from(payload(message, usize::try_from(bytes).unwrap_or(0)));
     let stream_closed = |_| Status::unknown("the stream has ended");
     let header = with_producer_seq(v1::Message { key: message.key(), ..v1::Message::default() }, produced);
-    let (first, chunks) = requests(topic, level, header, &payload);
+    let (first, chunks) = large_requests(topic, level, header, &payload, CHUNK_BYTES);
     sender.send(&first).await.map_err(stream_closed)?;
     let abort_at = random.one_in(20).then(|| index(random, chunks.len()));
     for (number, chunk) in chunks.iter().enumerate() {
@@ -40,22 +41,6 @@ pub(super) async fn send(
         sender.send(chunk).await.map_err(stream_closed)?;
     }
     Ok(())
-}
-
-/// Returns the request that announces a large message, and the requests with the chunks of its `payload`.
-pub(crate) fn requests(
-    topic: String,
-    level: v1::AckLevel,
-    header: v1::Message,
-    payload: &Bytes,
-) -> (PushStreamRequest, Vec<PushStreamRequest>) {
-    let large = Some(LargeMessage { message: Some(header), payload_bytes: payload.len() as u64 });
-    let first = PushStreamRequest { topic, ack_level: level.into(), large, ..PushStreamRequest::default() };
-    let request = |chunk| {
-        let chunk = PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() };
-        PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() }
-    };
-    (first, payload.chunks(usize::try_from(CHUNK_BYTES).unwrap_or(1)).map(request).collect())
 }
 
 /// Fetches and verifies the payload if `received` is a large message. Returns `false` if the fetch failed.

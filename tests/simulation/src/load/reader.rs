@@ -7,9 +7,9 @@ use std::time::Duration;
 use trunkline_api::v1::{ReadRequest, pop_service};
 
 use super::{ERROR_BACKOFF, LoadContext, batches, large};
+use crate::calls::CALL_TIMEOUT;
 use crate::plan::index;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(800);
 
 pub(super) async fn run(shared: Arc<LoadContext>, datacenter: usize) {

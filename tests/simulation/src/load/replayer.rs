@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use trunkline_api::method::Unary;
 use trunkline_api::v1::{
-    AckMode, AckRequest, DeleteSubscriptionRequest, Delivery, Earliest, GetSubscriptionRequest, PopRequest,
-    SeekRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, start_position,
+    AckMode, AckRequest, DeleteSubscriptionRequest, Delivery, Earliest, GetSubscriptionRequest, SeekRequest,
+    StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
 use trunkline_api::{Code, Message, Status};
 use trunkline_delivery::token::Token;
 use trunkline_testkit::Random;
 
 use super::{ERROR_BACKOFF, LoadContext};
+use crate::calls::{CALL_TIMEOUT, Subscription};
 use crate::oracle::{Era, ReportedPosition, RewoundSubscription};
 use crate::plan::{self, index};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT: Duration = Duration::from_secs(1);
 const ACK_DEADLINE: Duration = Duration::from_secs(4);
 const REWIND_INTERVAL_MIN: Duration = Duration::from_secs(3);
@@ -87,21 +87,11 @@ pub(super) async fn pop(shared: Arc<LoadContext>, plan: plan::Replayer) {
         let (topic, consumer) = replayer.names();
         // Speed up once pushing has stopped, so the replay finishes within the time limit.
         let is_slow = replayer.shared.is_pushing();
-        let request = PopRequest {
-            topic,
-            consumer,
-            client_id: "replayer".to_owned(),
-            ack_tokens: previous.drain(..).map(|(_, _, token)| token).collect(),
-            max_messages: if is_slow {
-                1 + u32::try_from(replayer.random.below(60)).unwrap_or(0)
-            } else {
-                200
-            },
-            max_bytes: 0,
-            wait: WAIT.try_into().ok(),
-            key_shard: None,
-            ..Default::default()
-        };
+        let max_messages =
+            if is_slow { 1 + u32::try_from(replayer.random.below(60)).unwrap_or(0) } else { 200 };
+        let subscription = Subscription { topic: &topic, consumer: &consumer };
+        let mut request = subscription.pop_request("replayer", max_messages, WAIT);
+        request.ack_tokens = previous.drain(..).map(|(_, _, token)| token).collect();
         if let Ok(response) = replayer.call(pop_service::POP, &request).await {
             previous = response
                 .deliveries
@@ -227,13 +217,8 @@ impl ReplayClient {
     /// Records and returns the position if the response is for the current generation.
     async fn check_position(&mut self) -> Option<u64> {
         let (topic, consumer) = self.names();
-        let response = self
-            .call(
-                pop_service::GET_SUBSCRIPTION,
-                &GetSubscriptionRequest { topic, consumer, ..Default::default() },
-            )
-            .await;
-        let subscription = match response {
+        let request = GetSubscriptionRequest { topic, consumer, ..Default::default() };
+        let subscription = match self.call(pop_service::GET_SUBSCRIPTION, &request).await {
             Ok(response) => response.subscription?,
             Err(status) => {
                 assert_ne!(status.code(), Code::InvalidArgument, "{status}");

@@ -4,20 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{
-    AckMode, AckRequest, DeadLetterPolicy, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
-    GetSubscriptionRequest, Latest, NackRequest, PopRequest, ReceivedMessage, StartPosition,
-    SubscribeRequest, SubscriptionOptions, pop_service, start_position,
+    AckMode, ConsumeRequest, DeadLetterPolicy, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
+    Latest, NackRequest, PopRequest, ReceivedMessage, StartPosition, SubscribeRequest, SubscriptionOptions,
+    pop_service,
 };
 use trunkline_api::{Code, ack_token};
 use trunkline_delivery::token::Token;
 use trunkline_testkit::Client;
 
 use super::{ERROR_BACKOFF, LoadContext, batches, dead_letters};
+use crate::calls::{self, CALL_TIMEOUT};
 use crate::oracle::{KeyHold, Mode, ReportedPosition, Subscription};
 use crate::plan::{self, index};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT: Duration = Duration::from_secs(1);
 /// The position is checked after one in this many pops.
 const POSITION_CHECK_ONE_IN: u64 = 8;
@@ -48,6 +49,7 @@ pub(super) struct ReceivedDelivery {
 pub(super) struct Subscriber {
     shared: Arc<LoadContext>,
     plan: plan::Subscriber,
+    topic: String,
     pub(super) random: trunkline_testkit::Random,
     /// Index of the datacenter whose pop server this client calls.
     server: usize,
@@ -58,7 +60,8 @@ pub(super) struct Subscriber {
 impl Subscriber {
     pub(super) fn new(shared: Arc<LoadContext>, plan: plan::Subscriber) -> Self {
         let random = shared.random(&format!("{} {}", plan.client_id, plan.topic));
-        Self { server: plan.datacenter, shared, plan, random, previous: Vec::new() }
+        let topic = shared.plan.topic(plan.topic);
+        Self { server: plan.datacenter, shared, plan, topic, random, previous: Vec::new() }
     }
 
     pub(super) async fn start(&mut self) {
@@ -72,13 +75,16 @@ impl Subscriber {
         &self.shared.clients[self.plan.datacenter][self.server]
     }
 
-    /// Returns the topic name, consumer name and client ID.
-    pub(super) fn names(&self) -> (String, String, String) {
-        (self.topic(), self.plan.consumer.clone(), self.plan.client_id.clone())
+    /// Returns the first request of a `Consume` stream.
+    pub(super) fn consume_request(&self, credit_messages: u32, credit_bytes: u64) -> ConsumeRequest {
+        let mut request = self.subscription().consume_request(credit_messages, credit_bytes);
+        let start = request.start.get_or_insert_default();
+        (start.client_id, start.accept_batches) = (self.plan.client_id.clone(), self.random.one_in(2));
+        request
     }
 
-    fn topic(&self) -> String {
-        self.shared.plan.topic(self.plan.topic)
+    fn subscription(&self) -> calls::Subscription<'_> {
+        calls::Subscription { topic: &self.topic, consumer: &self.plan.consumer }
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut Subscription) -> T) -> T {
@@ -95,11 +101,7 @@ impl Subscriber {
 
     async fn subscribe(&mut self) -> bool {
         let late = self.plan.latest_after.is_some();
-        let at = if late {
-            start_position::At::Latest(Latest {})
-        } else {
-            start_position::At::Earliest(Earliest {})
-        };
+        let at = if late { At::Latest(Latest {}) } else { At::Earliest(Earliest {}) };
         let ack_deadline = ACK_DEADLINE.try_into().ok();
         let options = SubscriptionOptions {
             start: Some(StartPosition { at: Some(at) }),
@@ -112,7 +114,7 @@ impl Subscriber {
             }),
             ..SubscriptionOptions::default()
         };
-        let (topic, consumer) = (self.topic(), self.plan.consumer.clone());
+        let (topic, consumer) = self.subscription().names();
         let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
         match self.client().call_with_timeout(2 * CALL_TIMEOUT, pop_service::SUBSCRIBE, &request).await {
             Ok(response) => {
@@ -146,17 +148,10 @@ impl Subscriber {
         if self.plan.acks && !self.previous.is_empty() {
             self.settle().await;
         }
-        let request = PopRequest {
-            topic: self.topic(),
-            consumer: self.plan.consumer.clone(),
-            client_id: self.plan.client_id.clone(),
-            ack_tokens: self.tokens(&self.previous),
-            max_messages: 1 + u32::try_from(self.random.below(40)).unwrap_or(0),
-            max_bytes: 0,
-            wait: WAIT.try_into().ok(),
-            accept_batches: self.random.one_in(2),
-            ..Default::default()
-        };
+        let ack_tokens = self.tokens(&self.previous);
+        let max_messages = 1 + u32::try_from(self.random.below(40)).unwrap_or(0);
+        let request = self.subscription().pop_request(&self.plan.client_id, max_messages, WAIT);
+        let request = PopRequest { ack_tokens, accept_batches: self.random.one_in(2), ..request };
         let requested_at = self.shared.oracle.now();
         self.record_acks(&self.previous.clone());
         if self.plan.mode == Mode::OnNextPop {
@@ -226,8 +221,9 @@ impl Subscriber {
     }
 
     fn count_delivery(&self, delivery: &Delivery) {
-        let id = delivery.message.as_ref().map_or(0, |received| received.message_id);
-        self.with(|subscription| *subscription.delivery_counts.entry(id).or_default() += 1);
+        self.with(|subscription| {
+            *subscription.delivery_counts.entry(calls::id_of(delivery)).or_default() += 1
+        });
     }
 
     fn hold(
@@ -285,7 +281,7 @@ impl Subscriber {
     /// instead.
     async fn settle(&mut self) {
         let deliveries = std::mem::take(&mut self.previous);
-        let (topic, consumer, _) = self.names();
+        let (topic, consumer) = self.subscription().names();
         let tokens = self.tokens(&deliveries);
         let (timeout, client) = (CALL_TIMEOUT, self.client().clone());
         let settled = match self.random.below(12) {
@@ -302,8 +298,7 @@ impl Subscriber {
             }
             _ => {
                 self.record_acks(&deliveries);
-                let request = AckRequest { topic, consumer, tokens, ..Default::default() };
-                client.call_with_timeout(timeout, pop_service::ACK, &request).await.map(drop)
+                self.subscription().ack_tokens(&client, tokens).await
             }
         };
         match settled {
@@ -315,17 +310,8 @@ impl Subscriber {
     }
 
     pub(super) async fn check_position(&self) {
-        let request = GetSubscriptionRequest {
-            topic: self.topic(),
-            consumer: self.plan.consumer.clone(),
-            ..Default::default()
-        };
-        let response =
-            self.client().call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &request).await;
-        if let Some(position) =
-            response.ok().and_then(|response| response.subscription).map(|subscription| subscription.position)
-        {
-            let at = self.shared.oracle.now();
+        if let Ok((found, _)) = self.subscription().describe(self.client()).await {
+            let (at, position) = (self.shared.oracle.now(), found.position);
             self.with(|subscription| subscription.positions.push(ReportedPosition { at, position }));
         }
     }

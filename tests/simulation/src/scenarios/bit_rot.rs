@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{AckLevel, Message, PushRequest, push_service};
+use trunkline_api::v1::{AckLevel, Message};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_testkit::eventually;
 use trunkline_testkit::storage::Damage;
 use trunkline_types::Role;
 
 use super::setup::{Setup, small_map};
+use crate::calls::push_all;
 use crate::cluster::Cluster;
 use crate::plan::index;
 use crate::services::Options;
@@ -42,13 +43,8 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
     let message = |number| Message { payload: payload(number).into(), ..Message::default() };
     // Concurrent pushes would share a batch.
     for number in 0..BATCHES {
-        let request = PushRequest {
-            topic: TOPIC.to_owned(),
-            messages: vec![message(number), message(BATCHES + number)],
-            ack_level: AckLevel::Local.into(),
-            ..Default::default()
-        };
-        client.call(push_service::PUSH, &request).await.expect("there are no faults");
+        let messages = vec![message(number), message(BATCHES + number)];
+        push_all(client, TOPIC, AckLevel::Local, messages).await.expect("there are no faults");
     }
 
     let records =

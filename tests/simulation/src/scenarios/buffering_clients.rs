@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_api::v1::{
-    AckLevel, ConsumeNack, ConsumeRequest, ConsumeResponse, ConsumeStart, Delivery, DeliveryOptions, Message,
-    PushRequest, pop_service, push_service,
+    AckLevel, ConsumeNack, ConsumeRequest, ConsumeResponse, Delivery, DeliveryOptions, Message,
 };
 use trunkline_rpc::{Receiver, Sender};
 use trunkline_testkit::{Client, eventually};
 
 use super::setup::{Setup, small_map};
+use crate::calls::{self, Subscription, push_all};
 use crate::plan::between;
 use crate::simulation::World;
 
@@ -110,14 +110,8 @@ async fn create(client: &Client, topic: &str) {
 /// Pushes `count` messages of one key, one after the other.
 async fn push(client: &Client, topic: &str, count: u64) {
     let message = Message { payload: Bytes::from_static(b"x"), key: "k".to_owned(), ..Message::default() };
-    let request = PushRequest {
-        topic: topic.to_owned(),
-        messages: vec![message],
-        ack_level: AckLevel::Ordered.into(),
-        ..Default::default()
-    };
     for _ in 0..count {
-        client.call(push_service::PUSH, &request).await.expect(NO_FAULTS);
+        push_all(client, topic, AckLevel::Ordered, vec![message.clone()]).await.expect(NO_FAULTS);
     }
 }
 
@@ -126,15 +120,6 @@ async fn open(
     topic: &str,
     options: DeliveryOptions,
 ) -> (Sender<ConsumeRequest>, Receiver<ConsumeResponse>) {
-    let (topic, consumer) = (topic.to_owned(), CONSUMER.to_owned());
-    let first = ConsumeRequest {
-        start: Some(ConsumeStart { topic, consumer, ..Default::default() }),
-        credit_messages: 1_000,
-        credit_bytes: 1 << 20,
-        delivery: Some(options),
-        ..Default::default()
-    };
-    let (sender, receiver) = client.open(pop_service::CONSUME).await.expect(NO_FAULTS);
-    sender.send(&first).await.expect(NO_FAULTS);
-    (sender, receiver)
+    let first = Subscription { topic, consumer: CONSUMER }.consume_request(1_000, 1 << 20);
+    calls::consume(client, &ConsumeRequest { delivery: Some(options), ..first }).await.expect(NO_FAULTS)
 }

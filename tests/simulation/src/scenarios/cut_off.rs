@@ -11,12 +11,13 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::Status;
 use trunkline_api::cause::Cause;
-use trunkline_api::v1::{AckLevel, ConsumeRequest, ConsumeStart, PopRequest, ReadRequest, pop_service};
+use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, eventually};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use super::setup::{Setup, small_map};
+use crate::calls::{Subscription, consume};
 use crate::simulation::World;
 
 /// Has one message. Each datacenter has its own subscription, which is named after it and has acknowledged that message.
@@ -109,23 +110,16 @@ async fn consume_one_message(clients: &[Client]) {
 
 /// Waits up to [`WAIT`] for a message. A Read starts at the ID `from`.
 async fn wait(client: &Client, call: Call, from: u64) -> Result<(), Status> {
-    let (topic, consumer, wait) = (TOPIC.to_owned(), client.name().to_owned(), WAIT.try_into().ok());
+    let subscription = Subscription { topic: TOPIC, consumer: client.name() };
     match call {
         Call::Read => {
+            let (topic, wait) = (TOPIC.to_owned(), WAIT.try_into().ok());
             let request = ReadRequest { topic, from, wait, ..ReadRequest::default() };
             client.call(pop_service::READ, &request).await.map(drop)
         }
-        Call::Pop => {
-            let request =
-                PopRequest { topic, consumer, client_id: "pop".to_owned(), wait, ..PopRequest::default() };
-            client.call(pop_service::POP, &request).await.map(drop)
-        }
+        Call::Pop => client.call(pop_service::POP, &subscription.pop_request("pop", 0, WAIT)).await.map(drop),
         Call::Consume => {
-            let (sender, mut receiver) = client.open(pop_service::CONSUME).await?;
-            let start = Some(ConsumeStart { topic, consumer, ..ConsumeStart::default() });
-            let request =
-                ConsumeRequest { start, credit_messages: 1, credit_bytes: 1_000, ..Default::default() };
-            sender.send(&request).await.map_err(|_| Status::unknown("the stream has ended"))?;
+            let (_sender, mut receiver) = consume(client, &subscription.consume_request(1, 1_000)).await?;
             timeout(WAIT, receiver.next()).await.unwrap_or(Ok(None)).map(drop)
         }
     }

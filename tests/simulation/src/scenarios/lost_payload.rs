@@ -11,8 +11,8 @@ use trunkline_wire::internal::ReplaceNode;
 use trunkline_wire::internal::change_cluster_request::Operation;
 
 use super::setup::{Setup, small_map};
+use crate::calls::large_requests;
 use crate::cluster::{Cluster, node_reference};
-use crate::load::large;
 use crate::oracle::deleted_data;
 use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX};
 use crate::services::Options;
@@ -35,7 +35,8 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
         map.nodes_of(Role::MessageStore).partition(|store| store.datacenter == client.name().into());
 
     let payload = vec![b'x'; PAYLOAD_BYTES].into();
-    let (first, chunks) = large::requests(TOPIC.to_owned(), AckLevel::Ordered, Message::default(), &payload);
+    let (first, chunks) =
+        large_requests(TOPIC.to_owned(), AckLevel::Ordered, Message::default(), &payload, CHUNK_BYTES);
     let (sender, _responses) = client.push_stream().await.expect("there are no faults");
     for request in [first].iter().chain(&chunks) {
         sender.send(request).await.expect("there are no faults");

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service, push_service};
-use trunkline_testkit::{Client, eventually};
+use trunkline_api::v1::{PopRequest, pop_service};
+use trunkline_testkit::Client;
 
 use super::setup::{Setup, small_map};
+use crate::calls::{id_of, push_backlog, tokens};
 
 const TOPIC: &str = "backlog";
 const BATCH: u32 = 1_000;
@@ -31,7 +32,8 @@ const PARTITION: Duration = Duration::from_secs(20);
 /// Panics if the cluster fails before the partition, or if the run would test nothing.
 pub(super) async fn run(setup: Setup) -> Vec<String> {
     let (cluster, clients) = setup.start(&small_map().round_trips(150).build()).await;
-    push_backlog(&clients).await;
+    clients[0].create_topic(TOPIC).await.expect("there are no faults");
+    push_backlog(&clients, TOPIC, BACKLOG as usize, 1).await;
     let (old, new) = (&clients[0], &clients[1]);
 
     let [mut slow, mut fast] = ["slow", "fast"].map(|name| Consumer::new(old, name));
@@ -56,25 +58,6 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
     assert!(slow.duplicates > SLOW_WINDOW / 2, "{slow:?} tests nothing");
     assert!(fast.duplicates > FAST_WINDOW / 2, "{fast:?} tests nothing");
     [slow.check(SLOW_WINDOW, SLOW_BATCH), fast.check(FAST_WINDOW, BATCH)].into_iter().flatten().collect()
-}
-
-/// Pushes the backlog, and waits until every client can read it.
-async fn push_backlog(clients: &[Client]) {
-    clients[0].create_topic(TOPIC).await.expect("there are no faults");
-    let messages = vec![Message { payload: Bytes::from_static(b"x"), ..Message::default() }; BATCH as usize];
-    let request = PushRequest {
-        topic: TOPIC.to_owned(),
-        messages,
-        ack_level: AckLevel::Ordered.into(),
-        ..Default::default()
-    };
-    for _ in 0..BACKLOG / BATCH {
-        clients[0].call(push_service::PUSH, &request).await.expect("there are no faults");
-    }
-    for client in clients {
-        let has_last = async || client.read(TOPIC, BACKLOG.into()).await.ok()?.messages.pop();
-        eventually(Duration::from_secs(10), "the last message", has_last).await;
-    }
 }
 
 /// A client of one subscription. Each of its pops acknowledges the previous one.
@@ -102,11 +85,8 @@ impl<'a> Consumer<'a> {
         };
         match self.client.call_with_timeout(POP_TIMEOUT, pop_service::POP, &request).await {
             Ok(response) if !response.deliveries.is_empty() => {
-                self.tokens.clear();
-                for delivery in response.deliveries {
-                    self.tokens.push(delivery.token);
-                    self.ids.push(delivery.message.unwrap_or_default().message_id);
-                }
+                self.tokens = tokens(&response.deliveries);
+                self.ids.extend(response.deliveries.iter().map(id_of));
             }
             Ok(_) | Err(_) => sleep(PAUSE).await,
         }

@@ -18,8 +18,7 @@ use trunkline_types::access::{
 use trunkline_types::limits::REVOCATIONS_MAX;
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
-use super::revoked_owner::commit;
-use super::setup::{Setup, small_map};
+use super::setup::{Setup, commit, small_map};
 use crate::cluster::Cluster;
 use crate::plan::index;
 use crate::services::{Options, PortHooks};

@@ -7,20 +7,19 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_api::v1::{self, AckLevel, pop_service};
-use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_api::v1::{self, AckLevel};
 use trunkline_testkit::{Client, eventually, fixture};
+use trunkline_types::ClusterMap;
 use trunkline_types::access::Permission::{Consume, Push};
 use trunkline_types::access::PolicyChange;
-use trunkline_types::{ClusterMap, Role};
-use trunkline_wire::internal::ChangePolicyRequest;
-use trunkline_wire::internal::map_service::CHANGE_POLICY;
 
-use super::setup::{Setup, small_map};
+use super::setup::{Setup, commit, small_map};
+use crate::calls::Subscription;
 
 const TOPIC: &str = "salaries";
 const DEAD: &str = "partner";
 const CONSUMER: &str = "workers";
+const SUBSCRIPTION: Subscription<'_> = Subscription { topic: TOPIC, consumer: CONSUMER };
 const OWNER: &str = "owner";
 /// How long a client keeps popping in one datacenter while the dead letter must wait.
 const BLOCKED_FOR: Duration = Duration::from_secs(8);
@@ -76,30 +75,13 @@ async fn subscribe(administrator: &Client, owner: &Client) {
         administrator.create_topic(topic).await.expect("there are no faults");
     }
     let dead_letter = Some(v1::DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false });
-    let options = Some(v1::SubscriptionOptions { dead_letter, ..Default::default() });
-    let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
-    let request = v1::SubscribeRequest { topic, consumer, options, require_topic: true, compare_mask: None };
-    owner.call(pop_service::SUBSCRIBE, &request).await.expect("the owner has both permissions");
-}
-
-/// Commits a change of the access policy.
-pub(crate) async fn commit(network: &Network, map: &ClusterMap, change: &PolicyChange) {
-    let json = serde_json::to_vec(change).expect("a change always serializes");
-    let request = ChangePolicyRequest { cluster: map.cluster.0, change: json.into(), ..Default::default() };
-    let voter = map.members_of(Role::MessageId).next().expect("a cluster has voters");
-    let voter = Peer::new(voter.address.as_str(), TrafficClass::Calls);
-    let call = async || {
-        let options = CallOptions::until(Instant::now() + Duration::from_secs(5));
-        network.call(&voter, CHANGE_POLICY, &request, options).await.ok()
-    };
-    eventually(TIMEOUT, "a change of the policy", call).await;
+    let options = v1::SubscriptionOptions { dead_letter, ..Default::default() };
+    SUBSCRIPTION.create(owner, options).await.expect("the owner has both permissions");
 }
 
 /// Returns whether the pop server of `client` reports that the dead letters are blocked.
 async fn is_blocked(client: &Client) -> bool {
-    let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
-    let request = v1::GetSubscriptionRequest { topic, consumer, without_status: false };
-    let get = async || client.call(pop_service::GET_SUBSCRIPTION, &request).await.ok()?.status;
+    let get = async || Some(SUBSCRIPTION.describe(client).await.ok()?.1);
     !eventually(TIMEOUT, "the subscription's status", get).await.dead_letters_blocked.is_empty()
 }
 

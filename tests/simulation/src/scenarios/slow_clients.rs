@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes};
 use h2::client::{ResponseFuture, SendRequest};
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{AckLevel, ConsumeRequest, ConsumeStart, ReadRequest, pop_service};
+use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_api::{Message, Status};
 use trunkline_ports::{Identity, NodeContext};
 use trunkline_rpc::{CallContext, Handler, Network, Process, Reservation, ResponseMeter, Router};
@@ -20,6 +20,7 @@ use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, 
 use trunkline_types::Role;
 
 use super::setup::Setup;
+use crate::calls::Subscription;
 use crate::cluster::Cluster;
 use crate::pipes::{LinkConfig, Pipes};
 use crate::plan::between;
@@ -150,13 +151,8 @@ async fn open_slow_clients(
     for _ in 0..connections {
         let mut sender = connect().await;
         for stream in 0..between(&world.random, 12, 24) {
-            let consumer = if stream == 0 { CONSUMER.to_owned() } else { String::new() };
-            let request = ConsumeRequest {
-                start: Some(ConsumeStart { topic: TOPIC.to_owned(), consumer, ..ConsumeStart::default() }),
-                credit_messages: 10_000,
-                credit_bytes: 1 << 29,
-                ..ConsumeRequest::default()
-            };
+            let consumer = if stream == 0 { CONSUMER } else { "" };
+            let request = Subscription { topic: TOPIC, consumer }.consume_request(10_000, 1 << 29);
             calls.extend(call(&mut sender, pop_service::CONSUME.path(), &request, false).await.ok());
         }
     }

@@ -4,19 +4,19 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{Message, PushRequest, push_service, topic_service};
+use trunkline_api::v1::{AckLevel, Message, topic_service};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::Role;
 use trunkline_types::invariants::CONDITIONAL_WRITES;
 
 use super::setup::{Setup, small_map};
+use crate::calls::{CALL_TIMEOUT, push_all, text};
 use crate::check::KEYS_ARE_CURRENT;
 use crate::features::compaction::create_request;
 use crate::oracle::Violation;
 
 const TOPIC: &str = "prices";
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The time for all nodes to reconnect after the fault, and for the stranded records to reach the ordering group.
 const RECOVERY: Duration = Duration::from_secs(10);
@@ -89,10 +89,7 @@ async fn push(client: &Client, writes: &[(&str, Option<&'static str>)]) -> Optio
         null_payload: value.is_none(),
         ..Message::default()
     };
-    let messages = writes.iter().map(message).collect();
-    let request = PushRequest { topic: TOPIC.to_owned(), messages, ..PushRequest::default() };
-    let results = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await.ok()?.results;
-    results.iter().all(|result| result.error.is_none()).then_some(())
+    push_all(client, TOPIC, AckLevel::Unspecified, writes.iter().map(message).collect()).await.ok().map(drop)
 }
 
 /// Returns the payloads of the topic, or none if a read fails.
@@ -103,8 +100,7 @@ async fn payloads(client: &Client) -> Vec<String> {
             return payloads;
         }
         from = page.next;
-        let messages = page.messages.into_iter().filter_map(|received| received.message);
-        payloads.extend(messages.map(|message| String::from_utf8_lossy(&message.payload).into_owned()));
+        payloads.extend(page.messages.iter().map(text));
     }
     Vec::new()
 }

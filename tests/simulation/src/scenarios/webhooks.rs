@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use trunkline_api::v1::{self, AckLevel, StallReason, pop_service, push_service};
+use trunkline_api::v1::{self, AckLevel, StallReason};
 use trunkline_testkit::fakes::{FakeWebhooks, WebhookCall};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::access::Permission::Consume;
 use trunkline_types::access::PolicyChange;
 use trunkline_types::{ClusterMap, Role};
 
-use super::revoked_owner::commit;
-use super::setup::{Setup, small_map};
+use super::setup::{Setup, commit, small_map};
+use crate::calls::{Subscription, push_all};
 use crate::services::Options;
 
 const TOPIC: &str = "orders";
-const CONSUMER: &str = "hook";
+const HOOK: Subscription<'_> = Subscription { topic: TOPIC, consumer: "hook" };
 const OWNER: &str = "owner";
 /// The number of messages in each phase, and of their keys.
 const MESSAGES: u64 = 12;
@@ -79,13 +79,8 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
 
 async fn subscribe(owner: &Client) {
     let webhook = Some(v1::Webhook::new("https://8.8.8.8/"));
-    let request = v1::SubscribeRequest {
-        topic: TOPIC.to_owned(),
-        consumer: CONSUMER.to_owned(),
-        options: Some(v1::SubscriptionOptions { webhook, ..Default::default() }),
-        ..Default::default()
-    };
-    owner.call(pop_service::SUBSCRIBE, &request).await.expect("the owner may consume the topic");
+    let options = v1::SubscriptionOptions { webhook, ..Default::default() };
+    HOOK.create(owner, options).await.expect("the owner may consume the topic");
 }
 
 /// Pushes the messages of one phase. Each gets one ID, because a retry is deduplicated.
@@ -96,23 +91,13 @@ async fn push(client: &Client, phase: u64) {
         producer_sequence: sequence,
         ..Default::default()
     };
-    let request = v1::PushRequest {
-        topic: TOPIC.to_owned(),
-        messages: (phase * MESSAGES + 1..=(phase + 1) * MESSAGES).map(message).collect(),
-        ack_level: AckLevel::Ordered.into(),
-        ..Default::default()
-    };
-    let is_stored =
-        |response: &v1::PushResponse| response.results.iter().all(|result| result.error.is_none());
-    let push = async || client.call(push_service::PUSH, &request).await.ok().filter(is_stored);
+    let messages = Vec::from_iter((phase * MESSAGES + 1..=(phase + 1) * MESSAGES).map(message));
+    let push = async || push_all(client, TOPIC, AckLevel::Ordered, messages.clone()).await.ok();
     eventually(TIMEOUT, "a push", push).await;
 }
 
 async fn status(client: &Client) -> v1::SubscriptionStatus {
-    let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
-    let request = v1::GetSubscriptionRequest { topic, consumer, ..Default::default() };
-    let get = async || client.call(pop_service::GET_SUBSCRIPTION, &request).await.ok()?.status;
-    eventually(TIMEOUT, "the subscription's status", get).await
+    eventually(TIMEOUT, "the subscription's status", async || HOOK.describe(client).await.ok()).await.1
 }
 
 /// Waits until the endpoint has accepted all messages up to the end of `phase`.

@@ -17,6 +17,7 @@ use trunkline_types::Role;
 use trunkline_wire::convert::timestamp;
 
 use super::setup::{Setup, small_map};
+use crate::calls::Subscription;
 use crate::cluster::Cluster;
 use crate::plan::index;
 
@@ -83,12 +84,9 @@ async fn check_purges(clients: &[Client], clock: &Process) -> Vec<String> {
             let pushed = publisher.push(PURGED, "old", AckLevel::Ordered, CALL_TIMEOUT).await;
             let id = pushed.expect("there are no faults").message_id;
             let now = timestamp::from_ms(clock.wall_clock_ms());
-            let at = Some(if by_time { At::Time(now) } else { At::Latest(v1::Latest {}) });
-            let (topic, consumer, to) =
-                (PURGED.to_owned(), CONSUMER.to_owned(), Some(v1::StartPosition { at }));
-            let request = v1::SeekRequest { topic, consumer, to, ..Default::default() };
-            let moved = seeker.call(pop_service::SEEK, &request).await.expect("there are no faults");
-            let position = moved.subscription.unwrap_or_default().position;
+            let at = if by_time { At::Time(now) } else { At::Latest(v1::Latest {}) };
+            let moved = Subscription { topic: PURGED, consumer: CONSUMER }.seek(seeker, None, at).await;
+            let position = moved.expect("there are no faults").position;
             if position != id {
                 findings.push(format!("a seek to {at:?} right after ID {id} moved to position {position}"));
             }

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, topic_service};
+use trunkline_api::v1::{self, AckLevel, backup_service};
 use trunkline_api::{Code, Status};
+use trunkline_simulation::calls::{Subscription, delete_topic};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::convert::timestamp;
 
-const TOPIC: &str = "orders";
+pub(crate) const TOPIC: &str = "orders";
 const CONSUMER: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -33,13 +34,13 @@ fn placeholder(id: u64) -> v1::SavedMessage {
 }
 
 /// A restore of [`TOPIC`] that has begun.
-struct Restore<'a> {
+pub(crate) struct Restore<'a> {
     client: &'a Client,
     topic: Option<v1::TopicReference>,
 }
 
 impl<'a> Restore<'a> {
-    async fn begin(client: &'a Client, first_id: u64, last_id: u64) -> Self {
+    pub(crate) async fn begin(client: &'a Client, first_id: u64, last_id: u64) -> Self {
         let restore = v1::TopicRestore {
             restore_id: 1,
             source_cluster_id: 1,
@@ -67,7 +68,7 @@ impl<'a> Restore<'a> {
         Ok(self.client.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?.instance)
     }
 
-    async fn messages(&self, messages: &[v1::SavedMessage]) -> Result<u64, Status> {
+    pub(crate) async fn messages(&self, messages: &[v1::SavedMessage]) -> Result<u64, Status> {
         let request = v1::RestoreMessagesRequest {
             topic: self.topic.clone(),
             messages: messages.to_vec(),
@@ -76,7 +77,7 @@ impl<'a> Restore<'a> {
         Ok(self.client.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id)
     }
 
-    async fn finish(&self) -> Result<(), Status> {
+    pub(crate) async fn finish(&self) -> Result<(), Status> {
         let request = v1::FinishRestoreRequest { topic: self.topic.clone() };
         self.client.call(backup_service::FINISH_RESTORE, &request).await.map(drop)
     }
@@ -187,27 +188,16 @@ fn old_token_is_rejected() {
         client.subscribe(TOPIC, CONSUMER).await.unwrap();
         client.push(TOPIC, "order 1", AckLevel::Ordered, TIMEOUT).await.unwrap();
         let pop = async || client.pop(TOPIC, CONSUMER, Vec::new()).await.ok()?.deliveries.pop();
-        let token = eventually(TIMEOUT, "a delivery", &pop).await.token;
-        client
-            .call(
-                topic_service::DELETE_TOPIC,
-                &v1::DeleteTopicRequest { topic: TOPIC.to_owned(), if_drained: false },
-            )
-            .await
-            .unwrap();
+        let delivery = eventually(TIMEOUT, "a delivery", &pop).await;
+        delete_topic(&client, TOPIC).await.unwrap();
 
         let restore = Restore::begin(&client, 1, 1).await;
         restore.subscription(0).await.unwrap();
         restore.messages(&[saved(1)]).await.unwrap();
         restore.finish().await.unwrap();
         eventually(TIMEOUT, "a delivery from the restored topic", &pop).await;
-        let ack = v1::AckRequest {
-            topic: TOPIC.to_owned(),
-            consumer: CONSUMER.to_owned(),
-            tokens: vec![token],
-            ..Default::default()
-        };
-        let error = client.call(pop_service::ACK, &ack).await.unwrap_err();
+        let error =
+            Subscription { topic: TOPIC, consumer: CONSUMER }.ack(&client, &[delivery]).await.unwrap_err();
         assert_eq!(reason_of(&error).as_deref(), Some(reason::DELIVERY_EXPIRED));
     });
 }

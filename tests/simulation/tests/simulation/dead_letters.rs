@@ -3,26 +3,21 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_api::v1::{
-    AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, NackRequest, PopRequest, PushRequest,
-    ReadRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, push_service,
-    start_position,
-};
+use trunkline_api::v1::{AckMode, DeadLetterPolicy, SubscriptionOptions};
 use trunkline_rpc::process::TaskGuard;
+use trunkline_simulation::calls::{Subscription, push_backlog, read};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
-use trunkline_types::DatacenterName;
+use trunkline_types::Partition;
 
 const TOPIC: &str = "jobs";
-const CONSUMER: &str = "workers";
+const WORKERS: Subscription<'_> = Subscription { topic: TOPIC, consumer: "workers" };
 const DEAD: &str = "jobs-failed";
 const BACKLOG: usize = 8_000;
-const BATCH: u32 = 1_000;
 const ROUND_TRIP: Duration = Duration::from_millis(150);
 /// The lowest acceptable average, which includes the time to deliver and nack the messages.
 const MOVED_PER_ROUND_TRIP_MIN: usize = 160;
-const WAIT: Duration = Duration::from_secs(1);
 
 /// Starts a cluster with a backlog of 100-byte messages, and a subscription that allows one attempt.
 async fn start(world: &World) -> Cluster {
@@ -33,53 +28,23 @@ async fn start(world: &World) -> Cluster {
         client.create_topic(topic).await.expect("no fault is active");
     }
     let options = SubscriptionOptions {
-        start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
         dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false }),
         ..SubscriptionOptions::default()
     };
-    let subscribe = SubscribeRequest {
-        topic: TOPIC.to_owned(),
-        consumer: CONSUMER.to_owned(),
-        options: Some(options),
-        ..Default::default()
-    };
-    client.call(pop_service::SUBSCRIBE, &subscribe).await.expect("no fault is active");
-    let messages = vec![Message { payload: vec![7; 100].into(), ..Message::default() }; BATCH as usize];
-    let push = PushRequest {
-        topic: TOPIC.to_owned(),
-        messages,
-        ack_level: AckLevel::Ordered.into(),
-        ..Default::default()
-    };
-    for _ in 0..BACKLOG / push.messages.len() {
-        client.call(push_service::PUSH, &push).await.expect("no fault is active");
-    }
+    WORKERS.create(&client, options).await.expect("no fault is active");
+    push_backlog(&[client], TOPIC, BACKLOG, 100).await;
     cluster
 }
 
 /// Starts a consumer that nacks every message.
 fn nack_everything(cluster: &Cluster, client: Client) -> TaskGuard {
-    let pop = PopRequest {
-        topic: TOPIC.to_owned(),
-        consumer: CONSUMER.to_owned(),
-        max_messages: BATCH,
-        wait: WAIT.try_into().ok(),
-        ..PopRequest::default()
-    };
     let consume = async move {
         loop {
-            let Ok(response) = client.call(pop_service::POP, &pop).await else {
-                sleep(ROUND_TRIP).await;
-                continue;
-            };
-            let tokens: Vec<_> = response.deliveries.into_iter().map(|delivery| delivery.token).collect();
-            if !tokens.is_empty() {
-                let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
+            match WORKERS.pop(&client).await {
                 // If the nack fails, the messages are delivered again.
-                let _ = client
-                    .call(pop_service::NACK, &NackRequest { topic, consumer, tokens, ..Default::default() })
-                    .await;
+                Ok(deliveries) => drop(WORKERS.nack(&client, &deliveries, None).await),
+                Err(_) => sleep(ROUND_TRIP).await,
             }
         }
     };
@@ -95,11 +60,8 @@ struct Reader {
 
 impl Reader {
     async fn read(&mut self) {
-        let (from, wait) = (self.ids.len() as u64 + 1, WAIT.try_into().ok());
-        let request =
-            ReadRequest { topic: DEAD.to_owned(), from, wait, max_messages: BATCH, ..ReadRequest::default() };
-        let response = self.client.call(pop_service::READ, &request).await.expect("this server is running");
-        for received in response.messages {
+        let page = read(&self.client, DEAD, Partition::FIRST, self.ids.len() as u64 + 1).await;
+        for received in page.expect("this server is running") {
             let attributes = received.message.unwrap_or_default().attributes;
             self.ids.push(attributes["trunkline-dead-letter-message-id"].parse().expect("a number"));
         }
@@ -148,9 +110,7 @@ fn backlog_moves_to_dead_letter_topic_quickly() {
 /// acknowledged in the position group.
 async fn dispatcher_crashes(world: World) {
     let mut cluster = start(&world).await;
-    let client =
-        |name: &str| cluster.client(&DatacenterName(name.to_owned()), &DatacenterName(name.to_owned()));
-    let (nyc, mci) = (client("nyc"), client("mci"));
+    let [nyc, mci] = ["nyc", "mci"].map(|name| cluster.client(&name.into(), &name.into()));
     let consumer = nack_everything(&cluster, nyc);
     let mut reader = Reader { client: mci.clone(), ids: Vec::new() };
     reader.wait_for(1).await;

@@ -9,6 +9,7 @@ use trunkline_api::v1::{
     self, AckLevel, Message, ReceiptState, backup_service, pop_service, push_service, topic_service,
 };
 use trunkline_message_store::COLUMN_FAMILIES;
+use trunkline_simulation::calls::{delete_topic, push_large, text};
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::features::{Clients, Delays};
 use trunkline_simulation::services::{NoHooks, Options};
@@ -18,6 +19,8 @@ use trunkline_types::Role;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{DrainStores, ReplaceNode};
+
+use crate::backup::{self, Restore};
 
 const TOPIC: &str = Delays::TOPIC;
 const PUSH_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,8 +58,7 @@ async fn read(client: &Client, topic: &str, count: usize) -> Vec<u64> {
         let page =
             async || Some(client.read(topic, from).await.ok()?.messages).filter(|page| !page.is_empty());
         for received in eventually(2 * MINUTE, "the next message", page).await {
-            let payload = received.message.unwrap_or_default().payload;
-            numbers.push(String::from_utf8_lossy(&payload).parse().unwrap_or(0));
+            numbers.push(text(&received).parse().unwrap_or(0));
         }
     }
     numbers
@@ -69,7 +71,7 @@ async fn wait_for_stats(client: &Client, what: &str, holds: impl Fn(&v1::TopicSt
 }
 
 fn stores(cluster: &Cluster) -> Vec<String> {
-    cluster.names().filter(|name| cluster.node(name).role == Role::MessageStore).map(str::to_owned).collect()
+    cluster.names_where(|node| node.role == Role::MessageStore)
 }
 
 #[test]
@@ -304,21 +306,8 @@ fn large_payload_is_delayed() {
     Simulation::check(1, |world| async move {
         let (_cluster, clients) = start(&world).await;
         let payload: Bytes = (0..=250_u8).cycle().take(2 * PAYLOAD_INLINE_BYTES_MAX).collect();
-        let header = Some(Message::default().delayed_by(10 * SECOND));
-        let large = Some(v1::LargeMessage { message: header, payload_bytes: payload.len() as u64 });
-        let (topic, ack_level, start) = (TOPIC.to_owned(), AckLevel::Ordered.into(), Instant::now());
-        let (requests, mut responses) = clients[0].push_stream().await.expect("the stream opens");
-        let first = v1::PushStreamRequest { topic, ack_level, large, ..Default::default() };
-        requests.send(&first).await.expect("the stream is open");
-        for data in payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(|chunk| payload.slice_ref(chunk)) {
-            let chunk = Some(v1::PayloadChunk { data, ..Default::default() });
-            requests
-                .send(&v1::PushStreamRequest { chunk, ..Default::default() })
-                .await
-                .expect("the stream is open");
-        }
-        drop(requests);
-        while responses.next().await.expect("the push succeeds").is_some() {}
+        let (header, start) = (Message::default().delayed_by(10 * SECOND), Instant::now());
+        push_large(&clients[0], TOPIC, header, &payload, PAYLOAD_CHUNK_BYTES.into()).await.unwrap();
         push(&clients[0], TOPIC, AckLevel::Local, vec![message(2).delayed_by(10 * SECOND)]).await;
 
         assert_eq!(read(&clients[1], TOPIC, 2).await, [0, 2]);
@@ -339,8 +328,7 @@ fn deleting_a_topic_deletes_its_waiting_messages() {
             *COLUMN_FAMILIES.iter().find(|family| family.name == "delays").expect("stores have an index");
         let rows = || stores(&cluster).iter().map(|name| cluster.disk(name).len(family)).sum::<usize>();
         eventually(MINUTE, "the index", async || (rows() > 0).then_some(())).await;
-        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned(), if_drained: false };
-        clients[0].call(topic_service::DELETE_TOPIC, &request).await.expect("there are no faults");
+        delete_topic(&clients[0], TOPIC).await.expect("there are no faults");
         eventually(MINUTE, "the deletion of the index", async || (rows() == 0).then_some(())).await;
         clients[0].create_topic(TOPIC).await.expect("there are no faults");
         push(&clients[0], TOPIC, AckLevel::Local, vec![message(2).delayed_by(40 * SECOND)]).await;
@@ -366,47 +354,21 @@ fn waiting_messages_are_saved_and_restored() {
         let released = range.released.expect("it was requested");
         assert_eq!((range.last_id, released.cutoffs.len(), released.pending.len()), (1, 1, 0));
         let source = range.topic.expect("a topic");
-        let reference = |topic: &v1::Topic| {
-            Some(v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition: 0 })
-        };
+        let topic = Some(v1::TopicReference { name: source.name, topic_id: source.topic_id, partition: 0 });
         let save = async |waiting, last_id| {
-            let request =
-                v1::ReadSavedMessagesRequest { topic: reference(&source), from: 1, last_id, waiting };
+            let request = v1::ReadSavedMessagesRequest { topic: topic.clone(), from: 1, last_id, waiting };
             client.call(backup_service::READ_SAVED_MESSAGES, &request).await.expect("a page").messages
         };
         let (mut waiting, released) = (save(true, 3).await, save(false, 1).await);
         assert_eq!((waiting.len(), released.len()), (2, 1));
         waiting[1].received.get_or_insert_default().message_id = 2;
 
-        let restore = Some(v1::TopicRestore {
-            restore_id: 1,
-            source_cluster_id: range.cluster_id,
-            source_topic_id: source.topic_id,
-            first_id: 1,
-            last_id: 1,
-            complete: false,
-            gaps: None,
-        });
-        let request = v1::BeginRestoreRequest {
-            topic: "copy".to_owned(),
-            options: source.options.clone(),
-            restore,
-            ..Default::default()
-        };
-        let begun = client.call(backup_service::BEGIN_RESTORE, &request).await.expect("the restore begins");
-        let topic = begun.topic.as_ref().and_then(reference);
-        for (messages, next_id) in [(released, 2), (waiting.clone(), 3), (waiting, 3)] {
-            let request = v1::RestoreMessagesRequest { topic: topic.clone(), messages, gap_position: None };
-            assert_eq!(
-                client.call(backup_service::RESTORE_MESSAGES, &request).await.expect("an ID").next_id,
-                next_id
-            );
+        let restore = Restore::begin(client, 1, 1).await;
+        for (messages, next_id) in [(&released, 2), (&waiting, 3), (&waiting, 3)] {
+            assert_eq!(restore.messages(messages).await.unwrap(), next_id);
         }
-        client
-            .call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic })
-            .await
-            .expect("the restore ends");
-        assert_eq!(read(client, "copy", 3).await, [2, 3, 1]);
+        restore.finish().await.unwrap();
+        assert_eq!(read(client, backup::TOPIC, 3).await, [2, 3, 1]);
         assert!(start.elapsed() > MINUTE);
     });
 }

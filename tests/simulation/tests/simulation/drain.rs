@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{
-    AckLevel, AckRequest, ConsumeRequest, ConsumeStart, Message, PushRequest, pop_service, push_service,
-};
+use trunkline_api::v1::{AckRequest, ConsumeRequest, pop_service};
+use trunkline_simulation::calls::{Subscription, consume, push_backlog, tokens};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_testkit::{Client, MapBuilder};
 
 const TOPIC: &str = "backlog";
 const BATCH: usize = 1_000;
@@ -27,23 +26,12 @@ async fn cluster_with_backlog(world: &World, count: usize) -> Cluster {
     let cluster = Cluster::start(world, &map).await;
     let clients = cluster.clients_everywhere();
     clients[0].create_topic(TOPIC).await.expect("no fault is active");
-    let message = Message { payload: vec![7; 100].into(), ..Message::default() };
-    let (messages, ack_level) = (vec![message; BATCH], AckLevel::Ordered.into());
-    let request = PushRequest { topic: TOPIC.to_owned(), messages, ack_level, ..Default::default() };
-    for _ in 0..count / BATCH {
-        let response = clients[0].call(push_service::PUSH, &request).await.expect("no fault is active");
-        assert!(response.results.iter().all(|result| result.error.is_none()));
-    }
-    for client in &clients {
-        let has_last = async || client.read(TOPIC, count as u64).await.ok()?.messages.pop();
-        eventually(Duration::from_secs(10), "the last message", has_last).await;
-    }
+    push_backlog(&clients, TOPIC, count, 100).await;
     cluster
 }
 
 async fn pop(client: &Client, consumer: &str, previous: Vec<Bytes>) -> Vec<Bytes> {
-    let popped = client.pop(TOPIC, consumer, previous).await.expect("no fault is active");
-    popped.deliveries.into_iter().map(|delivery| delivery.token).collect()
+    tokens(&client.pop(TOPIC, consumer, previous).await.expect("no fault is active").deliveries)
 }
 
 /// Returns the time from the first to the last delivery.
@@ -59,11 +47,8 @@ async fn drain_with_pops(client: &Client, consumer: &str) -> Duration {
 
 /// Like [`drain_with_pops`], with a Consume stream that has little credit and sends many small requests.
 async fn drain_with_stream(client: &Client, consumer: &str) -> Duration {
-    let (sender, mut receiver) = client.open(pop_service::CONSUME).await.expect("no fault is active");
-    let (topic, consumer) = (TOPIC.to_owned(), consumer.to_owned());
-    let start = Some(ConsumeStart { topic, consumer, ..ConsumeStart::default() });
-    let first = ConsumeRequest { start, credit_messages: 2_000, credit_bytes: 1 << 30, ..Default::default() };
-    sender.send(&first).await.expect("no fault is active");
+    let first = Subscription { topic: TOPIC, consumer }.consume_request(2_000, 1 << 30);
+    let (sender, mut receiver) = consume(client, &first).await.expect("no fault is active");
     let (mut start, mut received, mut acks) = (None, 0, Vec::new());
     while received < BACKLOG {
         let response = receiver.next().await.expect("no fault is active").expect("the stream is open");

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service};
+use trunkline_api::v1::{self, AckLevel, consumer_group_service};
+use trunkline_simulation::calls::{Subscription, id_of};
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::services::{NoHooks, Options, PortHooks};
 use trunkline_simulation::{Simulation, World};
@@ -35,28 +36,17 @@ impl Write {
     /// Makes the call, and returns at the instant of its response, with the ID of the message that it is about.
     async fn make(self, client: &Client) -> Option<u64> {
         let topic = self.topic();
+        let worker = Subscription { topic: &topic, consumer: CONSUMER };
         client.subscribe(&topic, CONSUMER).await.ok()?;
         let id = client.push(&topic, "before", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()?.message_id;
         match self {
             Self::Push => Some(id),
             Self::Ack => {
                 let delivery = client.pop(&topic, CONSUMER, Vec::new()).await.ok()?.deliveries.pop()?;
-                let (consumer, tokens) = (CONSUMER.to_owned(), vec![delivery.token]);
-                let request = v1::AckRequest { topic, consumer, tokens, ..Default::default() };
-                client.call(pop_service::ACK, &request).await.ok()?;
-                Some(delivery.message?.message_id)
+                worker.ack(client, std::slice::from_ref(&delivery)).await.ok().map(|()| id_of(&delivery))
             }
-            Self::OffsetCommit => {
-                let request = v1::CommitOffsetsRequest {
-                    consumer_group: CONSUMER.to_owned(),
-                    // The first commit of an epoch responds later, when all voters have caught up.
-                    commit_epoch: 1,
-                    member: None,
-                    offsets: vec![v1::CommittedOffset { topic, offset: OFFSET, ..Default::default() }],
-                };
-                let response = client.call(consumer_group_service::COMMIT_OFFSETS, &request).await.ok()?;
-                response.errors().eq([v1::GroupError::Unspecified]).then_some(id)
-            }
+            // The first commit of an epoch responds later, when all voters have caught up.
+            Self::OffsetCommit => worker.commit_offset(client, OFFSET, 1).await.ok().map(|_| id),
         }
     }
 
@@ -76,8 +66,7 @@ impl Write {
             }
             Self::Ack => {
                 let deliveries = client.pop(&topic, CONSUMER, Vec::new()).await.ok()?.deliveries;
-                let ids: Vec<u64> =
-                    deliveries.into_iter().filter_map(|one| Some(one.message?.message_id)).collect();
+                let ids: Vec<u64> = deliveries.iter().map(id_of).collect();
                 assert!(!ids.contains(&id), "{id} was delivered after its ack");
                 ids.iter().any(|delivered| *delivered > id).then_some(())
             }

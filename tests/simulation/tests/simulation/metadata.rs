@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
 use trunkline_api::{Code, Status};
+use trunkline_simulation::calls::{Subscription, id_of, update_topic};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::network::Side;
@@ -16,6 +17,7 @@ use trunkline_types::{Receipt, Role};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE: Duration = Duration::from_secs(4);
+const SUBSCRIPTION: Subscription<'_> = Subscription { topic: "t", consumer: "c" };
 
 /// A cluster with two push servers and two pop servers in sea, which leads no group.
 async fn start(world: &World) -> (Cluster, [Client; 2]) {
@@ -42,6 +44,12 @@ async fn delete(client: &Client, topic: &str) {
     client.call(topic_service::DELETE_TOPIC, &request).await.unwrap();
 }
 
+/// Makes the topic reject the messages of [`push`] as too large.
+async fn lower_size_limit(client: &Client, topic: &str) {
+    let options = v1::TopicOptions { message_bytes_max: 3, ..Default::default() };
+    update_topic(client, topic, options).await.unwrap();
+}
+
 /// Returns the ID of the topic that stored the message.
 async fn push(client: &Client, topic: &str, level: AckLevel) -> u64 {
     let result = client.push(topic, "message", level, PUSH_TIMEOUT).await.unwrap();
@@ -50,16 +58,8 @@ async fn push(client: &Client, topic: &str, level: AckLevel) -> u64 {
 
 /// Pops one message as a new client, so that the dispatcher keeps the other messages in memory.
 async fn pop(client: &Client, topic: &str, client_id: &str) -> Result<u64, Status> {
-    let request = v1::PopRequest {
-        topic: topic.to_owned(),
-        consumer: "c".to_owned(),
-        client_id: client_id.to_owned(),
-        max_messages: 1,
-        wait: PUSH_TIMEOUT.try_into().ok(),
-        ..Default::default()
-    };
-    let response = client.call(pop_service::POP, &request).await?;
-    Ok(response.deliveries[0].message.as_ref().unwrap().message_id)
+    let request = Subscription { topic, ..SUBSCRIPTION }.pop_request(client_id, 1, PUSH_TIMEOUT);
+    Ok(id_of(&client.call(pop_service::POP, &request).await?.deliveries[0]))
 }
 
 async fn subscriptions(client: &Client, topic: &str) -> usize {
@@ -96,9 +96,7 @@ async fn check_changes(writer: &Client, reader: &Client, topic: &str, delay: Dur
     writer.subscribe(topic, "c").await.unwrap();
     assert_eq!(pop(reader, topic, "d").await.unwrap(), 1);
 
-    let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-    let request = v1::UpdateTopicRequest { topic: topic.to_owned(), options, ..Default::default() };
-    writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
+    lower_size_limit(writer, topic).await;
     sleep(delay).await;
     let too_large = reader.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
     assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument);
@@ -183,9 +181,7 @@ fn changes_pass_a_voter_that_has_just_been_isolated() {
             push(&reader, &topic, AckLevel::Everywhere).await;
             sleep(Duration::from_millis(90) * round).await;
             isolate_voters(&world);
-            let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-            let request = v1::UpdateTopicRequest { topic: topic.clone(), options, ..Default::default() };
-            writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
+            lower_size_limit(writer, &topic).await;
             sleep(Duration::from_secs(1)).await;
             let too_large = reader.push(&topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
             assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument, "round {round}");
@@ -235,20 +231,10 @@ fn lowered_retention_is_visible_at_once() {
         }
         assert_eq!(pop(&second, "t", "a").await.unwrap(), 1);
         let retention_age = Duration::from_secs(10).try_into().ok();
-        let options = Some(v1::TopicOptions { retention_age, ..Default::default() });
-        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, ..Default::default() };
-        first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
-        let get = v1::GetSubscriptionRequest {
-            topic: "t".to_owned(),
-            consumer: "c".to_owned(),
-            ..Default::default()
-        };
-        let (popped, read, got) = futures::join!(
-            pop(&second, "t", "b"),
-            second.read("t", 1),
-            second.call(pop_service::GET_SUBSCRIPTION, &get),
-        );
-        let lag = got.unwrap().status.unwrap().lag_messages;
+        update_topic(&first, "t", v1::TopicOptions { retention_age, ..Default::default() }).await.unwrap();
+        let (popped, read, got) =
+            futures::join!(pop(&second, "t", "b"), second.read("t", 1), SUBSCRIPTION.describe(&second));
+        let lag = got.unwrap().1.lag_messages;
         assert_eq!((popped.unwrap(), read.unwrap().messages[0].message_id, lag), (4, 4, 1));
     });
 }
@@ -260,32 +246,14 @@ fn repeated_seek_returns_the_current_position() {
         let nyc = &cluster.clients_everywhere()[0];
         nyc.subscribe("t", "c").await.unwrap();
         push(nyc, "t", AckLevel::Everywhere).await;
-        let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+        let (topic, consumer) = SUBSCRIPTION.names();
         let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
-        let seek_id = "once".to_owned();
-        let seek = v1::SeekRequest {
-            topic: topic.clone(),
-            consumer: consumer.clone(),
-            to,
-            seek_id,
-            partition: None,
-        };
+        let seek = v1::SeekRequest { topic, consumer, to, seek_id: "once".to_owned(), partition: None };
         nyc.call(pop_service::SEEK, &seek).await.unwrap();
         sleep(SETTLE).await;
         // The voter of sea has the seek, but misses the acknowledgement.
         isolate_voters(&world);
-        let client_id = "a".to_owned();
-        let request = v1::PopRequest {
-            topic: topic.clone(),
-            consumer: consumer.clone(),
-            client_id,
-            ..Default::default()
-        };
-        let popped = nyc.call(pop_service::POP, &request).await.unwrap();
-        let tokens = vec![popped.deliveries[0].token.clone()];
-        nyc.call(pop_service::ACK, &v1::AckRequest { topic, consumer, tokens, ..Default::default() })
-            .await
-            .unwrap();
+        SUBSCRIPTION.ack(nyc, &SUBSCRIPTION.pop(nyc).await.unwrap()).await.unwrap();
         let repeated = sea.call(pop_service::SEEK, &seek).await.unwrap().subscription.unwrap();
         assert_eq!((repeated.generation, repeated.position), (1, 1));
     });
@@ -300,9 +268,7 @@ fn paused_server_does_not_use_its_stale_cache() {
         let paused = cluster.process("sea-push-2").unwrap();
         paused.pause();
         sleep(Duration::from_millis(500)).await;
-        let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, ..Default::default() };
-        first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
+        lower_size_limit(&first, "t").await;
         let resume = async {
             sleep(Duration::from_millis(10)).await;
             paused.resume();

@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
-use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service, topic_service};
+use trunkline_api::v1::start_position::At;
+use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
+use trunkline_simulation::calls::{Subscription, delete_topic, update_topic};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
@@ -84,45 +85,11 @@ async fn subscribe(client: &Client, topic: &str, consumer: &str) -> Result<(), S
     client.call(pop_service::SUBSCRIBE, &request).await.map(drop)
 }
 
-/// Pops one message, and returns its token.
-async fn pop(client: &Client, topic: &str, consumer: &str) -> Result<Bytes, Status> {
-    let request = v1::PopRequest {
-        topic: topic.to_owned(),
-        consumer: consumer.to_owned(),
-        client_id: client.name().to_owned(),
-        max_messages: 1,
-        wait: PUSH_TIMEOUT.try_into().ok(),
-        ..Default::default()
-    };
-    Ok(client.call(pop_service::POP, &request).await?.deliveries[0].token.clone())
-}
-
-async fn ack(client: &Client, topic: &str, consumer: &str, token: Bytes) -> Result<(), Status> {
-    let request = v1::AckRequest {
-        topic: topic.to_owned(),
-        consumer: consumer.to_owned(),
-        tokens: vec![token],
-        ..Default::default()
-    };
-    client.call(pop_service::ACK, &request).await.map(drop)
-}
-
-async fn commit_offset(
-    client: &Client,
-    topic: &str,
-    consumer_group: &str,
-    offset: i64,
-    commit_epoch: u64,
-) -> Result<u64, Status> {
-    let request = v1::CommitOffsetsRequest {
-        consumer_group: consumer_group.to_owned(),
-        member: None,
-        commit_epoch,
-        offsets: vec![v1::CommittedOffset { topic: topic.to_owned(), offset, ..Default::default() }],
-    };
-    let response = client.call(consumer_group_service::COMMIT_OFFSETS, &request).await?;
-    assert_eq!(response.errors().collect::<Vec<_>>(), [v1::GroupError::Unspecified]);
-    Ok(response.commit_epoch)
+/// Pops one message.
+async fn pop(client: &Client, subscription: Subscription<'_>) -> Result<Vec<v1::Delivery>, Status> {
+    let deliveries = subscription.pop_as(client, client.name(), 1).await?.deliveries;
+    assert_eq!(deliveries.len(), 1);
+    Ok(deliveries)
 }
 
 /// Creates `topic` and times the calls that need no subscription. Returns the topic's ID.
@@ -134,9 +101,8 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_lea
     timings.time("Subscribe just after CreateTopic", commit, subscribe(client, topic, "first")).await;
     timings.time("CreateTopic, repeated", 3, client.create_topic(topic)).await;
     timings.time("ListTopics", 0, client.list_topics()).await;
-    let options = Some(v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() });
-    let update = v1::UpdateTopicRequest { topic: topic.to_owned(), options, ..Default::default() };
-    timings.time("UpdateTopic", commit, client.call(topic_service::UPDATE_TOPIC, &update)).await;
+    let options = v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() };
+    timings.time("UpdateTopic", commit, update_topic(client, topic, options)).await;
     // The first push opens the streams between the stores.
     client.push(topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();
     for (name, level, round_trips_max) in [
@@ -158,44 +124,36 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_lea
 
 /// Times the calls of one subscription. Its dispatcher is in the datacenter of `near`, and `far` is in another one.
 async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, topic: &str, consumer: &str) {
-    let commit = timings.commit;
+    let (commit, subscription) = (timings.commit, Subscription { topic, consumer });
     timings.time("Subscribe", commit, subscribe(near, topic, consumer)).await;
     timings.time("Subscribe, repeated", 3, subscribe(near, topic, consumer)).await;
     for _ in 0..3 {
         near.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
     }
     sleep(SETTLE).await;
-    let token = timings.time("Pop, no dispatcher", commit, pop(near, topic, consumer)).await;
-    timings.time("Ack", commit, ack(near, topic, consumer, token)).await;
-    let token = timings.time("Pop", 0, pop(near, topic, consumer)).await;
-    timings.time("Ack", commit, ack(near, topic, consumer, token)).await;
-    let token = timings.time("Pop, remote dispatcher", 1, pop(far, topic, consumer)).await;
-    timings.time("Ack, remote dispatcher", commit + 1, ack(far, topic, consumer, token)).await;
+    let popped = timings.time("Pop, no dispatcher", commit, pop(near, subscription)).await;
+    timings.time("Ack", commit, subscription.ack(near, &popped)).await;
+    let popped = timings.time("Pop", 0, pop(near, subscription)).await;
+    timings.time("Ack", commit, subscription.ack(near, &popped)).await;
+    let popped = timings.time("Pop, remote dispatcher", 1, pop(far, subscription)).await;
+    timings.time("Ack, remote dispatcher", commit + 1, subscription.ack(far, &popped)).await;
 
-    let names = || (topic.to_owned(), consumer.to_owned());
-    let (topic, consumer) = names();
-    let get = v1::GetSubscriptionRequest { topic, consumer, ..Default::default() };
-    timings.time("GetSubscription", 3, near.call(pop_service::GET_SUBSCRIPTION, &get)).await;
-    timings
-        .time("GetSubscription, remote dispatcher", 4, far.call(pop_service::GET_SUBSCRIPTION, &get))
-        .await;
+    timings.time("GetSubscription", 3, subscription.describe(near)).await;
+    timings.time("GetSubscription, remote dispatcher", 4, subscription.describe(far)).await;
     for (name, client, round_trips_max) in
         [("UpdateSubscription", near, commit), ("UpdateSubscription, remote dispatcher", far, commit + 1)]
     {
-        let (topic, consumer) = names();
+        let (topic, consumer) = subscription.names();
         let ack_deadline = Duration::from_secs((round_trips_max + 1).into()).try_into().ok();
         let options = Some(v1::SubscriptionOptions { ack_deadline, ..Default::default() });
         let update = v1::UpdateSubscriptionRequest { topic, consumer, options, ..Default::default() };
         timings.time(name, round_trips_max, client.call(pop_service::UPDATE_SUBSCRIPTION, &update)).await;
         sleep(SETTLE).await;
     }
-    let (topic, consumer) = names();
-    let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
-    let seek = v1::SeekRequest { topic, consumer, to, ..Default::default() };
-    timings.time("Seek, remote dispatcher", commit + 1, far.call(pop_service::SEEK, &seek)).await;
+    timings.time("Seek, remote dispatcher", commit + 1, subscription.seek(far, None, At::MessageId(1))).await;
     sleep(SETTLE).await;
-    timings.time("Pop, no dispatcher", commit, pop(near, &seek.topic, &seek.consumer)).await;
-    let (topic, consumer) = names();
+    timings.time("Pop, no dispatcher", commit, pop(near, subscription)).await;
+    let (topic, consumer) = subscription.names();
     let delete = v1::DeleteSubscriptionRequest { topic, consumer };
     let deleted = far.call(pop_service::DELETE_SUBSCRIPTION, &delete);
     // If the dispatcher sees the deletion in the change feed first, it confirms it before it answers the notification.
@@ -243,11 +201,11 @@ async fn time_calls(world: World, voters: u16, commit: u32) {
                 let name = find_name(&topic, |name| {
                     map.position_group_of(&ConsumerGroupName::new(name).unwrap()) == group
                 });
-                let epoch = commit_offset(near, &topic, &name, 1, 0).await.unwrap();
-                timings.time("CommitOffsets", commit, commit_offset(near, &topic, &name, 2, epoch)).await;
+                let offsets = Subscription { topic: &topic, consumer: &name };
+                let epoch = offsets.commit_offset(near, 1, 0).await.unwrap();
+                timings.time("CommitOffsets", commit, offsets.commit_offset(near, 2, epoch)).await;
             }
-            let delete = v1::DeleteTopicRequest { topic: topic.clone(), if_drained: false };
-            timings.time("DeleteTopic", commit, near.call(topic_service::DELETE_TOPIC, &delete)).await;
+            timings.time("DeleteTopic", commit, delete_topic(near, &topic)).await;
             timings.time("Subscribe that creates the topic", 2 * commit, subscribe(near, &topic, "c")).await;
         }
     }

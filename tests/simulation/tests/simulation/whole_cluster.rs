@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_api::v1::AckLevel;
+use trunkline_simulation::calls::text;
 use trunkline_simulation::cluster::{Cluster, desired_cluster};
 use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Client, Load, MapBuilder};
+use trunkline_testkit::{Client, Load, MapBuilder, eventually};
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::change_cluster_request::Operation;
 
@@ -64,10 +65,7 @@ async fn read_all(client: &Client) -> Vec<(u64, String)> {
         if read.messages.is_empty() {
             return all;
         }
-        all.extend(read.messages.into_iter().map(|received| {
-            let payload = received.message.unwrap_or_default().payload;
-            (received.message_id, String::from_utf8_lossy(&payload).into_owned())
-        }));
+        all.extend(read.messages.iter().map(|received| (received.message_id, text(received))));
     }
 }
 
@@ -98,11 +96,11 @@ async fn one_becomes_three(world: World) {
 
     cluster.crash_where(|node| node.datacenter.0 == "nyc");
     let pushed = async || clients[1].push(TOPIC, "after", AckLevel::Ordered, PUSH_TIMEOUT).await.ok();
-    let pushed = trunkline_testkit::eventually(PUSH_TIMEOUT * 6, "a push without nyc", pushed).await;
+    let pushed = eventually(PUSH_TIMEOUT * 6, "a push without nyc", pushed).await;
     assert_eq!(pushed.message_id, before.len() as u64 + 1);
     for client in &clients[1..] {
         let arrived = async || (read_all(client).await.len() > before.len()).then_some(());
-        trunkline_testkit::eventually(PUSH_TIMEOUT, "the last message", arrived).await;
+        eventually(PUSH_TIMEOUT, "the last message", arrived).await;
         assert_eq!(read_all(client).await[..before.len()], before, "{}", client.name());
     }
     cluster.assert_alive();

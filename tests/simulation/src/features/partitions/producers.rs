@@ -20,8 +20,9 @@ use trunkline_api::v1::{AckLevel, Message, PushResult, ReceivedMessage};
 use trunkline_types::invariants::{CONSECUTIVE_IDS, DEDUPLICATION, EVENTUAL_ORDERING, TOTAL_ORDER};
 use trunkline_types::{Partition, PartitionCount, PartitionedId, Partitioner};
 
+use crate::calls::push;
 use crate::check::PARTITIONS_ARE_CONSISTENT;
-use crate::features::clients::{Clients, PAUSE, push};
+use crate::features::clients::{Clients, PAUSE};
 use crate::oracle::{MessageNumber, payload};
 use crate::plan::index;
 

@@ -16,16 +16,16 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{
-    self, AckMode, Delivery, ExpiredRange, KeyDelivery, SubscriptionOptions, backup_service, pop_service,
+    self, AckMode, Delivery, ExpiredRange, KeyDelivery, SubscriptionOptions, backup_service,
 };
 use trunkline_testkit::Client;
 use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
 use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId};
 
 use super::producers::{Producers, TOPIC};
+use crate::calls::{Subscription, dispatcher_of, tokens};
 use crate::check::PARTITIONS_ARE_CONSISTENT;
-use crate::features::clients::{CALL_TIMEOUT, Clients};
-use crate::features::subscription::{POP_WAIT, Subscription, dispatcher_of, tokens};
+use crate::features::clients::Clients;
 use crate::oracle::Feature;
 use crate::plan::index;
 
@@ -78,17 +78,8 @@ impl Workers {
 
     /// Pops once, and acknowledges most of the response after a pause.
     async fn step(&self, client: &Client, client_id: &str, producers: &Producers) -> Result<(), Status> {
-        let ((topic, consumer), started_at) = (WORKERS.names(), Instant::now());
-        let request = v1::PopRequest {
-            topic,
-            consumer,
-            client_id: client_id.to_owned(),
-            max_messages: 100,
-            wait: POP_WAIT.try_into().ok(),
-            ..Default::default()
-        };
-        let v1::PopResponse { mut deliveries, expired, .. } =
-            client.call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await?;
+        let started_at = Instant::now();
+        let v1::PopResponse { mut deliveries, expired, .. } = WORKERS.pop_as(client, client_id, 100).await?;
         for delivery in &deliveries {
             producers.observe(delivery.message.as_ref().expect("a delivery has a message"));
             self.record_delivery(delivery, started_at);
