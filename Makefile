@@ -77,7 +77,7 @@ test: build ## Run the unit, conformance, simulator and integration tests (ARGS=
 	tests/rust $(ARGS)
 
 test-api: build ## Test the binary from outside with stock grpcio, in plaintext and with TLS through HAProxy (ARGS="-k seek")
-	cargo build --quiet --locked -p trunkline-integration -p trunkline-workspace-hack --bin client-driver
+	cargo build --quiet --locked -p trunkline-integration -p trunkline-workspace-hack
 	tests/api/run $(ARGS)
 
 verify: build ## Run the static checks: formatting, linters, Clippy, and the Helm chart, Compose and systemd files
