@@ -5,10 +5,6 @@ mod inject;
 mod links;
 mod nodes;
 mod operator;
-mod outages;
-mod remote_replica_lost;
-mod stale_map;
-mod voter_restored;
 
 use std::time::Duration;
 

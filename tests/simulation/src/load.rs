@@ -13,7 +13,6 @@ mod reader;
 mod replayer;
 mod stream_publisher;
 mod subscriber;
-mod time_read;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -24,17 +23,21 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
 use trunkline_api::v1::{
-    CreateTopicRequest, GetReceiptRequest, ReadRequest, ReceiptState, TopicOptions, pop_service,
+    AckLevel, CreateTopicRequest, GetReceiptRequest, ReadRequest, ReceiptState, TopicOptions, pop_service,
     push_service, topic_service,
 };
 use trunkline_rpc::process::TaskGuard;
+use trunkline_testkit::process::EPOCH_MS;
 use trunkline_testkit::{Client, Random, eventually};
 use trunkline_types::ClusterMap;
+use trunkline_wire::convert::timestamp;
 
 use self::access::AccessLoad;
 use crate::cluster::Cluster;
-use crate::oracle::{MessageNumber, Oracle, PushOutcome};
+use crate::oracle::{MessageNumber, Oracle, PushOutcome, TimeRead};
 use crate::plan::Plan;
 use crate::simulation::World;
 
@@ -49,6 +52,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 const PASSES_MAX: usize = 20;
 /// Number of receipts sampled and resolved at the end of a run.
 const RECEIPTS: usize = 30;
+const TIME_READ_TOPIC: &str = "times";
+const TIME_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The clients of a run. They stop when this is dropped.
 pub struct Load {
@@ -228,26 +233,26 @@ impl Load {
     ) -> Vec<(u64, MessageNumber)> {
         let client = &self.shared.clients[datacenter][datacenter];
         let (mut rows, mut from) = (Vec::new(), 1);
-        let deadline = tokio::time::Instant::now() + timeout;
-        while from <= highest && tokio::time::Instant::now() < deadline {
+        let deadline = Instant::now() + timeout;
+        while from <= highest && Instant::now() < deadline {
             let request =
                 ReadRequest { topic: self.shared.plan.topic(topic), from, ..ReadRequest::default() };
             let Ok(response) = client.call(pop_service::READ, &request).await else {
-                tokio::time::sleep(ERROR_BACKOFF).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             };
             for received in &response.messages {
                 self.shared.oracle.record_received(topic, received, "the last read");
                 while !large::fetch_and_verify(&self.shared, datacenter, topic, received).await
-                    && tokio::time::Instant::now() < deadline
+                    && Instant::now() < deadline
                 {
-                    tokio::time::sleep(ERROR_BACKOFF).await;
+                    sleep(ERROR_BACKOFF).await;
                 }
                 let message = MessageNumber::of_received(received);
                 message.into_iter().for_each(|message| rows.push((received.message_id, message)));
             }
             if response.messages.is_empty() {
-                tokio::time::sleep(ERROR_BACKOFF).await;
+                sleep(ERROR_BACKOFF).await;
             }
             from = response.next.max(from);
         }
@@ -285,5 +290,36 @@ impl Load {
                 shared.oracle.record_receipt(*message, response.state(), response.message_id, datacenter);
             }
         }
+    }
+}
+
+/// Reads by time at the end of a run, to show whether commit time has recovered from wrong clocks.
+impl Load {
+    /// Pushes a message, waits for `pause`, pushes another, and records where a read from the end of the pause starts.
+    pub async fn read_by_time(&self, pause: Duration) {
+        let until = Instant::now() + TIME_READ_TIMEOUT;
+        let mut read = self.try_read_by_time(pause).await;
+        while read.is_err() && Instant::now() < until {
+            sleep(ERROR_BACKOFF).await;
+            read = self.try_read_by_time(pause).await;
+        }
+        self.shared.oracle.with(|record| record.time_read = Some(read.map_err(|error| error.to_string())));
+    }
+
+    async fn try_read_by_time(&self, pause: Duration) -> Result<TimeRead, Status> {
+        let client = &self.shared.clients[0][0];
+        client.push(TIME_READ_TOPIC, "before", AckLevel::Ordered, PUSH_TIMEOUT).await?;
+        sleep(pause).await;
+        let now_ms = EPOCH_MS + u64::try_from(self.shared.oracle.now().as_millis()).unwrap_or(0);
+        let expected =
+            client.push(TIME_READ_TOPIC, "after", AckLevel::Ordered, PUSH_TIMEOUT).await?.message_id;
+        let request = ReadRequest {
+            topic: TIME_READ_TOPIC.to_owned(),
+            from_time: Some(timestamp::from_ms(now_ms)),
+            wait: PUSH_TIMEOUT.try_into().ok(),
+            ..ReadRequest::default()
+        };
+        let response = client.call(pop_service::READ, &request).await?;
+        Ok(TimeRead { expected, found: response.messages.first().map(|first| first.message_id) })
     }
 }

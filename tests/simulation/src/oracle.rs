@@ -4,12 +4,9 @@
 //! guarantee, its outcome is unknown and its message may or may not appear. The checkers in `check` use only
 //! this record.
 
-mod access;
-mod compaction;
-mod consumer_group;
-mod deletions;
 mod disks;
 mod ephemeral;
+mod histories;
 mod placements;
 mod record;
 mod results;
@@ -24,12 +21,12 @@ use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
 use trunkline_types::{Bucket, ClusterMap, ProducerSeq};
 
-pub use access::{AccessCall, AccessHistory, Decision, Tenant};
-pub use compaction::KeyWrite;
-pub use consumer_group::{Commit, CommitOutcome, ConsumerGroupHistory, GenerationSeen, OffsetRead};
-pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks, StoreIndex, deleted_data, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
+pub use histories::{
+    AccessCall, AccessHistory, Commit, CommitOutcome, ConsumerGroupHistory, Decision, Deletion, Deletions,
+    GenerationSeen, KeyWrite, OffsetRead, Tenant, TopicUse,
+};
 pub use placements::{Changes, Deployment, MissingCopies, Period, Redundancy};
 pub use record::{
     Acked, Era, Fault, KeyHold, LivenessResult, MessageNumber, Mode, PUBLISHER_ABORTED, PushAttempt,

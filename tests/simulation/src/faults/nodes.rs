@@ -1,4 +1,4 @@
-//! Faults of single nodes.
+//! Faults of nodes that keep their disks.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use trunkline_testkit::network::Side;
 use trunkline_types::{Bucket, Role};
 
 use super::FaultKind;
-use super::inject::Injector;
+use super::inject::{ActiveFault, Injector};
 
 const DAY_MS: u64 = 86_400_000;
 /// The error of a clock that is wrong throughout the fault phase.
@@ -175,5 +175,88 @@ impl Injector {
         let offset_ms = i64::try_from(self.random.below(max_ms)).unwrap_or(0);
         // Most jumps go forward, because those could expire messages.
         if self.random.one_in(3) { -offset_ms } else { offset_ms }
+    }
+}
+
+/// Power outages of whole datacenters.
+impl Injector {
+    pub(super) async fn outage(&self) {
+        let datacenter = self.any_datacenter();
+        let outage = self.power_fails(FaultKind::Outage, datacenter);
+        self.sleep_random(500, 14_000).await;
+        self.power_returns(outage);
+    }
+
+    pub(super) async fn outage_twice(&self) {
+        let datacenter = self.any_datacenter();
+        for pause_ms in [4_000, 1] {
+            let outage = self.power_fails(FaultKind::OutageTwice, datacenter);
+            self.sleep_random(300, 8_000).await;
+            self.power_returns(outage);
+            self.sleep_random(0, pause_ms).await;
+        }
+    }
+
+    /// Starts a second outage while the first datacenter is catching up. It hits the same datacenter or one
+    /// that it is catching up from.
+    pub(super) async fn outage_in_catch_up(&self) {
+        let first = self.any_datacenter();
+        let outage = self.power_fails(FaultKind::OutageInCatchUp, first);
+        self.sleep_random(5_000, 12_000).await;
+        self.power_returns(outage);
+        self.sleep_random(100, 1_500).await;
+        let second = self.any_datacenter();
+        let outage = self.power_fails(FaultKind::OutageInCatchUp, second);
+        self.sleep_random(500, 6_000).await;
+        self.power_returns(outage);
+    }
+
+    fn power_fails(&self, kind: FaultKind, datacenter: &str) -> (ActiveFault, Vec<String>) {
+        let nodes: Vec<String> = {
+            let (cluster, busy) = (self.cluster(), self.busy());
+            let is_affected =
+                |name: &&str| cluster.node(name).datacenter.0 == datacenter && !busy.contains(*name);
+            cluster.live().into_iter().filter(is_affected).map(str::to_owned).collect()
+        };
+        let fault = self.record_start(kind, nodes.iter().cloned(), [datacenter.to_owned()], datacenter);
+        nodes.iter().for_each(|node| self.take_down(node));
+        (fault, nodes)
+    }
+
+    fn power_returns(&self, (fault, nodes): (ActiveFault, Vec<String>)) {
+        nodes.iter().for_each(|node| self.bring_up(node));
+        self.record_end(fault);
+    }
+}
+
+/// The nodes whose maps are delayed.
+pub(super) struct DelayedMaps(ActiveFault, Vec<String>);
+
+/// A fault in which some nodes keep an old cluster map while the others move on.
+impl Injector {
+    /// Delays the maps of random nodes, starting with one of the next versions.
+    pub(super) async fn stale_map(&self) {
+        let one_in = 2 + self.random.below(5);
+        let names =
+            self.cluster().names().filter(|_| self.random.one_in(one_in)).map(str::to_owned).collect();
+        let delayed = self.delay_maps(names, self.map().version + 1 + self.random.below(3));
+        self.sleep_random(1_000, 8_000).await;
+        self.release_maps(delayed);
+    }
+
+    pub(super) fn delay_maps(&self, names: Vec<String>, version: u64) -> DelayedMaps {
+        // A store's old map does not excuse a failed push. A push server that misses a whole change knows no replica.
+        let affected: Vec<String> = {
+            let cluster = self.cluster();
+            names.iter().for_each(|name| cluster.delay_maps(name, Some(version)));
+            names.iter().filter(|name| cluster.node(name).role != Role::MessageStore).cloned().collect()
+        };
+        let description = format!("from version {version} on {}", names.join(", "));
+        DelayedMaps(self.record_start(FaultKind::StaleMap, affected, [], &description), names)
+    }
+
+    pub(super) fn release_maps(&self, DelayedMaps(fault, names): DelayedMaps) {
+        names.iter().for_each(|name| self.cluster().delay_maps(name, None));
+        self.record_end(fault);
     }
 }

@@ -8,10 +8,9 @@ use std::time::Duration;
 use trunkline_api::v1::{AckLevel, ReceiptState};
 use trunkline_types::{Bucket, ProducerSeq, Role};
 
-use super::access::AccessHistory;
-use super::deletions::Deletions;
 use super::disks::{Copies, StoreIndex};
 use super::ephemeral::EphemeralTopics;
+use super::histories::{AccessHistory, Deletions};
 use super::placements::{Changes, Deployment};
 use super::results::{Feature, Violation};
 use crate::faults::FaultKind;
