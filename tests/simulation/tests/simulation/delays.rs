@@ -93,26 +93,6 @@ fn delayed_messages_are_at_most_a_second_late() {
     });
 }
 
-/// With one voter down, the restarted one can become the leader before it has the third one's clock.
-#[test]
-fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
-    Simulation::check(2, |world| async move {
-        let (mut cluster, clients) = start(&world).await;
-        let messages = vec![message(1).delayed_by(30 * MINUTE)];
-        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
-        cluster.crash("nyc-message-id-1");
-        cluster.set_clock_offset_ms("mci-message-id-1", 3_600_000);
-        for _ in 0..30 {
-            cluster.crash("mci-message-id-1");
-            sleep(Duration::from_millis(world.random.below(4_000))).await;
-            cluster.start_node("mci-message-id-1");
-            sleep(3 * SECOND).await;
-        }
-        push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(2)]).await;
-        assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
-    });
-}
-
 /// The push server then takes the time from another datacenter. Its own clock cannot make up for that.
 #[test]
 fn stream_keeps_its_order_when_the_nearest_voter_stops() {
@@ -163,28 +143,6 @@ fn replacement_of_a_voter_with_a_wrong_clock_delays_nothing() {
         let admin = cluster.admin();
         tokio::join!(biased; admin.complete(Operation::ReplaceNode(ReplaceNode { old, new })), publish);
         assert_eq!(read(&clients[1], TOPIC, 20).await.len(), 20);
-    });
-}
-
-#[test]
-fn waiting_messages_move_to_new_stores() {
-    Simulation::check(1, |world| async move {
-        let (mut cluster, clients) = start(&world).await;
-        let (old, standalone) = (stores(&cluster), Clients::standalone(&world, &cluster));
-        let load = Delays::start(&standalone, PUSH_INTERVAL).await;
-        clients[0].create_topic("slow").await.expect("there are no faults");
-        push(&clients[0], "slow", AckLevel::Local, vec![message(1).delayed_by(2 * MINUTE)]).await;
-        let resize = async {
-            sleep(5 * SECOND).await;
-            let builder = MapBuilder::three_datacenters().round_trips(150).groups(2, 2);
-            let wanted = builder.nodes(Role::MessageStore, 4).build();
-            cluster.start_new_nodes(&wanted);
-            cluster.admin().complete(Operation::Apply(desired_cluster(&wanted, wanted.placement()))).await;
-            cluster.admin().complete(Operation::DrainStores(DrainStores { stores: old.clone() })).await;
-            old.iter().for_each(|name| cluster.crash(name));
-        };
-        standalone.run_during(load.run(), resize).await;
-        assert_eq!(read(&clients[1], "slow", 1).await, [1]);
     });
 }
 
@@ -371,4 +329,53 @@ fn waiting_messages_are_saved_and_restored() {
         assert_eq!(read(client, backup::TOPIC, 3).await, [2, 3, 1]);
         assert!(start.elapsed() > MINUTE);
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn waiting_messages_move_to_new_stores() {
+        Simulation::check(1, |world| async move {
+            let (mut cluster, clients) = start(&world).await;
+            let (old, standalone) = (stores(&cluster), Clients::standalone(&world, &cluster));
+            let load = Delays::start(&standalone, PUSH_INTERVAL).await;
+            clients[0].create_topic("slow").await.expect("there are no faults");
+            push(&clients[0], "slow", AckLevel::Local, vec![message(1).delayed_by(2 * MINUTE)]).await;
+            let resize = async {
+                sleep(5 * SECOND).await;
+                let builder = MapBuilder::three_datacenters().round_trips(150).groups(2, 2);
+                let wanted = builder.nodes(Role::MessageStore, 4).build();
+                cluster.start_new_nodes(&wanted);
+                cluster
+                    .admin()
+                    .complete(Operation::Apply(desired_cluster(&wanted, wanted.placement())))
+                    .await;
+                cluster.admin().complete(Operation::DrainStores(DrainStores { stores: old.clone() })).await;
+                old.iter().for_each(|name| cluster.crash(name));
+            };
+            standalone.run_during(load.run(), resize).await;
+            assert_eq!(read(&clients[1], "slow", 1).await, [1]);
+        });
+    }
+
+    /// With one voter down, the restarted one can become the leader before it has the third one's clock.
+    #[test]
+    fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
+        Simulation::check(2, |world| async move {
+            let (mut cluster, clients) = start(&world).await;
+            let messages = vec![message(1).delayed_by(30 * MINUTE)];
+            push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+            cluster.crash("nyc-message-id-1");
+            cluster.set_clock_offset_ms("mci-message-id-1", 3_600_000);
+            for _ in 0..30 {
+                cluster.crash("mci-message-id-1");
+                sleep(Duration::from_millis(world.random.below(4_000))).await;
+                cluster.start_node("mci-message-id-1");
+                sleep(3 * SECOND).await;
+            }
+            push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(2)]).await;
+            assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
+        });
+    }
 }

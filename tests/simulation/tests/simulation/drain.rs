@@ -80,11 +80,6 @@ async fn drain(world: World) {
     }
 }
 
-#[test]
-fn backlog_drains_quickly_at_150_ms() {
-    Simulation::check(1, drain);
-}
-
 async fn overlapping_acks(world: World) {
     let cluster = cluster_with_backlog(&world, BATCH).await;
     for client in &cluster.clients_everywhere() {
@@ -107,4 +102,13 @@ async fn overlapping_acks(world: World) {
 #[test]
 fn overlapping_ack_waits_for_one_commit() {
     Simulation::check(1, overlapping_acks);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn backlog_drains_quickly_at_150_ms() {
+        Simulation::check(1, drain);
+    }
 }

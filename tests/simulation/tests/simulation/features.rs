@@ -56,68 +56,72 @@ async fn inject_faults(cluster: &mut Cluster, random: &Random) {
     }
 }
 
-#[test]
-fn times_are_exact_despite_crashes_partitions_and_one_wrong_clock() {
-    Simulation::check(4, |world| async move {
-        let (mut cluster, clients) = start(&world, 2).await;
-        let random = world.random.fork("faults");
-        let workloads = features::start(&clients, &Options::default()).await;
-        clients.run_during(workloads, inject_faults(&mut cluster, &random)).await;
-        cluster.assert_alive();
-    });
-}
+mod slow {
+    use super::*;
 
-/// Checks G12 with a backlog that would be too expensive in every seed of `make sim`.
-#[test]
-fn delayed_jobs_stop_no_others_and_return_after_a_takeover() {
-    Simulation::check(2, |world| async move {
-        let (mut cluster, clients) = start(&world, 1).await;
-        let queue = JobQueue::start(&clients, JOBS).await;
-        let restart_with_wrong_clocks = async {
-            for (name, offset_ms) in
-                [("nyc-pop-1", 3_600_000), ("mci-pop-1", -3_600_000), ("sea-pop-1", 3_600_000)]
-            {
-                sleep(Duration::from_secs(5)).await;
-                cluster.crash(name);
-                cluster.set_clock_offset_ms(name, offset_ms);
-                cluster.start_node(name);
-            }
-        };
-        clients.run_during(queue.run(USED_FOR), restart_with_wrong_clocks).await;
-        cluster.assert_alive();
-    });
-}
+    #[test]
+    fn times_are_exact_despite_crashes_partitions_and_one_wrong_clock() {
+        Simulation::check(4, |world| async move {
+            let (mut cluster, clients) = start(&world, 2).await;
+            let random = world.random.fork("faults");
+            let workloads = features::start(&clients, &Options::default()).await;
+            clients.run_during(workloads, inject_faults(&mut cluster, &random)).await;
+            cluster.assert_alive();
+        });
+    }
 
-/// The large payload of `make sim` fits in one chunk of a restore.
-#[test]
-fn restore_with_a_payload_of_several_chunks_matches_backup() {
-    Simulation::check(3, |world| async move {
-        let (mut cluster, clients) = start(&world, 1).await;
-        let backup = Backup::start(&clients, &trunkline_push::Options::default()).await;
-        let restarts = async {
-            let names: Vec<String> = cluster.names().map(str::to_owned).collect();
-            for name in std::iter::repeat_with(|| world.random.pick(&names)).take(8).flatten() {
-                cluster.crash(name);
-                tokio::time::sleep(Duration::from_secs(4)).await;
-                cluster.start_node(name);
-            }
-        };
-        clients.run_during(backup.run(), restarts).await;
-    });
-}
+    /// Checks G12 with a backlog that would be too expensive in every seed of `make sim`.
+    #[test]
+    fn delayed_jobs_stop_no_others_and_return_after_a_takeover() {
+        Simulation::check(2, |world| async move {
+            let (mut cluster, clients) = start(&world, 1).await;
+            let queue = JobQueue::start(&clients, JOBS).await;
+            let restart_with_wrong_clocks = async {
+                for (name, offset_ms) in
+                    [("nyc-pop-1", 3_600_000), ("mci-pop-1", -3_600_000), ("sea-pop-1", 3_600_000)]
+                {
+                    sleep(Duration::from_secs(5)).await;
+                    cluster.crash(name);
+                    cluster.set_clock_offset_ms(name, offset_ms);
+                    cluster.start_node(name);
+                }
+            };
+            clients.run_during(queue.run(USED_FOR), restart_with_wrong_clocks).await;
+            cluster.assert_alive();
+        });
+    }
 
-#[test]
-fn kafka_clients_leave_a_cut_off_datacenter() {
-    Simulation::check(4, |world| async move {
-        let (cluster, clients) = start(&world, 2).await;
-        let kafka = Kafka::start(&clients).await;
-        let faults = async {
-            kafka.wait_for_new_record(Duration::from_secs(15)).await;
-            cluster.cut_off("nyc");
-            // The producer and the reader each pause for up to 3 s.
-            kafka.wait_for_new_record(Duration::from_secs(15 + 6)).await;
-            cluster.heal();
-        };
-        clients.run_during(kafka.run(), faults).await;
-    });
+    /// The large payload of `make sim` fits in one chunk of a restore.
+    #[test]
+    fn restore_with_a_payload_of_several_chunks_matches_backup() {
+        Simulation::check(3, |world| async move {
+            let (mut cluster, clients) = start(&world, 1).await;
+            let backup = Backup::start(&clients, &trunkline_push::Options::default()).await;
+            let restarts = async {
+                let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+                for name in std::iter::repeat_with(|| world.random.pick(&names)).take(8).flatten() {
+                    cluster.crash(name);
+                    sleep(Duration::from_secs(4)).await;
+                    cluster.start_node(name);
+                }
+            };
+            clients.run_during(backup.run(), restarts).await;
+        });
+    }
+
+    #[test]
+    fn kafka_clients_leave_a_cut_off_datacenter() {
+        Simulation::check(4, |world| async move {
+            let (cluster, clients) = start(&world, 2).await;
+            let kafka = Kafka::start(&clients).await;
+            let faults = async {
+                kafka.wait_for_new_record(Duration::from_secs(15)).await;
+                cluster.cut_off("nyc");
+                // The producer and the reader each pause for up to 3 s.
+                kafka.wait_for_new_record(Duration::from_secs(15 + 6)).await;
+                cluster.heal();
+            };
+            clients.run_during(kafka.run(), faults).await;
+        });
+    }
 }

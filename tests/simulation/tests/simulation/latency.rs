@@ -168,11 +168,6 @@ async fn measured(world: World) {
     }
 }
 
-#[test]
-fn latency_meets_budget_on_real_wan() {
-    Simulation::check(1, measured);
-}
-
 /// Pushes one message at a time on fully loaded machines, so that its work follows a pause at every step.
 async fn sparse_on_busy_machines(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
@@ -262,4 +257,13 @@ async fn listed(world: World) {
 #[test]
 fn new_topic_is_listed_promptly_everywhere() {
     Simulation::check(1, listed);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn latency_meets_budget_on_real_wan() {
+        Simulation::check(1, measured);
+    }
 }

@@ -22,43 +22,43 @@ fn isolated_datacenter_accepts_pushes_across_the_switch() {
     check(Case::CutOffAtSwitch, 1);
 }
 
-#[test]
-fn stores_regain_dropped_buckets() {
-    check(Case::RegainBuckets, 4);
-}
-
-#[test]
-fn vote_can_be_cancelled_without_the_new_datacenter() {
-    check(Case::CancelInVote, 1);
-}
-
-#[test]
-fn one_process_grows_to_three_datacenters() {
-    check(Case::GrowFromOneProcess, 4);
-}
-
-#[test]
-fn datacenters_are_removed_lost_and_alive() {
-    check(Case::RemoveDatacenters, 4);
-}
-
-#[test]
-fn nodes_can_be_replaced_in_verify() {
-    check(Case::ReplaceInVerify, 1);
-}
-
-#[test]
-fn records_only_on_leavers_survive() {
-    check(Case::RecordsOnlyOnLeavers, 1);
-}
-
-#[test]
-fn learner_does_not_count_for_local() {
-    check(Case::LearnerIsOnlyFollower, 1);
-}
-
 mod slow {
     use super::*;
+
+    #[test]
+    fn stores_regain_dropped_buckets() {
+        check(Case::RegainBuckets, 4);
+    }
+
+    #[test]
+    fn vote_can_be_cancelled_without_the_new_datacenter() {
+        check(Case::CancelInVote, 1);
+    }
+
+    #[test]
+    fn one_process_grows_to_three_datacenters() {
+        check(Case::GrowFromOneProcess, 4);
+    }
+
+    #[test]
+    fn datacenters_are_removed_lost_and_alive() {
+        check(Case::RemoveDatacenters, 4);
+    }
+
+    #[test]
+    fn nodes_can_be_replaced_in_verify() {
+        check(Case::ReplaceInVerify, 1);
+    }
+
+    #[test]
+    fn records_only_on_leavers_survive() {
+        check(Case::RecordsOnlyOnLeavers, 1);
+    }
+
+    #[test]
+    fn learner_does_not_count_for_local() {
+        check(Case::LearnerIsOnlyFollower, 1);
+    }
 
     #[test]
     fn voters_grow_and_shrink() {

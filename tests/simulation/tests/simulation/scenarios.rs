@@ -52,11 +52,6 @@ fn commit_in_a_paused_gateway_does_not_undo_a_later_one() {
 }
 
 #[test]
-fn duplicates_stay_within_commit_window() {
-    check(2, Scenario::ReplacedDispatcher);
-}
-
-#[test]
 fn revocation_reaches_every_server_and_survives_pruning() {
     check(2, Scenario::RevokedCredentials);
 }
@@ -108,13 +103,18 @@ fn excess_is_shed_if_the_cpu_is_short() {
     check(2, Scenario::Overload(Script::Excess(Cpu, 10)));
 }
 
-#[test]
-fn backlog_of_a_cut_rejects_no_push() {
-    check(2, Scenario::Overload(Script::Cut(Cpu, 4)));
-}
-
 mod slow {
     use super::*;
+
+    #[test]
+    fn backlog_of_a_cut_rejects_no_push() {
+        check(2, Scenario::Overload(Script::Cut(Cpu, 4)));
+    }
+
+    #[test]
+    fn duplicates_stay_within_commit_window() {
+        check(2, Scenario::ReplacedDispatcher);
+    }
 
     #[test]
     fn excess_is_shed_at_any_bottleneck() {
