@@ -150,7 +150,7 @@ class Walk:
 
         def used_bytes():
             quotas = map(json.loads, self.cluster.cli("quota", "list", "--json").stdout.splitlines())
-            return next(quota["used_bytes"] for quota in quotas if quota.get("prefix") == f"{self.name}.") or 0
+            return next(int(quota.get("usedBytes", 0)) for quota in quotas if quota.get("prefix") == f"{self.name}.")
 
         wait_until(lambda: used_bytes() > MIB)
         self.measured_at = time.monotonic() + PROPAGATION
@@ -320,7 +320,7 @@ class Walk:
         return self.cluster.cli("backup", *arguments, *location, "--dc", "nyc", "--json").stdout
 
     def back_up(self):
-        number = json.loads(self.backup_command("create"))["number"]
+        number = int(json.loads(self.backup_command("create"))["number"])
         print(f"  backup {number}")
         self.backups[number] = copy.deepcopy(self.queue)
         return number

@@ -37,10 +37,10 @@ class RollingUpgrade:
         machines = self.machines
         datacenters = [machines.nodes_in(datacenter) for datacenter in DATACENTERS]
         self.await_clients()
-        before = self.status()["feature_version"]
+        before = self.status()["active"]
 
         self.roll(datacenters, self.new)
-        assert self.status()["feature_version"] == before, "the feature version has changed without a finalize"
+        assert self.status()["active"] == before, "the feature version has changed without a finalize"
         assert not any(self.trial_uses("entries") + self.trial_uses("snapshots")), "the new format is in use before a finalize"
         self.roll(datacenters, self.old)
         self.roll([[node] for node in NODES], self.new)
@@ -54,7 +54,7 @@ class RollingUpgrade:
 
         wait_until(lambda: not self.status()["obstacles"], OBSTACLE_SECONDS)
         machines.cli("upgrade", "finalize", "--yes")
-        assert self.status()["feature_version"] > before, "the finalize has not raised the feature version"
+        assert self.status()["active"] > before, "the finalize has not raised the feature version"
         self.run.log("finalized; waiting for entries and snapshots in the new format")
         wait_until(lambda: all(self.trial_uses("entries") + self.trial_uses("snapshots")), 4 * TIMEOUT)
         self.await_clients()
@@ -65,7 +65,9 @@ class RollingUpgrade:
         self.roll(datacenters, self.new)
 
     def status(self):
-        return json.loads(self.machines.cli("upgrade", "status", "--json").stdout)
+        status = json.loads(self.machines.cli("upgrade", "status", "--json").stdout)
+        # The commit in tests/upgrade/baseline has another name for this field.
+        return {"active": status.get("feature_version")} | status
 
     def trial_uses(self, kind):
         return [self.machines.metric(node, f"message_id_trial_{kind}_total") for node in VOTERS]
@@ -109,7 +111,7 @@ class RollingUpgrade:
         wait_until(lambda: (obstacles := self.status()["obstacles"]) and all(node in one for one in obstacles), OBSTACLE_SECONDS)
         done = self.machines.cli("upgrade", "finalize", "--yes", check=False)
         assert done.returncode and node in done.stderr, f"a finalize was not refused because of {node}: {done.stderr}"
-        assert self.status()["required_version"] == version, "a refused finalize has raised the required version"
+        assert self.status()["required"] == version, "a refused finalize has raised the required version"
 
     def check_old_binary_refuses(self, node):
         machines = self.machines

@@ -101,7 +101,7 @@ class Clients:
 
     def consume(self):
         for message in map(json.loads, self.consumer.stdout):
-            self.received[message["message_id"]] = message["payload"]
+            self.received[int(message["messageId"])] = message["payload"]
 
     def wait_for_progress(self):
         acknowledged, received = len(self.acknowledged), len(self.received)

@@ -54,7 +54,7 @@ class Stores(Processes):
         assert self.exit_code(name) is None, self.log(name)[-2000:]
         lines = map(json.loads, self.cli("status", "--json", check=False).stdout.splitlines())
         store = next((line.get("store") for line in lines if line["kind"] == "node" and line["name"] == name), None)
-        return bool(store) and store["indexes_missing"] == store["records_missing"] == 0 and self.is_healthy(name)
+        return bool(store) and store["indexesMissing"] == store["recordsMissing"] == "0" and self.is_healthy(name)
 
     def wait_complete(self, name):
         # `trunkline status` is too expensive to run at the pace of `wait_until`.

@@ -97,9 +97,9 @@ fn lines(response: &StatusResponse, problems: &[RankedProblem]) -> Vec<Value> {
     for RankedProblem { problem, subject } in problems {
         let (kind, names) = match subject {
             Subject::Cluster => ("problem", json!({})),
-            Subject::Subscriptions => ("subscription-problem", json!({})),
+            Subject::Subscriptions => ("subscription_problem", json!({})),
             Subject::Subscription { topic, consumer } => {
-                ("subscription-problem", json!({"topic": topic, "consumer": consumer}))
+                ("subscription_problem", json!({"topic": topic, "consumer": consumer}))
             }
         };
         lines.push((kind, with_fields(to_json(problem), names)));

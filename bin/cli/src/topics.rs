@@ -239,7 +239,10 @@ fn describe(context: &mut Context, topic: &Topic, state: Option<&GetTopicRespons
     if let Some(warning) = unconditional_warning(&options) {
         context.note(&format!("warning: {warning}"));
     }
-    let line = || [state.map_or_else(|| json!({"topic": to_json(topic)}), to_json)];
+    let effective =
+        TopicOptions { default_ack_level: options.default_level().into(), ..options.with_defaults() };
+    let response = state.map_or_else(|| json!({"topic": to_json(topic)}), to_json);
+    let line = || [with_fields(response, json!({"effectiveOptions": to_json(&effective)}))];
     Ok(context.out.print_with(line, |out| write_text(topic, state, out))?)
 }
 

@@ -49,7 +49,10 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     if let Command::Finalize { confirm, .. } = &command {
         return finalize(context, connection, *confirm, upgrade).await;
     }
-    let nodes = Value::from_iter(status.nodes.iter().map(to_json));
+    let nodes = Value::from_iter(status.nodes.iter().map(to_json).map(|node| {
+        let versions = json!({"version": node["version"], "featureVersions": node["featureVersions"]});
+        with_fields(json!({"name": node["name"]}), versions)
+    }));
     let line = with_fields(to_json(upgrade), json!({"nodes": nodes}));
     Ok(context.out.print_with(|| [line], |out| write_report(upgrade, &status.nodes, out))?)
 }

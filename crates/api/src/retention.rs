@@ -20,6 +20,18 @@ impl TopicOptions {
         (!self.retain_forever).then(|| self.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT))
     }
 
+    /// Adds the limits that apply if they are not set.
+    pub fn with_defaults(mut self) -> Self {
+        self.retention_age = self.expiry_age().and_then(|age| age.try_into().ok());
+        self.partitions = self.partition_count().get();
+        if self.is_compacted() {
+            self.tombstone_retention = self.tombstone_age().try_into().ok();
+            self.compaction_lag_max = self.lag_max().try_into().ok();
+        }
+        self.message_bytes_max = self.payload_bytes_max();
+        self
+    }
+
     /// Returns whether the cleanup policy includes compaction.
     pub fn is_compacted(&self) -> bool {
         matches!(self.cleanup_policy(), CleanupPolicy::Compact | CleanupPolicy::CompactAndDelete)

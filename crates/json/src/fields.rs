@@ -35,6 +35,7 @@ const OPTIONAL: &Table = &[
     ("DeadLetter", &["original_id"]),
     ("Subscription", &["filter_from"]),
     ("SubscriptionStatus", &["oldest_unacknowledged", "clients", "partitions"]),
+    ("MessageAttempts", &["error"]),
     ("ListSubscriptionsResponse", &["total_size", "omitted_without_consumer"]),
     ("GetChangeResponse", &["change_id", "phase", "rate_limit", "last_cancelled_id"]),
     ("GetStatusResponse", &["map_committed"]),

@@ -166,7 +166,8 @@ class Command:
         lines = [json.loads(line) for line in done.stdout.splitlines()]
         if done.returncode:
             assert lines, done.stderr
-            raise Failure("{reason}: {error}".format(**lines[-1]))
+            error = lines[-1]["error"]
+            raise Failure(f"{error['details'][0]['reason']}: {error['message']}")
         return lines
 
     def subscribe(self, **options):
@@ -174,7 +175,8 @@ class Command:
         self.lines("subscribe", "c", "--from=earliest", **options, **dead_letter)
 
     def push(self, payload, **fields):
-        return self.lines("push", input=payload, ack="ordered", **fields)[0]["message_id"]
+        [pushed] = self.lines("push", input=payload, ack="ordered", **fields)
+        return int(pushed["messageId"]) if "messageId" in pushed else None
 
     def receive(self, *flags, wait):
         return next(([line["payload"], line["attempt"]] for line in self.lines("pop", "c", *flags, wait=wait)), None)
@@ -189,19 +191,19 @@ class Command:
         return self.lines("tail", f"--from={start}", max=1)[0]["payload"]
 
     def newest_id(self):
-        return self.lines("topics describe")[0]["watermark"]
+        return int(self.lines("topics describe")[0]["watermark"])
 
     def seek(self, to):
         self.lines("seek", "c", "--yes", to=to)
 
     def dead_letters(self):
-        return [[line["payload"], line["reason"], line["error"]] for line in self.lines("dead-letters list", "c")]
+        return [[line["message"]["payload"], line["reason"], line["error"]] for line in self.lines("dead-letters list", "c")]
 
     def redrive(self):
         return len(self.lines("dead-letters redrive", "c", "--all")[0]["redriven"])
 
     def delayed(self):
-        return [[line["delay_id"], line["payload"]] for line in self.lines("delayed list")]
+        return [[int(line["delayId"]), line["message"]["payload"]] for line in self.lines("delayed list")]
 
     def cancel(self, delay_id):
-        return self.lines("delayed cancel", str(delay_id))[0]["cancelled"]
+        return int(self.lines("delayed cancel", str(delay_id))[0]["cancelled"])

@@ -28,7 +28,7 @@ def run(shared, topic):
 
 
 def message_ids(rows):
-    return [row["message_id"] for row in rows]
+    return [int(row["messageId"]) for row in rows]
 
 
 def test_output_is_written_to_a_pipe(shared, nyc, tmp_path):
@@ -44,25 +44,26 @@ def test_output_is_written_to_a_pipe(shared, nyc, tmp_path):
 def test_messages_are_printed_as_json(run, topic, tmp_path):
     run("subscribe T c --from earliest")
     [pushed] = run("push T hello --dc nyc --ack ordered --key k --attribute a=b")
-    assert pushed.pop("receipt") and pushed == {"topic": topic, "message_id": 1}
+    assert pushed.pop("receipt") and pushed == {"topic": topic, "partition": 0, "messageId": "1", "reached": "ordered", "duplicate": False, "topicCreated": False}
     [popped] = run("pop T c --wait 30s --no-ack --dc sea")
-    assert popped.pop("push_time")
-    assert popped == {"topic": topic, "message_id": 1, "attempt": 1, "payload": "hello", "key": "k", "attributes": {"a": "b"}}
+    assert popped.pop("pushTime")
+    assert popped == {"topic": topic, "partition": 0, "messageId": "1", "attempt": 1, "payload": "hello", "key": "k", "attributes": {"a": "b"}}
 
     (tmp_path / "binary").write_bytes(b"\xff\x00\xfe")
     run(f"push T --file {tmp_path / 'binary'} --ack everywhere")
     _, binary = run("tail T --from earliest --max 2")
-    assert binary["payload_base64"] == "/wD+" and "payload" not in binary
+    assert binary["payloadBase64"] == "/wD+" and "payload" not in binary
 
 
 def places(rows):
-    return sorted((row.get("partition", 0), row["message_id"]) for row in rows)
+    return sorted((row["partition"], int(row["messageId"])) for row in rows)
 
 
 def test_commands_cover_all_partitions_or_name_one(run, shared, nyc, topic, tmp_path):
     large = tmp_path / "large"
     large.write_bytes(os.urandom(MIB + 1))
-    assert run("topics create T --partitions 3")[0]["partition_count"] == run("subscribe T c")[0]["partition_count"] == 3
+    assert run("topics create T --partitions 3")[0]["topic"]["options"]["partitions"] == 3
+    assert "all 3 partitions" in shared.cli("subscribe", topic, "c").stdout
     pushes = ["first --partition 2", f"--file {large} --partition 2", f"keyed --key {key_in(1, 3)}", "last --partition 0"]
     all_four = places(run(f"push T {arguments} --ack everywhere")[0] for arguments in pushes)
     assert all_four == [(0, 1), (1, 1), (2, 1), (2, 2)] == places(run("tail T --until latest"))
@@ -71,39 +72,40 @@ def test_commands_cover_all_partitions_or_name_one(run, shared, nyc, topic, tmp_
     assert "must be set" in shared.cli("tail", topic, "--from", "1", check=False).stderr
     run(f"fetch T 2:2 --output {tmp_path / 'copy'}")
     assert (tmp_path / "copy").read_bytes() == large.read_bytes()
-    assert [one["watermark"] for one in run("topics describe T")[0]["partitions"]] == [1, 1, 2]
+    assert [int(one["watermark"]) for one in run("topics describe T")[0]["partitions"]] == [1, 1, 2]
     assert "its 4 messages" in shared.cli("topics", "delete", topic, check=False).stderr
 
     assert "will skip: 4." in shared.cli("seek", topic, "c", "--to", "latest", check=False).stderr
     assert places(run("consume T c --max 4")) == all_four
     run("seek T c --to 2:2 --yes")
-    assert [one["lag_messages"] for one in run("subscriptions describe T c")[0]["partitions"]] == [0, 0, 1]
+    assert [int(one["lagMessages"]) for one in run("subscriptions describe T c")[0]["status"]["partitions"]] == [0, 0, 1]
     assert shared.cli("oldest", topic, "c").stdout.split()[0] == "2:2"
     run(f"pop T c --wait 30s --output {tmp_path / 'popped'}")
     assert (tmp_path / "popped").read_bytes() == large.read_bytes()
 
     nyc.push(*({"partition": number, "delay": seconds(3600)} for number in (0, 2)))
-    wait_until(lambda: [one["delay_id"] for one in run("delayed list T")] == [1, "2:1"])
-    assert run("delayed cancel T 2:1")[0]["cancelled"] == 1
-    assert [one["delay_id"] for one in run("delayed list T")] == [1]
+    wait_until(lambda: [int(one["delayId"]) for one in run("delayed list T")] == [1, 2 << 50 | 1])
+    assert "2:1" in shared.cli("delayed", "list", topic).stdout.split()
+    assert run("delayed cancel T 2:1")[0]["cancelled"] == "1"
+    assert [int(one["delayId"]) for one in run("delayed list T")] == [1]
     run("topics update T --declare-lost-below 2:2 --yes")
-    [updated] = run("topics update T --declare-lost-below 1 --partitions 4 --yes")
-    assert (updated["declared_lost_below"], updated["partitions_lost_below"], updated["partition_count"]) == (1, {"2": 2}, 4)
+    updated = run("topics update T --declare-lost-below 1 --partitions 4 --yes")[0]["topic"]["options"]
+    assert (updated["declaredLostBelow"], updated["partitionsLostBelow"], updated["partitions"]) == ("1", {"2": "2"}, 4)
 
 
 def test_record_fields_are_pushed_and_printed(run, nyc):
     nyc.push(RECORD)
     run("push T --null --key-base64 /w== --header h=first --header n --header h=last --timestamp 1970-01-02 --ack ordered")
-    for line, first in zip(run("tail T --from earliest --max 2"), [{"value_base64": "/g=="}, {"value": "first"}], strict=True):
-        assert (line["null_payload"], line["key_base64"], line["timestamp"]) == (True, "/w==", "1970-01-02T00:00:00Z")
-        assert line["headers"] == [{"name": "h"} | first, {"name": "n", "value": None}, {"name": "h", "value": "last"}]
+    for line, first in zip(run("tail T --from earliest --max 2"), ["/g==", "Zmlyc3Q="], strict=True):
+        assert (line["nullPayload"], line["binaryKey"], line["timestamp"]) == (True, "/w==", "1970-01-02T00:00:00Z")
+        assert line["headers"] == [{"name": "h", "value": first}, {"name": "n", "value": None}, {"name": "h", "value": "bGFzdA=="}]
 
 
 def test_topic_or_producer_compresses(run, nyc):
     text = "x" * 50_000
-    assert run("topics create T --compression lz4")[0]["compression"] == "lz4"
+    assert run("topics create T --compression lz4")[0]["topic"]["options"]["compression"] == "lz4"
     run(f"push T {text} --ack ordered")
-    assert "compression" not in run("topics update T --compression none --yes")[0]
+    assert "compression" not in run("topics update T --compression none --yes")[0]["topic"]["options"]
     other = nyc.using(topic=f"{nyc.topic}-other")
     run(f"push {other.topic} {text} --compression zstd --ack ordered")
     for client in (nyc, other):
@@ -138,10 +140,10 @@ def test_subscribe_compares_only_the_given_flags(shared, run, topic):
     run("subscribe T c --from earliest --key-delivery unordered --ack-mode explicit")
     run("subscriptions update T c --ack-deadline 2m --label team=mail")
     for flags in ("", "--ack-mode explicit", "--from 6h"):
-        [found] = run(f"subscribe T c {flags}")
-        assert (found["ack_deadline_seconds"], found["key_delivery"], found["labels"]) == (120, "unordered", {"team": "mail"})
+        found = run(f"subscribe T c {flags}")[0]["subscription"]["options"]
+        assert (found["ackDeadline"], found["keyDelivery"], found["labels"]) == ("120s", "unordered", {"team": "mail"})
     refused = shared.cli("subscribe", topic, "c", "--ack-deadline", "30s", "--json", check=False)
-    assert json.loads(refused.stdout)["reason"] == "OPTIONS_DIFFER"
+    assert json.loads(refused.stdout)["error"]["details"][0]["reason"] == "OPTIONS_DIFFER"
 
 
 @contextlib.contextmanager
@@ -178,10 +180,10 @@ def test_pop_does_not_print_messages_that_a_seek_has_skipped(shared, nyc, run):
 
 def test_interrupted_pop_exits_with_130(shared, run, topic):
     run("subscribe T c")
-    assert not run("lag T c")[0].get("dispatching_datacenter")
+    assert not run("lag T c")[0]["status"]["dispatchingDatacenter"]
     with subprocess.Popen([BINARY, "pop", topic, "c", "--wait", "50s"], env=shared.cli_env()) as pop:
         # Once the subscription has a dispatcher, the pop is waiting and its Ctrl-C handler is installed.
-        wait_until(lambda: run("lag T c")[0].get("dispatching_datacenter"))
+        wait_until(lambda: run("lag T c")[0]["status"]["dispatchingDatacenter"])
         pop.send_signal(signal.SIGINT)
         assert pop.wait(TIMEOUT) == 130
 
@@ -210,9 +212,9 @@ def test_status_lists_the_free_space_of_each_store(shared):
 def test_topic_is_updated_deleted_and_recreated(shared, nyc, sea, run, topic):
     for _ in range(2):
         run("topics create T --label team=billing")
-    assert topic in [row["topic"] for row in run("topics list")] and topic in shared.cli("topics", "list").stdout
-    [changed] = run("topics update T --yes --retention-bytes 1MiB")
-    assert (changed["retention_bytes"], changed["labels"]) == (MIB, {"team": "billing"})
+    assert topic in [row["topic"]["name"] for row in run("topics list")] and topic in shared.cli("topics", "list").stdout
+    changed = run("topics update T --yes --retention-bytes 1MiB")[0]["topic"]["options"]
+    assert (int(changed["retentionBytes"]), changed["labels"]) == (MIB, {"team": "billing"})
     wait_until(lambda: all(text in shared.cli("topics", "describe", topic, "--dc", "sea").stdout for text in ("1048576 bytes", "100days")))
 
     # Retention by size keeps the newest 16 messages and few more.
@@ -235,13 +237,14 @@ def test_seek_affects_only_one_subscription(shared, nyc, run, topic):
     for consumer, datacenter in (("audit", "nyc"), ("billing", "sea")):
         run(f"subscribe T {consumer} --from earliest")
         assert message_ids(run(f"pop T {consumer} --max 6 --wait 30s --dc {datacenter}")) == [1, 2, 3, 4, 5, 6]
-    assert run("seek T audit --yes --to 3 --dc mci")[0]["position"] == 2
+    assert run("seek T audit --yes --to 3 --dc mci")[0]["subscription"]["position"] == "2"
     [audit] = run("subscriptions describe T audit")
-    assert (audit["position"], audit["lag_messages"], audit["generation"]) == (2, 4, 1) and 0 < audit["lag_seconds"] < 300
+    assert (audit["subscription"]["position"], audit["status"]["lagMessages"], audit["subscription"]["generation"]) == ("2", "4", "1")
+    assert 0 < float(audit["status"]["lagTime"].removesuffix("s")) < 300
     assert message_ids(run("oldest T audit")) == [3]
     assert message_ids(run("pop T audit --max 4 --wait 30s --dc sea")) == [3, 4, 5, 6]
     assert run("pop T billing --wait 200ms") == []
-    assert [row["consumer"] for row in run("subscriptions list") if row["topic"] == topic] == ["audit", "billing"]
+    assert [row["subscription"]["consumer"] for row in run("subscriptions list") if row["subscription"]["topic"] == topic] == ["audit", "billing"]
     for command in (["lag"], ["subscriptions", "describe", topic, "audit"]):
         assert "audit" in shared.cli(*command).stdout
 
@@ -256,4 +259,4 @@ def test_seek_and_tail_accept_a_time(nyc, run):
     assert [message_ids(run(f"tail T --from {between} --max 1 --dc {datacenter}")) for datacenter in ("nyc", "sea")] == [[2], [2]]
     for target, position in ((between, 1), ("2000-01-01", 0), ("2999-01-01", 2)):
         run(f"seek T c --yes --to {target}")
-        assert run("subscriptions describe T c")[0]["position"] == position, target
+        assert run("subscriptions describe T c")[0]["subscription"]["position"] == str(position), target

@@ -117,10 +117,10 @@ def test_commands_get_keys_and_count_across_gaps(shared, compacted):
     assert json.loads(shared.cli("get", compacted.topic, "--key-base64", "/w==", "--json").stdout)["payload"] == "binary"
     assert shared.cli("get", compacted.topic, "gone", check=False).returncode == 1
     lines = shared.cli("tail", compacted.topic, "--last", "3", "--json").stdout.splitlines()
-    assert [json.loads(line)["message_id"] for line in lines] == KEPT
+    assert [int(json.loads(line)["messageId"]) for line in lines] == KEPT
     described = json.loads(shared.cli("topics", "describe", compacted.topic, "--json").stdout)
-    assert [described[name] for name in ("cleanup_policy", "default_ack_level", "compacted_below")] == ["compact", "ordered", 6]
-    assert described["message_bytes_max"] == 1 << 20
+    assert [described["effectiveOptions"][name] for name in ("cleanupPolicy", "defaultAckLevel", "messageBytesMax")] == ["compact", "ordered", "1048576"]
+    assert described["partitions"][0]["compactedBelow"] == "6"
 
 
 def test_console_finds_a_key_and_steps_over_gaps(shared, compacted):
@@ -143,4 +143,4 @@ def test_risky_changes_are_confirmed_or_warned_of(shared, nyc, topic):
     refused = shared.cli("topics", "update", topic, "--partitions", "2", check=False)
     assert refused.returncode == 2 and "leaves its old value" in refused.stderr
     grown = json.loads(shared.cli("topics", "update", topic, "--partitions", "2", "--yes", "--json").stdout)
-    assert [grown[name] for name in ("partition_count", "partitions_added", "tombstone_retention_seconds")] == [2, True, 86_400]
+    assert [grown["effectiveOptions"][name] for name in ("partitions", "partitionsAdded", "tombstoneRetention")] == [2, True, "86400s"]

@@ -99,7 +99,7 @@ def test_purge_reports_the_scheduled_messages(shared, nyc):
     purged = shared.cli("seek", nyc.topic, "c", "--to", "latest", "--yes").stdout
     assert "2 delayed messages" in purged and f"trunkline delayed cancel {nyc.topic} --all" in purged
     listed = [json.loads(line) for line in shared.cli("delayed", "list", nyc.topic, "--json").stdout.splitlines()]
-    assert [(one["delay_id"], one["payload"]) for one in listed] == [(1, "first"), (2, "second")]
+    assert [(int(one["delayId"]), one["message"]["payload"]) for one in listed] == [(1, "first"), (2, "second")]
     partly = shared.cli("delayed", "cancel", nyc.topic, "1", "9", check=False)
     assert partly.returncode == 1 and "cancelled 1 delayed message" in partly.stdout and "not waiting: 9" in partly.stderr
     assert "--yes" in shared.cli("delayed", "cancel", nyc.topic, "--all", check=False).stderr
@@ -173,4 +173,4 @@ def test_backup_keeps_waiting_messages(dev, tmp_path):
     assert payloads(copy.read(3)) == [b"released", b"", b"small"]
     assert b"".join(chunk.data for chunk in wait_until(lambda: copy.Fetch(message_id=2))) == large
     assert push(copy, numbered(1))[0].duplicate
-    wait_until(lambda: json.loads(dev.cli("topics", "describe", "copy", "--json").stdout).get("delayed_messages") == 1)
+    wait_until(lambda: json.loads(dev.cli("topics", "describe", "copy", "--json").stdout).get("stats", {}).get("delayedMessages") == "1")

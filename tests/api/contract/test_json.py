@@ -7,6 +7,7 @@ import subprocess
 import pytest
 from client import TIMEOUT
 from cluster import BINARY, ROOT
+from web import Web
 
 # At least one line for each command, in an order in which they succeed. Those that start with "!" fail, and "?" may.
 # Each line runs as text and as JSON, with different values for NAME and DC.
@@ -148,7 +149,27 @@ def objects(output):
 
 
 def errors(done):
-    return [line for line in objects(done.stdout) if line.get("kind") == "error" and line["error"] and line["code"]]
+    return [line["error"] for line in objects(done.stdout) if line.get("kind") == "error" and line["error"]["message"]]
+
+
+def off_form(value):
+    """The fields that are null or unspecified, or whose names are not in camel case. Metrics and settings keep their own form."""
+    if isinstance(value, list):
+        return [name for item in value for name in off_form(item)]
+    fields = {name: inner for name, inner in value.items() if name not in ("stats", "value", "metadata")} if isinstance(value, dict) else {}
+    return [name for name, inner in fields.items() if "_" in name or inner in (None, "unspecified") or off_form(inner)]
+
+
+def test_commands_print_the_objects_of_the_http_api(shared, nyc):
+    def run(*arguments):
+        return json.loads(shared.cli(*arguments, "--dc", "nyc", "--json").stdout)
+
+    web = Web(shared.endpoints["nyc"], nyc.topic)
+    assert web.ok("POST", "messages", b"hello").keys() == {"receipt", "reached", "partition", "duplicate"}
+    [message] = web.ok("GET", "messages", wait="30s")["messages"]
+    assert run("oldest", nyc.topic) == message | {"topic": nyc.topic}
+    assert run("topics", "describe", nyc.topic)["topic"] == web.ok("GET", "")["topic"]
+    assert run("subscribe", nyc.topic, "c")["subscription"] == web.ok("GET", "subscriptions/c")["subscription"]
 
 
 def test_script_has_every_command(all_commands):
@@ -158,7 +179,7 @@ def test_script_has_every_command(all_commands):
 def test_usage_errors_are_json(all_commands):
     for name in [*all_commands, "nonsense", "topics"]:
         done = trunkline(*name.split(), "--no-such-flag", "--json")
-        assert (done.returncode, [error["code"] for error in errors(done)]) == (2, ["INVALID_ARGUMENT"]), name
+        assert (done.returncode, [error["status"] for error in errors(done)]) == (2, ["INVALID_ARGUMENT"]), name
         assert objects(done.stderr)
 
 
@@ -176,6 +197,7 @@ def test_json_has_what_the_text_has(dev, tmp_path):
             assert (text.returncode != 0, done.returncode) == (line.startswith("!"), text.returncode), (line, text.stderr, done.stderr)
             assert bool(errors(done)) == line.startswith("!"), (line, done.stdout)
         assert done.stdout or done.stderr, line
+        assert off_form(objects(done.stdout)) == [], (line, done.stdout)
         # The names that the command was given, and those of nodes and addresses.
         shown = re.findall(r"\balpha(?:[.-]\w+)?|\bnyc-[\w-]+|127\.0\.0\.1:\d+", text.stdout + text.stderr)
         assert [word for word in shown if word.replace("alpha", "bravo") not in printed] == [], (line, printed)

@@ -53,7 +53,7 @@ def test_filter_changes_from_a_stated_id(shared, nyc):
 
     changed = shared.cli("subscriptions", "update", *names, "--filter", "attributes:region", "--filter-from", "3")
     assert "the filter applies from message 3" in changed.stdout
-    assert json.loads(shared.cli("subscriptions", "describe", *names, "--json").stdout)["filter_from"] == 3
+    assert json.loads(shared.cli("subscriptions", "describe", *names, "--json").stdout)["subscription"]["filterFrom"] == "3"
     assert ids(nyc.pop(2)) == [3, 5]
     nyc.Seek(to={"earliest": {}})
     assert ids(nyc.pop(4)) == [2, 3, 4, 5]

@@ -26,7 +26,7 @@ def test_only_an_idle_subscription_is_deleted(shared, nyc):
         shared.cli("subscriptions", "update", nyc.topic, "kept", "--keep-when-idle")
         shared.cli("subscribe", nyc.topic, "idle", "--delete-after-idle", "8s")
         described = json.loads(shared.cli("subscriptions", "describe", nyc.topic, "idle", "--json").stdout)
-        assert described["delete_after_idle_seconds"] == 8
+        assert described["subscription"]["options"]["deleteAfterIdle"] == "8s"
         used_at = time.monotonic()
         assert not idle.poll()
         wait_until(lambda: outcome(idle.GetSubscription) == "NOT_FOUND", 45 + TIMEOUT)

@@ -32,7 +32,7 @@ def scrub(processes, *arguments):
 
 
 def counts(result):
-    return result["last"]["corrupt"], result["last"]["repaired"], result["unrepaired"]
+    return int(result["last"]["corrupt"]), int(result["last"]["repaired"]), int(result["unrepaired"])
 
 
 def problems(processes):
@@ -59,7 +59,7 @@ def test_flipped_bits_are_repaired(processes, tmp_path):
 
     code, results = scrub(processes)
     assert (code, counts(results[STORE]), counts(results[SIBLING])) == (0, (3, 3, 0), (0, 0, 0))
-    assert results[STORE]["last"]["verified_bytes"] > len(large)
+    assert int(results[STORE]["last"]["verifiedBytes"]) > len(large)
     assert counts(scrub(processes, STORE)[1][STORE]) == (0, 0, 0)
 
     isolate(processes)

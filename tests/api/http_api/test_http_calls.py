@@ -29,7 +29,7 @@ def test_push_keeps_the_body_and_the_parameters(web, client):
     assert base64.b64decode(web.ok("GET", "messages", maxMessages=1)["messages"][0]["payloadBase64"]) == BINARY
     assert (web.call("GET", "messages/1").body, web.call("GET", "messages/4").status) == (BINARY, 404)
 
-    assert web.push(b"later", delay="1h")["messageId"] == "0"
+    assert "messageId" not in web.push(b"later", delay="1h")
     [waiting] = web.ok("GET", "delayed")["messages"]
     assert web.ok("POST", "delayed/cancel", {"delayIds": [waiting["delayId"]]})["cancelled"] == "1"
 

@@ -62,9 +62,9 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
         receipt = push(client, numbered(b"saved", 1)).receipt
         [second] = run(old, "backup", "create", "--to", location)
         assert push(client, numbered(b"not saved", 2)).message_id == 6
-        assert (first["messages"], second["messages"]) == (4, 5)
-        assert second["feature_version"] == run(old, "upgrade", "status")[0]["feature_version"]
-        assert second["new_bytes"] < MIB // 10 and second["bytes"] > large_bytes + MIB
+        assert (int(first["messages"]), int(second["messages"])) == (4, 5)
+        assert second["featureVersion"] == run(old, "upgrade", "status")[0]["active"]
+        assert int(second["newBytes"]) < MIB // 10 and int(second["bytes"]) > large_bytes + MIB
         originals, topic_id = client.read(5), client.GetTopic().topic.topic_id
         old.assert_no_panic()
 
@@ -79,7 +79,7 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
         with fails("NOT_FOUND"):
             new.client().GetTopic()
         restored = run(new, "backup", "restore", "--from", location, "--yes", "--force-acls")
-        assert {line["topic"]: line["last_id"] for line in restored} == {"empty": 0, "t": 5}
+        assert {line["topic"]: int(line["partitions"][0]["lastId"]) for line in restored} == {"empty": 0, "t": 5}
         assert run(new, "acl", "list") + run(new, "quota", "list") == policy
 
         client = new.client("sea")
@@ -124,7 +124,7 @@ def test_deleted_topic_is_restored(dev, tmp_path):
     dev.cli("backup", "create", "--to", location)
     dev.cli(*restore, "--dry-run")
     assert outcome(client.GetTopic) == "NOT_FOUND"
-    assert [(line["backup"], line["last_id"]) for line in run(dev, *restore)] == [(1, 2)]
+    assert [(int(line["backup"]), int(line["partitions"][0]["lastId"])) for line in run(dev, *restore)] == [(1, 2)]
     assert client.read(2) == originals
     assert [one.message.message for one in client.pop(2)] == [Message(payload=b"first" * 100), Message(**RECORD)]
     assert client.GetTopic().topic.options.compression == COMPRESSION_ZSTD
@@ -269,7 +269,7 @@ def test_backup_and_restore_avoid_a_datacenter_that_is_cut_off(dev, tmp_path):
     for n in range(25):
         mci.using(topic=f"t{n}").push(b"message")
     [backup] = run(dev, "backup", "create", "--to", location, env=admins)
-    assert (backup["topics"], backup["messages"]) == (25, 25)
+    assert (int(backup["topics"]), int(backup["messages"])) == (25, 25)
     dev.cli("backup", "restore", "--from", location, "--topic", "t0", "--as", "copy", env=admins)
     assert payloads(mci.using(topic="copy").read(1)) == [b"message"]
 
@@ -336,7 +336,7 @@ def test_schedule_prunes_and_reports_its_age(dev, tmp_path):
     wait_until(lambda: "deleted 1 backup (1)" in dev.log("schedule"))
     dev.processes["schedule"].terminate()
     assert dev.processes["schedule"].wait(TIMEOUT) == 130
-    assert 1 not in [line["number"] for line in run(dev, "backup", "list", "--from", location)]
+    assert "1" not in [line["number"] for line in run(dev, "backup", "list", "--from", location)]
 
     def is_overdue():
         return "backup_overdue" in dev.cli("status", "--json", check=False).stdout
@@ -345,7 +345,7 @@ def test_schedule_prunes_and_reports_its_age(dev, tmp_path):
     wait_until(is_overdue)
     # A manual backup does not turn it off either.
     [manual] = run(dev, "backup", "create", "--to", location)
-    wait_until(lambda: gauge("number") == manual["number"])
+    wait_until(lambda: gauge("number") == int(manual["number"]))
     assert gauge("age_max_seconds") == 2
     dev.cli("backup", "create", "--to", location, "--alert-after", "1h")
     wait_until(lambda: not is_overdue())
@@ -360,7 +360,7 @@ def test_export_and_import_round_trip(cluster_of_client, client, tmp_path):
     endpoints = "--endpoints", client.address
     cluster.cli("export", client.topic, "--to", file, *endpoints)
     header, *lines = file.read_text().splitlines(keepends=True)
-    assert [json.loads(line)["message_id"] for line in lines] == [1, 2, 3, 4]
+    assert [int(json.loads(line)["messageId"]) for line in lines] == [1, 2, 3, 4]
 
     assert cluster.cli("import", copy.topic, *endpoints, input=header + lines[0], check=False).returncode == 1
     with fails("UNAVAILABLE", "TOPIC_RESTORING"):

@@ -98,7 +98,7 @@ def test_acknowledged_payloads_are_printed_in_full(shared, nyc):
     nyc.push_large(large)
     nyc.push(b"\xff")
     line = json.loads(shared.cli("consume", nyc.topic, "c", "--max", "1", "--json").stdout)
-    assert base64.b64decode(line["payload_base64"]) == large
+    assert base64.b64decode(line["payloadBase64"]) == large
     assert "base64:/w==" in shared.cli("pop", nyc.topic, "c", "--wait", "30s").stdout
 
 

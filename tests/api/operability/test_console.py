@@ -218,7 +218,7 @@ def test_console_and_tail_find_the_same_messages(shared, console, nyc, topic):
         assert console.get("/topic", topic=topic, **search).message_ids() == expected[::-1], search
         flags = [f"--{name.replace('text', 'contains')}={value}" for name, value in ({"until": "latest"} | search).items()]
         lines = shared.cli("tail", topic, "--dc", "nyc", "--json", *flags).stdout.splitlines()
-        assert [json.loads(line)["message_id"] for line in lines] == expected, search
+        assert [int(json.loads(line)["messageId"]) for line in lines] == expected, search
 
     newest = console.get("/topic", topic=topic, attribute="region", last=4)
     older = console.get(newest.link("Older"))

@@ -123,7 +123,7 @@ def test_cli_shows_topic_size(shared, nyc):
     described = shared.cli("topics", "describe", nyc.topic, "--dc", "nyc").stdout
     assert re.search(r"^size +10\d\.\d KiB$", described, re.M), described
     listed = json.loads(shared.cli("topics", "list", "--prefix", nyc.topic, "--dc", "nyc", "--json").stdout)
-    assert listed["retained_messages"] == 100 and listed["retained_bytes"] > 102_400
+    assert int(listed["stats"]["retainedMessages"]) == 100 and int(listed["stats"]["retainedBytes"]) > 102_400
 
 
 def test_names_follow_prometheus_conventions(cluster, topic):

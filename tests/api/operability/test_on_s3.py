@@ -47,7 +47,7 @@ def test_concurrent_backups_never_share_a_number(location, dev):
     runs = [subprocess.Popen(command, env=dev.cli_env(), stdout=subprocess.PIPE, text=True) for _ in range(16)]
     outputs = [process.communicate(timeout=3 * TIMEOUT)[0] for process in runs]
     succeeded = [json.loads(output) for output, process in zip(outputs, runs) if process.returncode == 0]
-    committed = sorted(succeeded, key=lambda backup: backup["number"])
+    committed = sorted(succeeded, key=lambda backup: int(backup["number"]))
     assert committed and run(dev, "backup", "list", "--from", location) == committed
     dev.cli("backup", "verify", "--from", location, "--all")
 

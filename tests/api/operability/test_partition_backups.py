@@ -69,9 +69,9 @@ def test_partitions_are_restored_and_imported(dev, tmp_path):
 
     dev.cli("backup", "create", "--to", tmp_path / "backups")
     listed = run(dev, "backup", "list", "--from", tmp_path / "backups", "--backup", "1")
-    assert [(line["partition"], line["last_id"]) for line in listed] == [(0, 3), (1, 3), (2, 4)]
+    assert [(line["partition"], int(line["lastId"])) for line in listed] == [(0, 3), (1, 3), (2, 4)]
     [restored] = run(dev, "backup", "restore", "--from", tmp_path / "backups", "--topic", "t", "--as", "restored")
-    assert [one["last_id"] for one in restored["partitions"]] == [3, 3, 4] and restored["has_delayed"]
+    assert [int(one["lastId"]) for one in restored["partitions"]] == [3, 3, 4] and restored["hasDelayed"]
     assert "10 messages in 3 partitions" in dev.cli("export", "t", "--to", tmp_path / "t.jsonl").stdout
     dev.cli("import", "imported", "--from", tmp_path / "t.jsonl")
     for copy in client.using(topic="restored"), client.using(topic="imported"):
@@ -153,7 +153,7 @@ def test_topic_larger_than_a_disk_is_written_read_resized_and_restored(tmp_path)
         wait_until(lambda: client.GetTopic().stats.retained_bytes >= topic_bytes > DISK_BYTES)
         assert digests(client) == expected
 
-        assert add_stores(old, 7)["copied_bytes"] >= MESSAGES * MESSAGE_BYTES
+        assert int(add_stores(old, 7)["copiedBytes"]) >= MESSAGES * MESSAGE_BYTES
         assert digests(client) == expected
         old.cli("backup", "create", "--to", tmp_path / "backups")
 

@@ -95,7 +95,7 @@ def test_large_payloads_are_redriven(shared, nyc):
     nyc.push(b"after")
     fail(nyc, 4)
     done = shared.cli("dead-letters", "redrive", nyc.topic, "c", "--all", "--json", "--dc", "nyc")
-    assert json.loads(done.stdout)["redriven"] == [1, 2, 3, 4]
+    assert json.loads(done.stdout)["redriven"] == ["1", "2", "3", "4"]
     assert payloads(nyc.pop(4)) == [b"before", b"", b"", b"after"]
     assert [b"".join(part.data for part in nyc.Fetch(message_id=id)) for id in (6, 7)] == large
 
@@ -140,7 +140,7 @@ def test_redriven_message_outlives_its_subscription(shared, nyc, start, forced):
 
     command = ("dead-letters", "redrive", nyc.topic, "c", "--all", "--dc", "nyc")
     assert ("1 unverified and not returned" in shared.cli(*command).stdout) == bool(forced)
-    assert json.loads(shared.cli(*command, "--force", "--json").stdout)["redriven"] == forced
+    assert json.loads(shared.cli(*command, "--force", "--json").stdout)["redriven"] == list(map(str, forced))
     assert payloads(nyc.pop()) == [b"pending"] and nyc.poll() == []
 
 
@@ -191,12 +191,13 @@ def test_cli_lists_pages_and_redrives(shared, nyc):
     _, first, second = (line.split() for line in page.stdout.splitlines())
     assert first[:4] + first[5:] == ["1", "1", "1", "nack", "waiting", "alice", "\\x1b[2J" + "x" * 33 + "..."]
     assert second[-2:] == ["<1", "bytes>"]
-    assert [line["payload"] for line in lines("--page-token", page.stderr.split()[-1])] == ["third"]
-    assert lines()[0].items() >= {"original_id": 1, "key": "alice", "attributes": {"a": "b"}, "state": "waiting"}.items()
+    assert [line["message"]["payload"] for line in lines("--page-token", page.stderr.split()[-1])] == ["third"]
+    assert lines()[0].items() >= {"originalId": "1", "redriven": False, "unverified": False}.items()
+    assert lines()[0]["message"].items() >= {"key": "alice", "attributes": {"a": "b"}}.items()
 
     partial = run("redrive", "2", "9", check=False)
     assert (partial.returncode, partial.stdout) == (1, "returned 1 dead letter to c\n") and "not found: 9" in partial.stderr
-    wait_until(lambda: [line["message_id"] for line in lines("--hide-redriven")] == [1, 3])
+    wait_until(lambda: [int(line["message"]["messageId"]) for line in lines("--hide-redriven")] == [1, 3])
     assert run("redrive", check=False).returncode == 2, "either IDs or --all are required"
     assert run("redrive", "--all").stdout == "returned 2 dead letters to c; 1 had already been redriven\n"
     assert [one.message.provenance.original_id for one in nyc.pop(3)] == [2, 1, 3]

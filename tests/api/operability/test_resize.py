@@ -44,11 +44,11 @@ def test_new_stores_take_over_under_load(processes):
 
     wait_until(lambda: stored(1) >= 1)
     # Stores measure their topics once a second, so a plan can lack the latest messages.
-    wait_until(lambda: sum(store["bytes_before"] for store in run(processes, f"{add} --dry-run")["plan"]["stores"]) >= 2 * BYTES)
+    wait_until(lambda: sum(int(store["bytesBefore"]) for store in run(processes, f"{add} --dry-run")["plan"]["stores"]) >= 2 * BYTES)
     planned = run(processes, f"{add} --dry-run")
-    assert (planned["result"], planned["map_version"]) == ("planned", 1)
-    assert sorted(planned["plan"]["added_nodes"]) == ["nyc-store3", "nyc-store4"]
-    assert run(processes, "cluster change status")["map_version"] == 1
+    assert (planned["result"], planned["mapVersion"]) == ("planned", "1")
+    assert sorted(planned["plan"]["addedNodes"]) == ["nyc-store3", "nyc-store4"]
+    assert run(processes, "cluster change status")["mapVersion"] == "1"
 
     with ThreadPoolExecutor() as pool:
         pushing = pool.submit(push_until, stop, client, contents)
@@ -56,9 +56,9 @@ def test_new_stores_take_over_under_load(processes):
             added = run(processes, f"{add} --yes")
             assert added["result"] == "finished"
             # Half of each of the two copies must move.
-            minimum = added["plan"]["minimum_bytes"]
-            assert 0.75 * BYTES < added["plan"]["bytes"] <= 1.1 * minimum and 0.7 * BYTES <= minimum < 1.1 * BYTES
-            assert 0.8 * minimum <= added["copied_bytes"] <= 1.1 * minimum
+            minimum = int(added["plan"]["minimumBytes"])
+            assert 0.75 * BYTES < int(added["plan"]["bytes"]) <= 1.1 * minimum and 0.7 * BYTES <= minimum < 1.1 * BYTES
+            assert 0.8 * minimum <= int(added["copiedBytes"]) <= 1.1 * minimum
             assert run(processes, f"{add} --yes")["result"] == "unchanged"
             wait_until(lambda: all(0.4 < stored(number) < 0.6 for number in (1, 2, 3, 4)), 120)
             assert [run(processes, drain)["result"] for _ in range(2)] == ["finished", "unchanged"]

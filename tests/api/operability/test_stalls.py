@@ -159,13 +159,13 @@ def test_cause_has_the_details(cluster, topic, cause):
 
 def test_stuck_consumer_is_identified(cluster):
     assert "has 3 unacknowledged messages" in stalled(cluster, "stuck").stall.cause
-    described = json.loads(describe(cluster, "stuck", "--json"))
+    described = json.loads(describe(cluster, "stuck", "--json"))["status"]
     client = described["clients"][0]
-    expected = {"client_id": "hung\x1b[2J", "kind": "stream", "datacenter": "sea", "state": "no credit", "credit_messages": 0}
-    assert {name: client[name] for name in expected} == expected
+    expected = {"clientId": "hung\x1b[2J", "datacenter": "sea", "state": "no-credit"}
+    assert {name: client[name] for name in expected} == expected and client["credit"]["messages"] == "0"
     assert client["principal"] and client["address"].startswith("127.0.0.1:")
-    assert client["seconds_since_activity"] >= 10 and client["seconds_since_ack"] is None
-    assert described["dispatching_datacenter"] == "nyc"
+    assert float(client["sinceLastActivity"].removesuffix("s")) >= 10 and "sinceLastAck" not in client
+    assert described["dispatchingDatacenter"] == "nyc"
     text = describe(cluster, "stuck")
     assert re.search(r"^hung\\x1b\[2J +stream .* sea .* no credit ", text, re.MULTILINE) and "\x1b" not in text, text
 
@@ -199,10 +199,10 @@ def test_healthy_consumer_is_not_stalled(cluster):
 def test_lag_is_sorted(cluster):
     stalled(cluster, "forbidden")
     rows = [json.loads(line) for line in cluster.cli("lag", "--json").stdout.splitlines()]
-    times = [row["lag_seconds"] or 0 for row in rows]
+    times = [float(row["status"].get("lagTime", "0s").removesuffix("s")) for row in rows]
     assert times == sorted(times, reverse=True) and len(rows) == len(STALLS) + 1
     top = [json.loads(line) for line in cluster.cli("lag", "--top", "2", "--json").stdout.splitlines()]
-    assert len(top) == 2 and all(row["topic"] in STALLS for row in top)
+    assert len(top) == 2 and all(row["subscription"]["topic"] in STALLS for row in top)
 
 
 def test_listings_hide_the_topics_of_probes(cluster):

@@ -131,13 +131,13 @@ def test_slos_of_a_probe_that_starts_later(tmp_path):
 
         def measured():
             done = dev.cli("slo", "--json", "--admin", dev.admins["sea"], check=False)
-            return any(line["good"] > 0 for line in lines(done, "indicator")) and done
+            probes = map(json.loads, done.stdout.splitlines())
+            return [probe for probe in probes if any(one["good"] != "0" for one in probe.get("indicators", []))]
 
-        done = wait_until(measured, 2 * TIMEOUT)
-        [probe] = lines(done, "probe")
-        assert probe["probe"] == "nyc-probe"
-        assert probe["window_seconds"] == probe["burn_window_seconds"] <= time.monotonic() - started
-        assert {"lost", "duplicated"} <= {line["violation"] for line in lines(done, "guarantee")}
+        [probe] = wait_until(measured, 2 * TIMEOUT)
+        assert probe["name"] == "nyc-probe"
+        assert int(probe["windowSeconds"]) == int(probe["burnWindowSeconds"]) <= time.monotonic() - started
+        assert {"lost", "duplicated"} <= {line["violation"] for line in probe["guarantees"]}
 
         dev.cli("cut", "sea")
         wait_until(lambda: re.search(r"from nyc to sea +99% in 1000 ms .* violated", dev.cli("slo", check=False).stdout), 3 * TIMEOUT)

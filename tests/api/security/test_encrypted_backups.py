@@ -37,7 +37,7 @@ def test_encrypted_backup_needs_a_key(source, tmp_path, topic, kind):
     create = "backup", "create", "--to", location
     for _ in range(2):
         done = source.cli(*create, "--recipient", recipient, "--keep", "1", "--json", env={"TRUNKLINE_BACKUP_KEY_FILE": str(job)})
-    assert json.loads(done.stdout)["new_bytes"] < MIB
+    assert int(json.loads(done.stdout)["newBytes"]) < MIB
 
     objects = sorted(path for path in location.rglob("*") if path.is_file())
     assert not [path for path in objects if b"secret" in path.read_bytes()]

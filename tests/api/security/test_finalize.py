@@ -14,10 +14,10 @@ def upgrade(cluster, command):
 
 def test_new_cluster_uses_the_newest_feature_version(secured):
     status = upgrade(secured, "status")
-    [version] = {node["supported_max"] for node in status["nodes"]}
-    assert [status[field] for field in ("feature_version", "required_version", "target_version")] == [version] * 3
+    [version] = {node["featureVersions"]["supportedMax"] for node in status["nodes"]}
+    assert [status[field] for field in ("active", "required", "target")] == [version] * 3
     assert {"nyc-store-1", "sea-pop"} <= {node["name"] for node in status["nodes"]}
-    assert upgrade(secured, "finalize") == {"feature_version": version, "changed": False}
+    assert upgrade(secured, "finalize") == {"featureVersion": version, "changed": False}
     metrics = secured.metrics(secured.admins["nyc"])
     for name in ("trunkline_feature_version", "trunkline_feature_version_supported"):
         assert {value for series, value in metrics.items() if series.startswith(name + "{")} == {version}
@@ -25,7 +25,7 @@ def test_new_cluster_uses_the_newest_feature_version(secured):
 
 def test_unsupported_version_is_rejected_and_audited(secured):
     before, address = upgrade(secured, "status"), secured.admins["nyc"]
-    unknown = before["feature_version"] + 1
+    unknown = before["active"] + 1
     with fails("PERMISSION_DENIED"):
         call(secured.principal("stranger"), address, FINALIZE, feature_version=unknown)
     with fails("INVALID_ARGUMENT"):

@@ -82,7 +82,7 @@ def test_identity_groups_come_only_from_their_issuer(cluster, attempt, member, t
     assert outcome(cluster.client(credential=cluster.principal("bob", groups=["reader"])).GetTopic) == "PERMISSION_DENIED"
 
     shown = json.loads(cluster.cli("whoami", "--json", credential=member("reader", "idle")).stdout)
-    assert (shown["principal"], shown["identity_groups"]) == ("corp:carol", ["group:corp:idle", "group:corp:reader"])
+    assert (shown["principal"], shown["identityGroups"]) == ("corp:carol", ["group:corp:idle", "group:corp:reader"])
     assert shown["grants"] == [{"principal": "group:corp:reader", "permission": "consume", "prefix": "t", "exact": True}]
     assert "group:corp:idle" in cluster.cli("whoami", credential=member("idle"), check=False).stderr
 

@@ -31,7 +31,7 @@ def test_stolen_token_cannot_divert_a_webhook_for_good(secured, tenant, receiver
     assert "is revoked" in app.GetSubscription().status.stall.cause
     stays(receiver.requests.empty, 0.5)
     taken = secured.cli("subscriptions", "update", app.topic, "c", "--take-ownership", "--json")
-    assert (json.loads(taken.stdout)["webhook_owner"], receiver.next().body) == ("admin", b"later")
+    assert (json.loads(taken.stdout)["subscription"]["webhookOwner"], receiver.next().body) == ("admin", b"later")
     app.DeleteTopic()
 
 

@@ -71,7 +71,7 @@ def test_stored_bytes_of_a_prefix_are_limited(secured, tenant, neighbor):
     secured.change_policy(f"quota set --prefix {tenant.prefix} --stored-bytes 1MiB")
 
     def used_bytes():
-        return next(line for line in json_lines(secured, "quota", "list") if line.get("prefix") == tenant.prefix)["used_bytes"] or 0
+        return int(next(line for line in json_lines(secured, "quota", "list") if line.get("prefix") == tenant.prefix).get("usedBytes", 0))
 
     wait_until(lambda: MIB < used_bytes() < MIB + 10_000)
     for client in (user, remote):

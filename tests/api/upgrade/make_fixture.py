@@ -62,7 +62,7 @@ def test_make_fixture(tmp_path):
     directory.mkdir()
     with PastCluster(directory, BASE_PORT) as cluster:
         cluster.launch(settings='[message-id]\nleader-window = "1s"\n')
-        archive = FIXTURES / f"{cluster.json('upgrade', 'status')[0]['feature_version']}.tar.xz"
+        archive = FIXTURES / f"{cluster.json('upgrade', 'status')[0]['active']}.tar.xz"
         assert not archive.exists(), f"{archive} exists; delete it only if no release has that feature version"
 
         # This backup comes first, because an encrypted large message would not compress.

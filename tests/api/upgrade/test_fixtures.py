@@ -78,7 +78,7 @@ def test_backups_are_restored(expected, tmp_path):
     (tmp_path / "new").mkdir()
     with FixtureCluster(tmp_path / "new") as cluster:
         cluster.launch(["nyc"])
-        version = cluster.json("upgrade", "status")[0]["feature_version"]
+        version = cluster.json("upgrade", "status")[0]["active"]
         assert f"{version}.tar.xz" in ARCHIVES, "a new feature version needs a fixture; run tests/upgrade/make-fixture"
 
         cluster.cli("backup", "restore", "--from", tmp_path / "backups", "--yes", "--force-acls")

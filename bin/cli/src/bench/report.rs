@@ -200,7 +200,9 @@ impl Printed<'_> {
 }
 
 fn by_name<S: Serializer>(latencies: &[(String, Latency)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(latencies.iter().map(|(name, latency)| (name, latency)))
+    let entry =
+        |(name, latency): &(String, Latency)| serde_json::json!({"datacenter": name, "latency": latency});
+    serializer.collect_seq(latencies.iter().map(entry))
 }
 
 #[cfg(test)]
@@ -237,20 +239,16 @@ mod tests {
     #[test]
     fn json_has_documented_fields() {
         let printed = Printed { report: &report(), cores: 2, commit: "unknown", errors: Vec::new() };
-        let json = serde_json::to_string(&printed).expect("serializable");
-        let numbers = |ms: &str, two: &str, three: &str| {
-            format!("\"rate\":10.0,\"p50_ms\":{ms},\"p99_ms\":{two},\"p999_ms\":{three}")
-        };
-        let (push, pop, visible) =
-            (numbers("1.0", "2.0", "3.0"), numbers("2.0", "4.0", "6.0"), numbers("3.0", "6.0", "9.0"));
-        let expected = format!(
-            "{{\"push\":{{{push}}},\"pop\":{{{pop}}},\"visible\":{{{visible}}},\
-             \"push_by_datacenter\":{{\"nyc\":{{{push}}}}},\"pop_by_datacenter\":{{}},\
-             \"visible_by_pair\":[{{\"from\":\"nyc\",\"to\":\"sea\",{visible}}}],\
-             \"sent\":5,\"acked\":4,\"failed\":1,\"pops_failed\":0,\"unanswered\":0,\"popped\":4,\"lost\":0,\"duplicated\":0,\
-             \"redelivered\":0,\"cpu_seconds\":1.5,\"cores\":2,\"commit\":\"unknown\"}}"
-        );
-        assert_eq!(json, expected);
+        let latency =
+            |ms: f64| serde_json::json!({"rate": 10.0, "p50Ms": ms, "p99Ms": 2.0 * ms, "p999Ms": 3.0 * ms});
+        let expected = serde_json::json!({
+            "push": latency(1.0), "pop": latency(2.0), "visible": latency(3.0),
+            "pushByDatacenter": [{"datacenter": "nyc", "latency": latency(1.0)}], "popByDatacenter": [],
+            "visibleByPair": [{"from": "nyc", "to": "sea", "rate": 10.0, "p50Ms": 3.0, "p99Ms": 6.0, "p999Ms": 9.0}],
+            "sent": "5", "acked": "4", "failed": "1", "popsFailed": "0", "unanswered": "0", "popped": "4", "lost": "0",
+            "duplicated": "0", "redelivered": "0", "cpuSeconds": 1.5, "cores": "2", "commit": "unknown",
+        });
+        assert_eq!(trunkline_json::report_to_json(&printed), expected);
     }
 
     #[test]

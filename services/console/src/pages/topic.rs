@@ -171,7 +171,7 @@ pub(super) async fn show(
                 h2 { "Options" }
                 div.row { a.button href=(url("/topic/edit")) { "Edit" } a.button href=(url("/topic/delete")) { "Delete" } }
             }
-            (option_form::TOPIC.facts(&with_defaults(options)))
+            (option_form::TOPIC.facts(&options.with_defaults()))
         }
     };
     Ok(Page::new(Section::Topics, topic, body))
@@ -188,18 +188,6 @@ fn key_form(topic: &str) -> Markup {
             }
         }
     }
-}
-
-/// Adds the limits that apply if they are not set.
-fn with_defaults(mut options: TopicOptions) -> TopicOptions {
-    options.retention_age = options.expiry_age().and_then(|age| age.try_into().ok());
-    options.partitions = options.partition_count().get();
-    if options.is_compacted() {
-        options.tombstone_retention = options.tombstone_age().try_into().ok();
-        options.compaction_lag_max = options.lag_max().try_into().ok();
-    }
-    options.message_bytes_max = options.payload_bytes_max();
-    options
 }
 
 fn restore(options: &TopicOptions, described: &GetTopicResponse) -> Markup {

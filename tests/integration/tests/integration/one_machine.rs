@@ -102,9 +102,9 @@ fn is_complete(cluster: &Cluster, store: &str) -> bool {
     let stdout = String::from_utf8_lossy(&administer(cluster, &["status", "--json"]).stdout).into_owned();
     let mut lines = stdout.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     lines.any(|line| {
-        let is_zero = |count: &str| line["store"][count] == 0;
-        let is_copied = is_zero("indexes_missing") && is_zero("records_missing");
-        line["name"] == store && line["error"].is_null() && is_copied
+        let is_zero = |count: &str| line["store"][count] == "0";
+        let is_copied = is_zero("indexesMissing") && is_zero("recordsMissing");
+        line["name"] == store && line["error"] == "" && is_copied
     })
 }
 

@@ -52,14 +52,17 @@ async fn probe_covers_all_pairs_and_cleans_up() {
     // Accept any verdict, because latency depends on the test machine.
     let code = ["met", "violated", "not_measured"].iter().position(|verdict| report["verdict"] == *verdict);
     assert_eq!(output.status.code(), code.and_then(|code| i32::try_from(code).ok()), "{stdout}");
-    assert!(report["violations"].as_object().expect("by kind").values().all(|times| times == 0), "{stdout}");
-    assert_eq!((&report["large_succeeded"], &report["large_failed"]), (&1.into(), &0.into()), "{stdout}");
+    assert!(
+        report["violations"].as_object().expect("by kind").values().all(|times| times == "0"),
+        "{stdout}"
+    );
+    assert!(report["largeSucceeded"] == "1" && report["largeFailed"] == "0", "{stdout}");
     let seen_pairs = report["indicators"]
         .as_array()
         .expect("all")
         .iter()
         .filter(|indicator| indicator["indicator"] == "freshness");
-    assert_eq!(seen_pairs.filter(|pair| pair["good"].as_u64() > Some(0)).count(), 9, "{stdout}");
+    assert_eq!(seen_pairs.filter(|pair| pair["good"].as_str() > Some("0")).count(), 9, "{stdout}");
     for covered in report["covered"].as_array().expect("the admin listener tells the map") {
         assert_eq!(covered["covered"], covered["total"], "{covered}");
     }

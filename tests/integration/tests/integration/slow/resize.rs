@@ -178,7 +178,7 @@ async fn change_status(cluster: &TestCluster) -> Value {
 
 /// Asserts that a command is rejected with `reason`, and leaves the cluster map as it is.
 async fn assert_rejected(cluster: &TestCluster, args: &[&str], reason: &str) {
-    let version = change_status(cluster).await["map_version"].clone();
+    let version = change_status(cluster).await["mapVersion"].clone();
     let output = run(cluster, &[args, &["--yes", "--no-wait"]].concat()).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
@@ -186,7 +186,7 @@ async fn assert_rejected(cluster: &TestCluster, args: &[&str], reason: &str) {
         "{args:?}: {}: {stderr}",
         output.status
     );
-    assert_eq!(change_status(cluster).await["map_version"], version, "{args:?}");
+    assert_eq!(change_status(cluster).await["mapVersion"], version, "{args:?}");
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn voters_are_added_and_the_first_ones_removed() {
     // The command calls nyc-a, whose admin listener outlives its nodes.
     let report =
         change(&cluster, &["cluster", "apply", "--map", &map_file(&cluster, &["nyc", "nyc-c"], 1, 1)]).await;
-    assert_eq!(report["plan"]["lowers_redundancy"], true);
+    assert_eq!(report["plan"]["lowersRedundancy"], true);
     for name in ["nyc-a", "nyc-b"] {
         wait_until_retired(&mut cluster, name, 2).await;
     }
@@ -268,13 +268,13 @@ async fn change_is_cancelled_and_survives_crashes() {
     let wait_for_copy = async |cluster: &TestCluster| {
         eventually(WAIT, "the copy to begin", async || {
             let status = change_status(cluster).await;
-            (status["phase"] == "copy" && status["copied_bytes"].as_u64() > Some(0)).then_some(status)
+            (status["phase"] == "copy" && status["copiedBytes"].as_str() > Some("0")).then_some(status)
         })
         .await
     };
 
     let mut command = cluster.spawn_command(&add);
-    let id = wait_for_copy(&cluster).await["change_id"].clone();
+    let id = wait_for_copy(&cluster).await["changeId"].clone();
     assert_rejected(
         &cluster,
         &["cluster", "apply", "--map", &map_file(&cluster, &["nyc", "nyc-2"], 2, 1)],
@@ -282,24 +282,24 @@ async fn change_is_cancelled_and_survives_crashes() {
     )
     .await;
     let cancelled = json(&cluster, &["cluster", "change", "cancel", "--yes", "--timeout", "2m"]).await;
-    assert_eq!((cancelled["result"].as_str(), &cancelled["change_id"]), (Some("cancelled"), &id));
+    assert_eq!((cancelled["result"].as_str(), &cancelled["changeId"]), (Some("cancelled"), &id));
     assert_eq!(command.wait().await.unwrap().code(), Some(4));
     wait_until_retired(&mut cluster, "nyc-2", 1).await;
-    assert_eq!(change_status(&cluster).await["last_cancelled_id"], id);
+    assert_eq!(change_status(&cluster).await["lastCancelledId"], id);
     assert_eq!(run(&cluster, &add).await.status.code(), Some(1), "a retired store cannot be added");
     traffic.stop_and_verify().await;
 
     cluster.terminate("nyc-2").await.unwrap();
     start_empty(&mut cluster, "nyc-2").await;
     let command = cluster.spawn_command(&add);
-    let id = wait_for_copy(&cluster).await["change_id"].clone();
+    let id = wait_for_copy(&cluster).await["changeId"].clone();
     drop(command);
     cluster.kill(&["nyc", "nyc-2"]);
     cluster.start(&["nyc", "nyc-2"]).await.unwrap();
     cluster.wait_until_healthy(&["nyc"]).await.unwrap();
     let status = change_status(&cluster).await;
     assert!(
-        status["change_id"] == id && status["phase"] == "copy" && status["rate_limit"] == 40_000,
+        status["changeId"] == id && status["phase"] == "copy" && status["rateLimit"] == "40000",
         "{status}"
     );
     assert_eq!(run(&cluster, &[&add[..], &["--timeout", "1s"]].concat()).await.status.code(), Some(3));
@@ -311,9 +311,9 @@ async fn change_is_cancelled_and_survives_crashes() {
         sample.rsplit(' ').next()?.parse::<f64>().ok().filter(|seconds| *seconds > 0.0)
     })
     .await;
-    assert_eq!(json(&cluster, &["cluster", "change", "set-rate", "100MB"]).await["change_id"], id);
+    assert_eq!(json(&cluster, &["cluster", "change", "set-rate", "100MB"]).await["changeId"], id);
     let status = json(&cluster, &["cluster", "change", "status", "--wait", "--timeout", "1m"]).await;
-    assert!(status["change_id"].is_null() && status["last_cancelled_id"] != id, "{status}");
+    assert!(status["changeId"].is_null() && status["lastCancelledId"] != id, "{status}");
 
     // This store shares its process with the only voters.
     change(&cluster, &["stores", "drain", "nyc-message-store"]).await;
@@ -357,6 +357,6 @@ async fn rejected_requests_change_nothing() {
     cluster.kill(&["nyc-2"]);
     start_empty(&mut cluster, "nyc-2").await;
     assert_rejected(&cluster, &["stores", "add", &cluster.address("nyc-2", STORE)], "nodes replace").await;
-    assert_eq!(change_status(&cluster).await["map_version"], 1);
+    assert_eq!(change_status(&cluster).await["mapVersion"], "1");
     cluster.check();
 }
