@@ -131,7 +131,7 @@ impl ClientRoutes {
     ) -> Result<(), StartupError> {
         assert_eq!(public.undeclared(), None, "a public method needs a declaration");
         let (role, process) = (node.identity.role, &node.process);
-        self.policies.follow(role, node.map.clone());
+        self.policies.add_node(role, node.map.clone());
         if let Some(kafka) = &self.kafka {
             kafka.register(node, public.clone(), ready.clone())?;
         }

@@ -120,8 +120,9 @@ impl TimeTracker {
         self.0 = known.filter(|known| reported.is_none_or(|new| known.improves_on(new))).or(reported);
     }
 
-    /// Returns the range at `at`, or `None` before the first report.
-    pub fn range(&self, at: Duration) -> Option<TimeRange> {
+    /// Returns the earliest and the latest value that the tracked clock can have when the caller's monotonic clock shows `at`.
+    /// Returns `None` before the first report.
+    pub fn bounds_at(&self, at: Duration) -> Option<TimeRange> {
         let Bounds { start, end, .. } = self.0?.advanced_to(at);
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).min(PEER_NUMBER_MAX);
         Some(TimeRange { earliest_ms: ms(start), latest_ms: ms(end) })
@@ -167,12 +168,12 @@ mod tests {
     #[test]
     fn tracker_ignores_a_late_report_and_follows_a_jump() {
         let (mut tracker, second) = (TimeTracker::default(), Duration::from_secs(1));
-        assert_eq!(tracker.range(second), None);
+        assert_eq!(tracker.bounds_at(second), None);
         tracker.update(Some(range(NOW - 35, NOW + 35)), second);
         tracker.update(Some(range(NOW + 100, NOW + 170).delayed_by(second)), 2 * second);
-        assert_eq!(tracker.range(2 * second), Some(range(NOW + 964, NOW + 1_036)));
+        assert_eq!(tracker.bounds_at(2 * second), Some(range(NOW + 964, NOW + 1_036)));
         tracker.update(Some(range(NOW - HOUR, NOW - HOUR + 500)), 3 * second);
-        assert_eq!(tracker.range(3 * second), Some(range(NOW - HOUR, NOW - HOUR + 501)));
+        assert_eq!(tracker.bounds_at(3 * second), Some(range(NOW - HOUR, NOW - HOUR + 501)));
     }
 
     #[test]
@@ -180,7 +181,7 @@ mod tests {
         let mut tracker = TimeTracker::default();
         tracker.update(Some(TimeRange::exactly(NOW)), Duration::ZERO);
         tracker.update(None, Duration::from_secs(50));
-        let after_jump = tracker.range(Duration::from_millis(HOUR)).unwrap();
+        let after_jump = tracker.bounds_at(Duration::from_millis(HOUR)).unwrap();
         assert_eq!(after_jump, range(NOW + 49_995, NOW + HOUR + 361));
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn starts(
     let (limits, mut starts) = (HistoryLimits::new(partitions.len()), Vec::new());
     for start in partitions {
         let mut history = History::from_message(start.history.as_ref()).ok_or(Malformed("history"))?;
-        history.limit(limits);
+        history.shrink_to(limits);
         starts.push((MessageId(start.start_id), history));
     }
     Ok(starts)

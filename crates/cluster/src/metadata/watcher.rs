@@ -204,14 +204,15 @@ impl Watcher {
 
     /// Returns the bounds of the commit time of `group`, or `None` before the first report.
     pub(crate) fn commit_time_range(&self, group: GroupId) -> Option<TimeRange> {
-        self.view(group, |view| view.commit_time.range(self.started.elapsed()))
+        self.view(group, |view| view.commit_time.bounds_at(self.started.elapsed()))
     }
 
     /// Estimates the commit time of `group` in Unix milliseconds, or returns `None` if its range is not precise. The
     /// result goes back only if the voters' clocks have jumped back by more than [`CLOCK_JUMP_MAX`].
     pub(crate) fn estimated_commit_time(&self, group: GroupId) -> Option<u64> {
         self.view(group, |view| {
-            let range = view.commit_time.range(self.started.elapsed()).filter(|range| range.is_precise())?;
+            let range =
+                view.commit_time.bounds_at(self.started.elapsed()).filter(|range| range.is_precise())?;
             let estimate_ms = range.estimate_ms(self.ctx.process.wall_clock_ms());
             let last_ms = view.estimated_ms.fetch_max(estimate_ms, Ordering::Relaxed);
             if Duration::from_millis(last_ms.saturating_sub(estimate_ms)) <= CLOCK_JUMP_MAX {

@@ -64,8 +64,9 @@ impl History {
         extend_bounded(&mut self.finished, acknowledged.iter());
     }
 
-    /// Forgets the IDs that exceed `limits`. The earlier filters stay, because unacknowledged messages may need them.
-    pub fn limit(&mut self, HistoryLimits { ranges, filters }: HistoryLimits) {
+    /// Bounds the size of this history, by dropping its shortest ranges of finished IDs and its oldest redrives.
+    /// The earlier filters stay, because unacknowledged messages may need them.
+    pub fn shrink_to(&mut self, HistoryLimits { ranges, filters }: HistoryLimits) {
         keep_longest(&mut self.finished, ranges);
         self.filters.limit_revisited(filters, ranges);
         self.redrives.keep_newest(ranges);

@@ -91,7 +91,7 @@ impl Progress {
         self.start_id = replayed.start.max(MessageId::FIRST);
         let acknowledged = std::mem::take(&mut self.acknowledged);
         self.history.seek(&acknowledged, self.start_id..replayed.end.max(self.start_id));
-        self.history.limit(limits);
+        self.history.shrink_to(limits);
     }
 
     /// Replaces the filter `current` with `new` from the ID `from` on, and returns whether that changes anything.
@@ -113,7 +113,7 @@ impl Progress {
             self.history.remove_from_replay(self.start_id);
         }
         self.revisit();
-        self.history.limit(limits);
+        self.history.shrink_to(limits);
         is_changed
     }
 

@@ -231,7 +231,7 @@ impl Subscription {
             self.counts.extend(pending.map(|(id, counts)| (packed(id), counts)));
             progress.history.acknowledge(&progress.acknowledged, expired_end);
             progress.revisit();
-            progress.history.limit(limits);
+            progress.history.shrink_to(limits);
         }
         // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
@@ -305,7 +305,7 @@ impl Subscription {
         history.record_redrives(copies, first_redrives);
         history.redrives.remove(replaced);
         history.acknowledge(acknowledged, MessageId(0));
-        history.limit(limits);
+        history.shrink_to(limits);
     }
 
     /// Adds the redrives of a deleted subscription that had the same name.
@@ -314,7 +314,7 @@ impl Subscription {
         for (partition, copies) in redrives {
             let history = &mut self.partitions[partition.index()].history;
             history.redrives.add(copies);
-            history.limit(limits);
+            history.shrink_to(limits);
         }
     }
 
@@ -323,7 +323,7 @@ impl Subscription {
         let limits = HistoryLimits::new(self.partitions.len().max(length));
         if length > self.partitions.len() {
             for progress in &mut self.partitions {
-                progress.history.limit(limits);
+                progress.history.shrink_to(limits);
             }
             let filter_change = self.dispatched_filter.clone().map(FilterChange::of_all);
             self.partitions.resize(length, Progress { filter_change, ..Progress::default() });

@@ -97,7 +97,7 @@ impl VoterClocks {
         let &(clock, received_at) = self.readings.get(&voter)?;
         let mut tracker = TimeTracker::default();
         tracker.update(Some(clock), received_at);
-        tracker.range(at).filter(|_| at.saturating_sub(received_at) <= READING_AGE_MAX)
+        tracker.bounds_at(at).filter(|_| at.saturating_sub(received_at) <= READING_AGE_MAX)
     }
 }
 

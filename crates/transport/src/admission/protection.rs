@@ -87,8 +87,8 @@ pub struct Policies(Arc<RwLock<MapsByRole>>);
 type MapsByRole = BTreeMap<Role, watch::Receiver<Arc<ClusterMap>>>;
 
 impl Policies {
-    /// Adds the map of the node with `role`, in place of that of its predecessor.
-    pub fn follow(&self, role: Role, map: watch::Receiver<Arc<ClusterMap>>) {
+    /// Makes the listener watch the cluster map of its node with `role`. Replaces an earlier node with that role.
+    pub fn add_node(&self, role: Role, map: watch::Receiver<Arc<ClusterMap>>) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).insert(role, map);
     }
 

@@ -131,7 +131,7 @@ async fn line_protocol_has_every_protection() {
     let records = Records::default();
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(records.clone())).unwrap();
     let (authority, public, policies) = (Authority::new(), public(map()), Policies::default());
-    policies.follow(Role::Push, map());
+    policies.add_node(Role::Push, map());
     let bound = BoundSocket::bind("127.0.0.1:0").await.unwrap();
     let address = bound.address().unwrap().to_string();
     let limits = ClientLimits::new(ClientOptions { request_bytes_max: 1_000, ..Default::default() });

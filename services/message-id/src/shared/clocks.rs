@@ -69,7 +69,7 @@ impl Clocks {
         let mut state = self.state();
         let tracker = state.groups.entry(group).or_default();
         tracker.update(agreed, at);
-        tracker.range(at)
+        tracker.bounds_at(at)
     }
 
     /// Estimates the time from the message-id nodes whose clocks are known. It is only for metrics.

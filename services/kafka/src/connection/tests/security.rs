@@ -40,7 +40,7 @@ impl Secured {
         let policy = policy(&[("alice", Permission::Push, "a"), ("auditee", Permission::Manage, "a")]);
         let policies = Policies::default();
         policies
-            .follow(Role::Pop, watch::channel(Arc::new(ClusterMap { policy, ..ClusterMap::default() })).1);
+            .add_node(Role::Pop, watch::channel(Arc::new(ClusterMap { policy, ..ClusterMap::default() })).1);
         let security = Security {
             tls: NodeTls::load(NodeFiles { ca: file("ca.pem"), node, public: None }, CLUSTER, &[]).unwrap(),
             tokens: TokenVerifier::new(&auth, CLUSTER, None).unwrap(),
