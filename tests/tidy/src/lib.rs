@@ -4,12 +4,14 @@
 //! `tests/repository.rs` runs the checks on this repository.
 //!
 //! - [`alerts`] checks that every alert has a runbook.
+//! - [`cycles`] checks the imports between modules.
 //! - [`manifests`] checks the dependencies between crates.
 //! - [`sources`] checks Rust files.
 //! - [`links`] checks the links and file paths in Markdown pages.
 //! - [`tree`] lists the repository's files and packages.
 
 pub mod alerts;
+pub mod cycles;
 pub mod links;
 pub mod manifests;
 pub mod sources;

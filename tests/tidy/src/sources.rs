@@ -79,7 +79,7 @@ fn unfinished(file: &File) -> Vec<Violation> {
 }
 
 /// Returns whether the file at `path` contains only tests.
-fn is_test(path: &str) -> bool {
+pub(crate) fn is_test(path: &str) -> bool {
     path.split('/').any(|part| part == "tests" || part == "tests.rs") && !path.starts_with("tests/tidy/src/")
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use trunkline_tidy::tree::{self, File};
-use trunkline_tidy::{Violation, alerts, links, manifests, sources};
+use trunkline_tidy::{Violation, alerts, cycles, links, manifests, sources};
 
 #[track_caller]
 fn assert_none(violations: Vec<Violation>) {
@@ -30,6 +30,11 @@ fn packages() -> Vec<manifests::Package> {
 #[test]
 fn dependencies_respect_layers() {
     assert_none(manifests::layers(&packages()));
+}
+
+#[test]
+fn imports_have_no_cycles() {
+    assert_none(cycles::check(&files(&[".rs", ".py"])));
 }
 
 #[test]
