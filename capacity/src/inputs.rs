@@ -319,7 +319,7 @@ impl Failures {
             machine: both("machine", "machine failures"),
             disk: both("disk", "disk failures"),
             datacenter: both("datacenter", "datacenter failures"),
-            cut: both("partition", "network partitions"),
+            cut: both("partition", "network cuts"),
             destroyed: both("destroyed", "datacenters destroyed"),
         }
     }

@@ -66,7 +66,7 @@ class Faults:
             yield " ".join(nodes)
         self.machines.thaw(*nodes)
 
-    def _partition(self, sources, targets, description, both_ways=True):
+    def _cut(self, sources, targets, description, both_ways=True):
         machines, pairs = self.machines, list(itertools.product(sources, targets))
         pairs += [(b, a) for a, b in pairs if both_ways]
         machines.cut.update(pairs)
@@ -80,21 +80,21 @@ class Faults:
 
     def isolate_datacenter(self, rng):
         inside = self.machines.nodes_in(datacenter := rng.choice(DATACENTERS))
-        return self._partition(inside, set(NODES) - set(inside), datacenter)
+        return self._cut(inside, set(NODES) - set(inside), datacenter)
 
     def isolate_node(self, rng):
         node = rng.choice(NODES)
-        return self._partition([node], set(NODES) - {node}, node)
+        return self._cut([node], set(NODES) - {node}, node)
 
     def cut_link(self, rng):
         """Two datacenters reach each other only through the third."""
         a, b = rng.sample(DATACENTERS, 2)
-        return self._partition(self.machines.nodes_in(a), self.machines.nodes_in(b), f"between {a} and {b}")
+        return self._cut(self.machines.nodes_in(a), self.machines.nodes_in(b), f"between {a} and {b}")
 
     def drop_one_way(self, rng):
         inside = some_nodes(rng)
         sides, direction = rng.choice([(1, "from"), (-1, "to")])
-        return self._partition(*[inside, set(NODES) - set(inside)][::sides], f"{direction} {' '.join(inside)}", False)
+        return self._cut(*[inside, set(NODES) - set(inside)][::sides], f"{direction} {' '.join(inside)}", False)
 
     def _cut_power(self, nodes, description):
         machines = self.machines

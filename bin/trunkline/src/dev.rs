@@ -84,7 +84,7 @@ pub struct Dev {
     #[arg(long, default_value = "real")]
     wan: WanLatency,
     /// Sets `consensus.election-timeout`. A higher value tolerates longer pauses of a leader. In return, the failover
-    /// after a partition takes longer.
+    /// after a network cut takes longer.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     election_timeout: Option<Duration>,
     /// Sets `overload.queue-delay`. On a machine that other programs keep busy, a value such as 10s prevents throttling.

@@ -72,7 +72,7 @@ fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &m
     sheet.note("messages at LOCAL; none are lost at ORDERED, or with a single machine");
     let waiting = sheet.line("lost if it was cut off first", Unit::Factor, here * &failures.cut.duration);
     sheet.note("messages that were waiting on its disks for the network to return");
-    // On average, the disks are destroyed halfway through a partition.
+    // On average, the disks are destroyed halfway through a network cut.
     let cut_off = &failures.cut.frequency * &failures.cut.duration * waiting / Term::number(2.0);
     let local = &inputs.datacenters.count * &failures.destroyed.frequency * (at_once + cut_off);
     let local = sheet.at_most("lost at LOCAL", Unit::PerYear, local, &budget);

@@ -18,7 +18,7 @@ pub(super) enum FailureKind {
     Disk,
     /// A datacenter goes down and comes back with its disks.
     Datacenter,
-    /// A datacenter keeps running but is partitioned from the others.
+    /// A datacenter keeps running but is cut off from the others.
     Cut,
 }
 

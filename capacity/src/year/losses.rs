@@ -44,9 +44,9 @@ pub(super) struct LossModel {
 /// The state of the cluster when a datacenter is destroyed. Times are in seconds before that moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct ClusterState {
-    /// How long the datacenter had been partitioned.
+    /// How long the datacenter had been cut off.
     cut: f64,
-    /// How long all surviving datacenters had been down or partitioned. `None` if there are no survivors.
+    /// How long all surviving datacenters had been down or cut off. `None` if there are no survivors.
     behind: Option<f64>,
     /// The time since the latest destruction of another datacenter that is still missing.
     other_gone: Option<f64>,
@@ -201,7 +201,7 @@ mod tests {
         let moment = |cut, behind, other_gone| model().lost(ClusterState { cut, behind, other_gone });
         for (case, lost, expected) in [
             ("messages in flight", moment(0.0, Some(0.0), None), [5.0, 5.0, 0.0, 0.0]),
-            ("it was partitioned", moment(60.0, Some(0.0), None), [605.0, 605.0, 0.0, 0.0]),
+            ("it was cut off", moment(60.0, Some(0.0), None), [605.0, 605.0, 0.0, 0.0]),
             ("the others were unavailable", moment(0.0, Some(20.0), None), [205.0, 205.0, 0.0, 0.0]),
             ("another one is destroyed", moment(0.0, Some(0.0), Some(9.0)), [5.0, 5.0, 0.0, 0.0]),
             ("the survivor was behind", moment(0.0, Some(60.0), Some(20.0)), [605.0, 605.0, 1_200.0, 0.0]),

@@ -129,7 +129,7 @@ impl State {
             (FailureKind::Frontend, false) => &mut self.frontends[failure.datacenter],
             (FailureKind::Datacenter, false) => &mut self.down[failure.datacenter],
             (FailureKind::Cut, false) => &mut self.cut[failure.datacenter],
-            // After failover, a store's sibling has taken over. A partitioned datacenter needs no failover.
+            // After failover, a store's sibling has taken over. A cut-off datacenter needs no failover.
             (FailureKind::Store | FailureKind::Disk, false) | (FailureKind::Cut, true) => return,
         };
         *count += edge.delta;
@@ -157,7 +157,7 @@ mod tests {
             ("nothing", vec![], [0.0, 0.0, 0.0]),
             ("a store: until others take over", vec![failure(Store, 0, 60.0)], [0.05, 0.05, 0.05]),
             ("a datacenter", vec![failure(Datacenter, 2, 60.0)], [0.05, 0.05, 10.0]),
-            ("a partitioned datacenter keeps serving", vec![failure(Cut, 1, 60.0)], [0.0, 10.0, 10.0]),
+            ("a cut-off datacenter keeps serving", vec![failure(Cut, 1, 60.0)], [0.0, 10.0, 10.0]),
             (
                 "a datacenter and a machine",
                 vec![failure(Datacenter, 0, 0.0), failure(Frontend, 1, 0.0)],

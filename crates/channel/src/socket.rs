@@ -30,7 +30,7 @@ impl Dial for Tcp {
         let address = address.to_owned();
         Box::pin(async move {
             let stream = connect_tcp(&address).await?;
-            // The kernel would otherwise keep sending the data of a closed connection. After a network partition, a push
+            // The kernel would otherwise keep sending the data of a closed connection. After a network cut, a push
             // that has failed long ago could then arrive, and replace a newer value of its key.
             stream.set_zero_linger()?;
             Ok(Box::new(stream) as Box<dyn Socket>)

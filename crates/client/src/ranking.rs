@@ -66,15 +66,15 @@ impl EndpointRanking {
     /// Returns the endpoint indexes, best first: healthy endpoints by round-trip time, then unmeasured ones, then those
     /// that are cut off, then recently failed ones with the oldest failure first.
     pub(crate) fn order(&self, now: Instant) -> Vec<usize> {
-        // The client may be on the same side of the partition, where LOCAL pushes work only at the endpoint that is cut
+        // The client may be on the same side of the network cut, where LOCAL pushes work only at the endpoint that is cut
         // off. The others must then respond before they rank ahead of it.
-        let is_partitioned = self.0.iter().any(|stats| stats.is_cut_off(now));
+        let is_any_cut_off = self.0.iter().any(|stats| stats.is_cut_off(now));
         let mut order: Vec<usize> = (0..self.0.len()).collect();
         order.sort_by_key(|&endpoint| {
             let stats = &self.0[endpoint];
             let failed = stats
                 .failed_at
-                .filter(|&at| is_partitioned || now.saturating_duration_since(at) < FAILURE_PENALTY);
+                .filter(|&at| is_any_cut_off || now.saturating_duration_since(at) < FAILURE_PENALTY);
             let steps =
                 stats.round_trip.map_or(u128::MAX, |trip| trip.as_micros() / LATENCY_RESOLUTION.as_micros());
             (failed, stats.is_cut_off(now), steps)

@@ -219,7 +219,7 @@ impl PeerSelector {
 
     /// Calls the voters of `group`, nearest first, until one responds. Use it only for idempotent requests.
     ///
-    /// Every attempt has a timeout that is derived from the round-trip times between datacenters. In a partitioned
+    /// Every attempt has a timeout that is derived from the round-trip times between datacenters. In a cut-off
     /// datacenter, the call therefore fails within seconds, however long the deadline is.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Integration tests of a Raft group on a simulated network: latency, failover, partitions and restarts.
+//! Integration tests of a Raft group on a simulated network: latency, failover, network cuts and restarts.
 
 #[path = "cluster/early_commits.rs"]
 mod early_commits;
@@ -173,7 +173,7 @@ async fn proposal_detours_through_third_voter() {
     let leader_index = leader(&voters).await;
     let follower = &voters[(leader_index + 1) % 3];
     propose(follower, 1).await;
-    cluster.partition(&voters[leader_index], follower);
+    cluster.cut(&voters[leader_index], follower);
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(leader(&voters).await, leader_index, "the third voter still reaches the leader");
     let index = propose(follower, 2).await;
@@ -187,7 +187,7 @@ async fn leaderless_voter_fails_reads_quickly() {
     let voters = cluster.start_all().await;
     let leader_index = leader(&voters).await;
     let follower = &voters[(leader_index + 1) % 3];
-    cluster.partition(&voters[leader_index], follower);
+    cluster.cut(&voters[leader_index], follower);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let index = propose(follower, 1).await;
     let start = Instant::now();
@@ -205,7 +205,7 @@ async fn leaderless_voter_fails_reads_quickly() {
 
 /// Otherwise its stores would stay connected to it and miss all commits. Found by the simulator with seed 57.
 #[tokio::test(start_paused = true)]
-async fn partitioned_predecessor_drops_leadership() {
+async fn cut_off_predecessor_drops_leadership() {
     let mut cluster = Cluster::new(three_datacenters(), no_balancing());
     let voters = cluster.start_all().await;
     let leader_index = leader(&voters).await;
@@ -213,7 +213,7 @@ async fn partitioned_predecessor_drops_leadership() {
     voters[leader_index].group.transfer(successor.id);
     // The round trip is 33 ms, so the transfer request has arrived, but its outcome has not come back yet.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    cluster.partition(&voters[leader_index], successor);
+    cluster.cut(&voters[leader_index], successor);
     let mut successor_leadership = successor.group.leadership();
     let led = tokio::time::timeout(
         Duration::from_secs(2),

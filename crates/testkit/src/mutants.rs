@@ -160,9 +160,9 @@ crate::named_enum! {
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
         /// A server counts as connected while its local voter responds, so its readers are never told that it is cut off.
-        LocalVoterHidesPartition = "take a response of the local voter for contact with the cluster",
+        LocalVoterHidesCut = "take a response of the local voter for contact with the cluster",
         /// A server counts a voter without a leader as unreachable, so its readers get errors during an election.
-        ElectionTakenForPartition = "take an election for a partition",
+        ElectionTakenForCut = "take an election for a network cut",
         /// A new dispatcher knows only the position, and not the acknowledgements after it.
         TakeoverKeepsOnlyPosition = "job queue: keep only the position at a takeover",
         /// The position group does not store retry delays.
@@ -379,8 +379,8 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
-            Mutant::LocalVoterHidesPartition => Some(Arc::new(cut_off::AlwaysCurrent)),
-            Mutant::ElectionTakenForPartition => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
+            Mutant::LocalVoterHidesCut => Some(Arc::new(cut_off::AlwaysCurrent)),
+            Mutant::ElectionTakenForCut => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
             Mutant::TakeoverKeepsOnlyPosition => Some(edits_acquired(delivery::keep_only_positions)),
             Mutant::RetryDelayNotCommitted => Some(edits_acquired(|stored| {
                 stored.delivery_counts.iter_mut().for_each(|count| count.delay_ms = 0);

@@ -1,7 +1,7 @@
 //! Emulates WAN latency below HTTP/2 by delaying each chunk of bytes by half the round trip.
 //!
 //! One task per direction sits between the connection and its socket. It stamps each chunk with its due time
-//! and writes it then. A partition holds back all chunks, even those that are due, and delivery resumes in
+//! and writes it then. A network cut holds back all chunks, even those that are due, and delivery resumes in
 //! order when it heals. The buffers are bounded, so a slow reader eventually slows the writer down, as in
 //! TCP.
 
@@ -111,7 +111,7 @@ impl Direction {
     }
 }
 
-/// Resolves at `due`, or later if the link is partitioned. Never resolves if `due` is `None`.
+/// Resolves at `due`, or later if the link is cut. Never resolves if `due` is `None`.
 async fn arrival(link: &WanLink, due: Option<Instant>) {
     match due {
         None => futures::future::pending().await,
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn partition_stalls_without_loss() {
+    async fn cut_stalls_without_loss() {
         let mut line = line(10, 10, None);
         line.near.write_all(b"one").await.expect("room");
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! The emulated WAN of `trunkline dev`: latency, bandwidth and partitions between datacenters. All nodes of
+//! The emulated WAN of `trunkline dev`: latency, bandwidth and network cuts between datacenters. All nodes of
 //! the process share it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ impl WanLink {
         (now + self.delay).max(after) + Duration::from_nanos(nanos)
     }
 
-    /// Resolves once the link is not partitioned.
+    /// Resolves once the link is not cut.
     pub(crate) async fn wait_until_up(&self) {
         let mut cut = self.cut.subscribe();
         // This cannot fail, because `self` owns the sender.
@@ -50,7 +50,7 @@ impl WanLink {
         self.cut.send_if_modified(|was| std::mem::replace(was, cut) != cut);
     }
 
-    /// Waits for one round trip, like a TCP handshake. Stalls while either direction is partitioned.
+    /// Waits for one round trip, like a TCP handshake. Stalls while either direction is cut.
     pub(crate) async fn handshake(&self, inbound: &Self) {
         self.wait_until_up().await;
         sleep(self.delay).await;
@@ -112,7 +112,7 @@ impl Wan {
         Some((outbound.clone(), inbound.clone()))
     }
 
-    /// Emulates a network partition between `datacenter` and all others, until [`Wan::heal`] is called. Bytes that
+    /// Emulates a network cut between `datacenter` and all others, until [`Wan::heal`] is called. Bytes that
     /// are already in flight are held back too. Returns `false` if the datacenter is unknown.
     pub fn cut(&self, datacenter: &DatacenterName) -> bool {
         self.change(datacenter, |cut| {
@@ -120,7 +120,7 @@ impl Wan {
         })
     }
 
-    /// Ends a datacenter's partition. Its links to other partitioned datacenters stay down. Returns false if
+    /// Ends a datacenter's network cut. Its links to other cut-off datacenters stay down. Returns false if
     /// the datacenter is unknown.
     pub fn heal(&self, datacenter: &DatacenterName) -> bool {
         self.change(datacenter, |cut| {
@@ -144,7 +144,7 @@ impl Wan {
         true
     }
 
-    /// Returns the datacenters that [`Wan::cut`] has partitioned from the others and that are not healed yet.
+    /// Returns the datacenters that [`Wan::cut`] has cut off from the others and that are not healed yet.
     pub fn cut_off(&self) -> BTreeSet<DatacenterName> {
         self.cut.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn heal_keeps_other_partitions() {
+    fn heal_keeps_other_cuts() {
         let wan = wan();
         assert!(wan.cut(&"sea".into()) && wan.cut(&"mci".into()) && wan.heal(&"sea".into()));
         assert!(is_cut(&wan, "sea", "mci") && is_cut(&wan, "mci", "nyc"));

@@ -463,7 +463,7 @@ pub const ENTRY_EVENT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
 pub const TOPIC_LOOKUPS_MAX: usize = 1_024;
 /// Maximum number of concurrent topic lookups and creations of one push server that need a Raft quorum.
 ///
-/// These calls can hang for as long as the datacenter is partitioned. They are limited separately from
+/// These calls can hang for as long as the datacenter is cut off. They are limited separately from
 /// [`TOPIC_LOOKUPS_MAX`], so that they cannot block the lookups that this datacenter can answer alone.
 pub const TOPIC_CREATIONS_MAX: usize = 1_024;
 

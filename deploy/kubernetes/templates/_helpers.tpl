@@ -149,7 +149,7 @@ volumeMounts:
 {{- $brokers = append $brokers (printf "%s=%s-edge%s:9092" .name .name $domain) }}
 {{- end }}
 {{- if $node.clients }}
-{{- /* A new pod has no saved cluster map. In a partition, it needs one of the local voters. */}}
+{{- /* A new pod has no saved cluster map. In a network cut, it needs one of the local voters. */}}
 {{- range until (int (get $root.Values.roles "message-id").replicas) }}
 {{- $seeds = prepend $seeds (printf "%s-message-id-%d:7104" $datacenter (add1 .)) }}
 {{- end }}

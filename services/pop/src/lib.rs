@@ -31,7 +31,7 @@
 //! | `delayed` | Lists and cancels delayed messages. |
 //! | `log` | Serves `LogService`, which reads stored batches and finds IDs in many partitions. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
-//! | `calls` | Validates requests, checks permissions and quotas, slows down polls under overload, ends waits in a partition, and queues responses. |
+//! | `calls` | Validates requests, checks permissions and quotas, slows down polls under overload, ends waits in a network cut, and queues responses. |
 //! | `stores` | The client of the message stores. |
 //! | `positions` | The client of the position groups. |
 

@@ -1,4 +1,4 @@
-"""The statements of docs/reference/errors.md about partitions, stopped nodes, full disks and overload."""
+"""The statements of docs/reference/errors.md about network cuts, stopped nodes, full disks and overload."""
 
 
 import pytest

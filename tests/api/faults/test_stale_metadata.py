@@ -92,7 +92,7 @@ def test_receipt_reports_deletion_after_restart(dev):
     assert final_state(client, receipt) == RECEIPT_STATE_TOPIC_DELETED
 
 
-def test_receipt_reports_deletion_during_partition(dev):
+def test_receipt_reports_deletion_during_cut(dev):
     nyc, _, sea = dev.clients()
     sea.push(b"before", level=ACK_LEVEL_EVERYWHERE)
     dev.cli("cut", "sea")

@@ -1,4 +1,4 @@
-"""Google's Python subscriber outlasts restarts and partitions without being restarted itself."""
+"""Google's Python subscriber outlasts restarts and network cuts without being restarted itself."""
 
 import threading
 
@@ -45,9 +45,9 @@ def test_subscriber_survives_a_rolling_restart(processes):
         wait_until(lambda: recorder.received == {content for content, _ in published}, 3 * TIMEOUT)
 
 
-# The long partition outlasts the time for which the client retries a call.
-@pytest.mark.parametrize("partition_seconds", [3, pytest.param(90, marks=pytest.mark.slow)])
-def test_subscriber_survives_a_partition(dev, partition_seconds):
+# The long network cut outlasts the time for which the client retries a call.
+@pytest.mark.parametrize("cut_seconds", [3, pytest.param(90, marks=pytest.mark.slow)])
+def test_subscriber_survives_a_cut(dev, cut_seconds):
     nyc, sea = PubSub(dev.endpoints["nyc"]), PubSub(dev.endpoints["sea"])
     topic, local = sea.topic(), sea.topic(labels={"trunkline-ack-level": "local"})
     ordinary, exactly_once, pulled = (sea.subscription(topic, enable_exactly_once_delivery=flag) for flag in (False, True, True))
@@ -67,7 +67,7 @@ def test_subscriber_survives_a_partition(dev, partition_seconds):
         with pytest.raises(exceptions.InternalServerError) as raised:
             sea.subscriber.acknowledge(subscription=pulled, ack_ids=ack_ids(held), timeout=3)
         assert dict(raised.value.metadata) == {held[0].ack_id: "TRANSIENT_FAILURE_OTHER"}
-        stays(lambda: not first.done() and not second.done(), partition_seconds)
+        stays(lambda: not first.done() and not second.done(), cut_seconds)
         dev.cli("heal", "sea")
         nyc.publisher.publish(topic, b"after").result(3 * TIMEOUT)
         wait_until(lambda: all(recorder.received == {b"before", b"during", b"after"} for recorder in recorders), 3 * TIMEOUT)

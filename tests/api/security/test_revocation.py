@@ -1,4 +1,4 @@
-"""Open calls end when their credential or permission does. The policy survives partitions and restarts."""
+"""Open calls end when their credential or permission does. The policy survives network cuts and restarts."""
 
 import contextlib
 import time

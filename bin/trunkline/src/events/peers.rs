@@ -75,7 +75,7 @@ impl PeerMonitor {
             .copied()
             .partition(|peer| suspects.contains(peer.address.as_str()) || outages.is_failing(peer));
         let mut checks = check_all(ctx, &first).await;
-        // A new failure may be part of a larger one, such as a partition.
+        // A new failure may be part of a larger one, such as a network cut.
         if checks.iter().any(|(peer, result)| result.is_err() && !outages.is_failing(peer)) {
             checks.extend(check_all(ctx, &others).await);
         }

@@ -188,7 +188,7 @@ impl Watcher {
     }
 
     /// Returns whether this server's datacenter is cut off from `group`: the server reaches no voter that follows a
-    /// leader, and too few voters to elect one. After a partition, this becomes true within about the failure timeout.
+    /// leader, and too few voters to elect one. After a network cut, this becomes true within about the failure timeout.
     ///
     /// It stays false during an election, while a majority of the voters is reachable, and in a cluster whose voters are
     /// all in this datacenter. Makes no network call.
@@ -227,7 +227,7 @@ impl Watcher {
     /// for this server. Send it with the request, so that the list includes every change that this server has seen.
     ///
     /// Returns 0, which lets any voter answer, if no up-to-date voter is reachable. Listing thus works in a
-    /// partitioned datacenter, but the list may be stale.
+    /// cut-off datacenter, but the list may be stale.
     pub fn listing_index(&self, group: GroupId) -> u64 {
         if self.is_current(group) { self.view(group, |view| view.seen) } else { 0 }
     }
@@ -454,9 +454,9 @@ mod tests {
             ("an election", &[(1, Responded), (2, Responded), (3, Responded)], false),
             ("another datacenter is lost", &[(1, Responded), (2, Failed), (3, Responded)], false),
             ("the local voter is down", &[(1, Failed)], false),
-            ("a partition", &[(1, Responded), (2, Failed), (3, Failed)], true),
+            ("a network cut", &[(1, Responded), (2, Failed), (3, Failed)], true),
             ("two voters are down", &[(1, Failed), (2, Failed), (3, Responded)], true),
-            ("a partition has healed", &[(2, Failed), (3, Failed), (2, Responded)], false),
+            ("a network cut has healed", &[(2, Failed), (3, Failed), (2, Responded)], false),
             ("failures in different outages", &[(2, Failed), (1, Current), (3, Failed)], false),
         ];
         let (voters, now) = ([1, 2, 3].map(NodeId), Instant::now());

@@ -345,7 +345,7 @@ impl TopicResolver {
     /// creation is on, and `caller` has the manage permission on it. With `require_topic`, the topic must exist.
     /// Concurrent calls for one name share a lookup.
     ///
-    /// Pushes to existing topics must work during a partition (invariant I7). This method therefore calls no other
+    /// Pushes to existing topics must work during a network cut (invariant I7). This method therefore calls no other
     /// datacenter for a topic that this datacenter knows. If a cache entry is stale and cannot be refreshed in
     /// time, it returns the stale entry.
     ///
@@ -644,7 +644,7 @@ impl TopicResolver {
     /// Looks the topic up in this datacenter. `None` does not prove that the topic is absent.
     ///
     /// A voter is preferred because its data is the most recent. Replicas learn topics from order events, so they can also
-    /// respond in a partitioned datacenter without a voter. `reach` selects the voters that check a replica's response.
+    /// respond in a cut-off datacenter without a voter. `reach` selects the voters that check a replica's response.
     async fn find_local(&self, name: &TopicName, reach: Reach, deadline: Instant) -> Option<CachedTopic> {
         let until = deadline.min(Instant::now() + LOCAL_TIMEOUT);
         let mut at_voter = pin!(self.find_at_voter(name, until));

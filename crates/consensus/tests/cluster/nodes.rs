@@ -164,7 +164,7 @@ impl Cluster {
         self.network.cut(&Side::node(&voter.name), &Side::Others);
     }
 
-    pub(crate) fn partition(&self, a: &Voter, b: &Voter) {
+    pub(crate) fn cut(&self, a: &Voter, b: &Voter) {
         self.network.cut(&Side::node(&a.name), &Side::node(&b.name));
     }
 }

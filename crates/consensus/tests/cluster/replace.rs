@@ -214,7 +214,7 @@ async fn isolated_leader_has_not_settled() {
     let voters = cluster.start_all().await;
     wait_until_settled(&cluster, &voters).await;
     let leader = &voters[leader(&voters).await];
-    voters.iter().filter(|voter| voter.id != leader.id).for_each(|voter| cluster.partition(leader, voter));
+    voters.iter().filter(|voter| voter.id != leader.id).for_each(|voter| cluster.cut(leader, voter));
     assert_eq!(settled_version(leader).await, None);
 }
 

@@ -20,7 +20,7 @@ impl Tamper for AlwaysCurrent {
     }
 }
 
-/// Fails the polls of every voter that follows no leader, so that a server cannot tell an election from a partition.
+/// Fails the polls of every voter that follows no leader, so that a server cannot tell an election from a network cut.
 pub(super) struct LeaderlessIsUnreachable;
 
 impl Tamper for LeaderlessIsUnreachable {

@@ -219,7 +219,7 @@ async fn reflection_is_for_clients_only() {
 }
 
 #[tokio::test]
-async fn wan_delays_and_partitions_calls() {
+async fn wan_delays_and_cuts_calls() {
     let round_trip = Duration::from_millis(60);
     let wan = Arc::new(Wan::new([("nyc".into(), "sea".into(), round_trip)], None));
     let fixture = Fixture::with_wan(ListenerKind::Internal, Some(wan.clone())).await;

@@ -127,7 +127,7 @@ async fn leaderless_voter_reports_stall() {
 
 /// Reports can be forwarded through a third voter, but the leader's commits do not reach this voter at all.
 #[tokio::test(start_paused = true)]
-async fn partitioned_voter_reports_stall() {
+async fn cut_off_voter_reports_stall() {
     let (cluster, _, mut stores) = with_stores().await;
     let (leader, (cut_off, third)) = (cluster.leader(), cluster.followers());
     let far = DATACENTERS.iter().position(|name| **name == cut_off).unwrap();

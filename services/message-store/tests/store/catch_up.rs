@@ -34,7 +34,7 @@ async fn lag_counts_from_disconnection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn healed_partition_starts_one_overtaking_log() {
+async fn healed_cut_starts_one_overtaking_log() {
     let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut sea = cluster.pusher(SEA).await;

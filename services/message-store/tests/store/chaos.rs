@@ -1,4 +1,4 @@
-//! Random crashes and partitions under load. Every acknowledged message must be ordered exactly once, in the
+//! Random crashes and network cuts under load. Every acknowledged message must be ordered exactly once, in the
 //! same order on every store.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Replication routes and sessions during partitions and crashes.
+//! Replication routes and sessions during network cuts and crashes.
 use std::time::Duration;
 
 use trunkline_api::v1::AckLevel;
@@ -9,7 +9,7 @@ use trunkline_wire::internal::append_result::Kind;
 use crate::cluster::{Cluster, bodies};
 
 #[tokio::test(start_paused = true)]
-async fn third_datacenter_bridges_a_partition() {
+async fn third_datacenter_bridges_a_cut() {
     let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher("nyc-message-store-1").await;

@@ -19,7 +19,7 @@ async fn not_subscribed_error_requires_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitioned_calls_fail_before_deadline() {
+async fn cut_off_calls_fail_before_deadline() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
     cluster.topics.push("t", 10);

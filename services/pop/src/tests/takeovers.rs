@@ -1,4 +1,4 @@
-//! Takeover of a subscription whose dispatcher crashes, is partitioned or drains.
+//! Takeover of a subscription whose dispatcher crashes, is cut off or drains.
 
 use super::*;
 

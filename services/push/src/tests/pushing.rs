@@ -157,7 +157,7 @@ async fn replicas_complete_push_after_primary_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitioned_datacenter_accepts_local_pushes() {
+async fn cut_off_datacenter_accepts_local_pushes() {
     let cluster = Cluster::start().await;
     let id = cluster.topics.create("orders");
     for store in cluster.ranked("orders") {

@@ -28,7 +28,7 @@ fn call_options() -> CallOptions {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitioned_creation_fails_before_deadline() {
+async fn cut_off_creation_fails_before_deadline() {
     let cluster = Cluster::start().await;
     cluster.topics.lose_quorum();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);

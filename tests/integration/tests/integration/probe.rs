@@ -1,4 +1,4 @@
-//! Runs probes against a real cluster, both healthy and partitioned.
+//! Runs probes against a real cluster, both healthy and cut off.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -79,7 +79,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
-    async fn partition_delays_only_affected_pairs() {
+    async fn cut_delays_only_affected_pairs() {
         let mut dev = TestCluster::dev_with("none", &["--probe"]).await;
         for (from, to) in DATACENTERS.iter().flat_map(|from| DATACENTERS.map(|to| (from, to))) {
             eventually(TIMEOUT, &format!("messages from {from} to {to}"), async || {

@@ -1,7 +1,7 @@
 //! Checks G16: readers that wait in a datacenter get `CUT_OFF` within the failure timeout if it is cut off, and no error
 //! if another datacenter is.
 //!
-//! Each datacenter is cut off in turn, so one of the partitions causes an election. Then only the voters are cut off
+//! Each datacenter is cut off in turn, so one of the network cuts causes an election. Then only the voters are cut off
 //! from each other, which the servers cannot tell from a long election. Meanwhile, a Read, a Pop and a Consume stream
 //! wait in every datacenter.
 
@@ -26,7 +26,7 @@ const WAIT: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The last poll of a voter may take a round trip longer than the failure timeout allows.
 const SLACK: Duration = Duration::from_millis(150);
-/// The time for all nodes to reconnect after a partition.
+/// The time for all nodes to reconnect after a network cut.
 const RECOVERY: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ enum Call {
     Consume,
 }
 
-/// Panics if the cluster fails before the first partition.
+/// Panics if the cluster fails before the first network cut.
 pub(super) async fn run(setup: Setup) -> Vec<String> {
     let (cluster, clients) = setup.start(&small_map().build()).await;
     consume_one_message(&clients).await;
@@ -50,7 +50,7 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
             let result = wait(client, call, 2).await;
             (client.name(), call, result, Instant::now())
         });
-        let partition = async {
+        let cut = async {
             sleep(Duration::from_millis(500 + setup.world.random.below(1_000))).await;
             match isolated {
                 Some(client) => cluster.cut_off(client.name()),
@@ -58,7 +58,7 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
             }
             Instant::now()
         };
-        let (results, cut_at) = tokio::join!(join_all(waits), partition);
+        let (results, cut_at) = tokio::join!(join_all(waits), cut);
         let name = isolated.map_or("each voter", Client::name);
         for (datacenter, call, result, ended_at) in results {
             let after = ended_at.saturating_duration_since(cut_at);

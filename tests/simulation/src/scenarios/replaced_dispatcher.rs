@@ -27,9 +27,9 @@ const SLOW_BATCH: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(100);
 const POP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the consumers keep popping in the datacenter that is cut off. Several commits time out in this time.
-const PARTITION: Duration = Duration::from_secs(20);
+const CUT_DURATION: Duration = Duration::from_secs(20);
 
-/// Panics if the cluster fails before the partition, or if the run would test nothing.
+/// Panics if the cluster fails before the network cut, or if the run would test nothing.
 pub(super) async fn run(setup: Setup) -> Vec<String> {
     let (cluster, clients) = setup.start(&small_map().round_trips(150).build()).await;
     clients[0].create_topic(TOPIC).await.expect("there are no faults");
@@ -100,7 +100,7 @@ impl<'a> Consumer<'a> {
 
     /// Keeps popping at the dispatcher that is cut off. Then pops through `successor` up to the same message.
     async fn fail_over(mut self, successor: &Client) -> Failover {
-        let (before, until) = (self.ids.len(), Instant::now() + PARTITION);
+        let (before, until) = (self.ids.len(), Instant::now() + CUT_DURATION);
         self.pop_while(|_| Instant::now() < until).await;
         let highest = self.ids.iter().copied().max().unwrap_or(0);
         let mut next = Consumer::new(successor, self.name);
@@ -110,7 +110,7 @@ impl<'a> Consumer<'a> {
     }
 }
 
-/// The deliveries of one subscription around a partition.
+/// The deliveries of one subscription around a network cut.
 #[derive(Debug)]
 struct Failover {
     delivered_after_cut: usize,
@@ -124,7 +124,7 @@ impl Failover {
         let Self { delivered_after_cut, duplicates } = *self;
         (delivered_after_cut > window || duplicates > window + batch as usize).then(|| {
             format!(
-                "{delivered_after_cut} deliveries after the partition and {duplicates} duplicates, with a window of {window}"
+                "{delivered_after_cut} deliveries after the network cut and {duplicates} duplicates, with a window of {window}"
             )
         })
     }

@@ -2,7 +2,7 @@
 //! returns. The credential stays revoked, and no other is rejected.
 //!
 //! The simulator has no listeners, so the check makes their decision with the cluster map of each server. The first
-//! revocation happens during a network partition, and fills the list. The second one therefore causes pruning, on a voter
+//! revocation happens during a network cut, and fills the list. The second one therefore causes pruning, on a voter
 //! whose clock is days ahead.
 
 use std::collections::BTreeMap;

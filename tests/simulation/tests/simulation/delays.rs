@@ -147,7 +147,7 @@ fn replacement_of_a_voter_with_a_wrong_clock_delays_nothing() {
 }
 
 #[test]
-fn first_delayed_push_works_in_a_partition_and_survives_restarts() {
+fn first_delayed_push_works_in_a_cut_and_survives_restarts() {
     Simulation::check(1, |world| async move {
         let (mut cluster, clients) = start(&world).await;
         push(&clients[0], TOPIC, AckLevel::Ordered, vec![message(1)]).await;

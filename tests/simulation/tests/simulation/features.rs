@@ -60,7 +60,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn times_are_exact_despite_crashes_partitions_and_one_wrong_clock() {
+    fn times_are_exact_despite_crashes_cuts_and_one_wrong_clock() {
         Simulation::check(4, |world| async move {
             let (mut cluster, clients) = start(&world, 2).await;
             let random = world.random.fork("faults");

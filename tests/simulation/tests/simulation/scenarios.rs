@@ -37,7 +37,7 @@ fn buffered_keys_stay_in_order_and_unread_messages_keep_their_attempts() {
 }
 
 #[test]
-fn waiting_readers_learn_only_of_their_own_partition() {
+fn waiting_readers_learn_only_of_their_own_cut() {
     check(3, Scenario::CutOff);
 }
 

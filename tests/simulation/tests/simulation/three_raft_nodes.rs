@@ -1,4 +1,4 @@
-//! Runs three Raft nodes through partitions and crashes.
+//! Runs three Raft nodes through network cuts and crashes.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ async fn seconds(seconds: u64) {
 
 /// Isolates one node, restarts the second, and cuts the third off in one direction. The seed selects the
 /// first node.
-async fn partition_and_crash(world: World) {
+async fn cut_and_crash(world: World) {
     let mut cluster = RaftCluster::start(&world).await;
     let voters = cluster.voters();
     let first = usize::try_from(world.random.below(3)).expect("below three");
@@ -37,8 +37,8 @@ async fn partition_and_crash(world: World) {
 }
 
 #[test]
-fn commits_survive_partition_and_crash() {
-    Simulation::check_first(5, 6, partition_and_crash);
+fn commits_survive_cut_and_crash() {
+    Simulation::check_first(5, 6, cut_and_crash);
 }
 
 /// Crashes all nodes at once. They must recover from their synced data.

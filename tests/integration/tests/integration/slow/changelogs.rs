@@ -145,7 +145,7 @@ async fn push_everywhere(dev: &TestCluster, shares: &[Vec<Line>]) -> Vec<Pushed>
         let cut = Instant::now();
         let error = dev.at("sea").create_topic("without-quorum").await.expect_err("sea is cut off");
         assert_eq!(error.code(), Code::Unavailable, "{error}");
-        // The other datacenters push everything. Sea keeps its last tenth until the partition heals.
+        // The other datacenters push everything. Sea keeps its last tenth until the network cut heals.
         let tenth = shares[2].len() / 10;
         let open = [shares[0].len(), shares[1].len(), shares[2].len() - tenth];
         for (gate, open) in gates.iter().zip(open) {
@@ -188,7 +188,7 @@ fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
 }
 
 /// Checks that sea's lines are in order within each origin log. There are at most two logs, because an
-/// overtaking log may start after the partition.
+/// overtaking log may start after the network cut.
 fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
     let indexes = push_indexes(pushed, sequence);
     assert_eq!(indexes.len(), pushed.len(), "all of sea's lines");
@@ -201,7 +201,7 @@ fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
 }
 
 #[tokio::test]
-async fn consumers_agree_despite_datacenter_partition() {
+async fn consumers_agree_despite_datacenter_cut() {
     let mut dev = TestCluster::dev("real").await;
     dev.at("nyc").create_topic(TOPIC).await.expect("created");
     for client in dev.clients() {

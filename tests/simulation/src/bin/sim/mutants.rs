@@ -99,7 +99,7 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         | Mutant::TombstonesRemovedAtOnce
         | Mutant::KeyIndexStale
         | Mutant::WaitingMessagesTrimmed => Scenario::Faults(Profile::Mixed),
-        Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Scenario::CutOff,
+        Mutant::LocalVoterHidesCut | Mutant::ElectionTakenForCut => Scenario::CutOff,
         Mutant::RevokedCredentialsReadOnce | Mutant::PrunedCredentialsAccepted => {
             Scenario::RevokedCredentials
         }
