@@ -105,48 +105,36 @@ pub fn start(
             Scrubber::start(&ctx, storage.clone(), repairer.clone(), options.scrub_interval, registry)
                 .await?;
         let space = MessageSpace::new(storage.clone(), ctx.map.clone());
-        let chunk_disk = ChunkDisk::new(storage.clone(), space.clone());
-        let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
-        let copy_limit = CopyLimit::new(&ctx);
         let rpc = RpcContext {
-            copy_limit: copy_limit.clone(),
-            diverged: diverged.clone(),
-            ctx: ctx.clone(),
-            handle: handle.clone(),
-            storage: storage.clone(),
-            chunk_disk: chunk_disk.clone(),
-            space,
+            copy_limit: CopyLimit::new(&ctx),
+            diverged: DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged),
+            chunk_disk: ChunkDisk::new(storage.clone(), space.clone()),
             cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
             finished_reads: Arc::default(),
             batch_spans: BatchSpans::default(),
-            repairer: repairer.clone(),
             scrubber: scrubber.clone(),
-            metrics: metrics.clone(),
+            ctx,
+            handle,
+            storage,
+            space,
+            repairer,
+            metrics,
         };
-        let process = ctx.process.clone();
         let compaction = compaction::Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
         let init = WorkerInit {
             schedulers: Schedulers::new(rpc.clone(), registry),
-            ctx,
             options,
             shutdown,
-            handle,
             inputs,
             wake,
             layout,
             drained_in,
-            copy_limit,
             recovered,
-            diverged,
-            repairer,
-            chunk_disk,
-            metrics,
             stats: stats.clone(),
             usage,
         };
-        process.spawn("replaced", replaced::stop_when_replaced(init.ctx.clone()));
-        let worker = Worker::new(init, storage);
-        process.spawn("store-worker", worker.run());
+        rpc.ctx.process.spawn("replaced", replaced::stop_when_replaced(rpc.ctx.clone()));
+        rpc.ctx.process.spawn("store-worker", Worker::new(&rpc, init).run());
         let (status, ready) = (stats.clone(), stats.clone());
         Ok(Service {
             internal: service::router(rpc, compaction),

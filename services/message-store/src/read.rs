@@ -40,6 +40,7 @@ use crate::shared::diverged::DivergedGroups;
 use crate::shared::error::StoreError;
 use crate::shared::input::{PreparedRead, ReadInput, ReadLookup};
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::StoreState;
 use crate::shared::stream_queue::StreamTx;
 
@@ -109,12 +110,8 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        diverged: DivergedGroups,
-        metrics: Metrics,
-        wake: Arc<Notify>,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, wake: Arc<Notify>) -> Self {
+        let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         let (streams, waiting, read_at, open_blocks, compacted) = Default::default();
         Self { ctx, diverged, metrics, wake, streams, waiting, read_at, open_blocks, compacted }
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
-use trunkline_ports::{Batching, NodeContext, Resource, Storage};
+use trunkline_ports::{Batching, NodeContext, Resource};
 use trunkline_rpc::process::align_timer;
 use trunkline_runtime::Shutdown;
 use trunkline_types::ByteSizeExt as _;
@@ -24,31 +24,27 @@ use trunkline_types::limits::PROGRESS_INTERVAL;
 
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
-use crate::disk::space::MessageSpace;
 use crate::disk::write_batcher::BatchCompletion;
 use crate::hidden_logs::delay::Schedulers;
 use crate::read::{Readers, describe};
 use crate::recovery::catchup::CatchUp;
 use crate::recovery::catchup::progress::CatchUpLog;
 use crate::recovery::change::ChangeProgress;
-use crate::recovery::copy_limit::CopyLimit;
-use crate::recovery::repair::{self, Repairer};
+use crate::recovery::repair;
 use crate::retention::deleter::BucketDeleter;
 use crate::retention::purge::Purger;
 use crate::retention::sizes::{TopicSizes, measure};
 use crate::retention::usage::TopicUsage;
-use crate::shared::diverged::DivergedGroups;
-use crate::shared::handle::{Input, WorkerHandle};
+use crate::shared::handle::Input;
 use crate::shared::input::{CatchUpInput, ReplicationInput};
 use crate::shared::layout::Layout;
 use crate::shared::metrics::Metrics;
 use crate::shared::options::Options;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::worker::status::StoreStats;
 use crate::write::append::Primary;
 use crate::write::large::LargePayloads;
-use crate::write::large::chunks::ChunkDisk;
-use crate::write::large::fetch::PayloadFetcher;
 use crate::write::replication::Replication;
 use crate::write::sequencing::Sequencer;
 
@@ -58,23 +54,15 @@ const INPUT_BATCH_MAX: usize = 256;
 const FAST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that a worker is built from.
-#[derive(Debug)]
 pub(crate) struct WorkerInit {
-    pub(crate) ctx: NodeContext,
     pub(crate) options: Options,
     pub(crate) shutdown: Shutdown,
-    pub(crate) handle: WorkerHandle,
     pub(crate) inputs: mpsc::Receiver<Input>,
     pub(crate) wake: Arc<Notify>,
     /// The layout of the saved roles, with which the state was recovered.
     pub(crate) layout: Layout,
     pub(crate) drained_in: u64,
-    pub(crate) copy_limit: CopyLimit,
     pub(crate) recovered: Recovered,
-    pub(crate) diverged: DivergedGroups,
-    pub(crate) repairer: Repairer,
-    pub(crate) chunk_disk: ChunkDisk,
-    pub(crate) metrics: Metrics,
     pub(crate) stats: Arc<StoreStats>,
     pub(crate) usage: TopicUsage,
     pub(crate) schedulers: Schedulers,
@@ -113,44 +101,22 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Creates the components, and starts their connections to peers and voters.
-    pub(crate) fn new(init: WorkerInit, storage: Arc<dyn Storage>) -> Self {
-        let WorkerInit { ctx, options, shutdown, handle, layout, diverged, metrics, wake, .. } = init;
+    pub(crate) fn new(rpc: &RpcContext, init: WorkerInit) -> Self {
+        let RpcContext { ctx, handle, storage, space, metrics, .. } = rpc.clone();
+        let WorkerInit { options, shutdown, layout, wake, .. } = init;
         let Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, .. } =
             init.recovered;
-        let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
         let buckets = layout.topology.buckets().count();
-        let space = MessageSpace::new(storage.clone(), ctx.map.clone());
         let cache_bytes = options.record_cache_bytes.as_usize();
         let mut store =
             StoreState::new(layout, catalog, effects, &storage, space, cache_bytes, handle.contacts.clone());
         let mut worker = Self {
-            primary: Primary::new(ctx.clone(), shutdown.clone(), diverged.clone(), metrics.clone(), buckets),
-            replication: Replication::new(
-                ctx.clone(),
-                handle.clone(),
-                init.repairer,
-                metrics.clone(),
-                incarnations,
-                options.catch_up_bytes.as_usize(),
-                init.copy_limit,
-            ),
-            sequencer: Sequencer::new(
-                ctx.clone(),
-                handle.clone(),
-                diverged.clone(),
-                metrics.clone(),
-                checkpoints,
-            ),
-            readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
-            payloads: LargePayloads::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
-            catch_up: CatchUp::new(
-                ctx.clone(),
-                handle.clone(),
-                storage.clone(),
-                diverged,
-                metrics.clone(),
-                copying,
-            ),
+            primary: Primary::new(rpc, shutdown.clone(), buckets),
+            replication: Replication::new(rpc, incarnations, options.catch_up_bytes.as_usize()),
+            sequencer: Sequencer::new(rpc, checkpoints),
+            readers: Readers::new(rpc, wake.clone()),
+            payloads: LargePayloads::new(rpc, unsequenced),
+            catch_up: CatchUp::new(rpc, copying),
             catch_up_log: CatchUpLog::default(),
             change: ChangeProgress::new(storage.clone()),
             deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),

@@ -2,7 +2,6 @@
 //! bounded.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -165,12 +164,6 @@ pub(crate) struct Loader {
     storage: Arc<dyn Storage>,
     in_flight: FuturesUnordered<BoxFuture<'static, LoadResult>>,
     waiting: VecDeque<BoxFuture<'static, LoadResult>>,
-}
-
-impl fmt::Debug for Loader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Loader").field("in_flight", &self.in_flight.len()).finish_non_exhaustive()
-    }
 }
 
 impl Loader {

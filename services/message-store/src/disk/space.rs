@@ -2,7 +2,6 @@
 //!
 //! The reserve is left to the writes that freeing space depends on: the index, deletions, repairs and cleaning.
 
-use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -16,12 +15,6 @@ use trunkline_types::{ClusterMap, Phase};
 pub(crate) struct MessageSpace {
     storage: Arc<dyn Storage>,
     map: watch::Receiver<Arc<ClusterMap>>,
-}
-
-impl fmt::Debug for MessageSpace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MessageSpace").finish_non_exhaustive()
-    }
 }
 
 impl MessageSpace {

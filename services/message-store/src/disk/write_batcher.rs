@@ -7,7 +7,6 @@
 //! - Index rows, because their content is already committed in Raft and no caller waits for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,12 +126,6 @@ pub(crate) struct WriteBatcher {
     sealed: VecDeque<(Batch, BatchCompletion)>,
     in_flight: VecDeque<BatchCompletion>,
     writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
-}
-
-impl fmt::Debug for WriteBatcher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteBatcher").field("in_flight", &self.in_flight.len()).finish_non_exhaustive()
-    }
 }
 
 impl WriteBatcher {

@@ -18,7 +18,6 @@ mod planner;
 mod voters;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -46,12 +45,6 @@ struct Scheduler {
 pub(crate) struct Schedulers {
     context: Arc<DelayContext>,
     running: BTreeMap<TopicId, Scheduler>,
-}
-
-impl fmt::Debug for Schedulers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Schedulers").field("running", &self.running.len()).finish_non_exhaustive()
-    }
 }
 
 impl Schedulers {

@@ -44,6 +44,7 @@ use crate::shared::input::{
     CatchUpInput, CopiedRecords, IndexPart, IndexSnapshot, SourceRuns, SourceSequences,
 };
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::write::large::LargePayloads;
 
@@ -74,14 +75,8 @@ pub(crate) struct CatchUp {
 impl CatchUp {
     /// Creates the component. `interrupted` has the groups whose copy a restart has interrupted, each with the event index
     /// that its rows reflect. [`Self::set_layout`] resumes them.
-    pub(crate) fn new(
-        ctx: NodeContext,
-        handle: WorkerHandle,
-        storage: Arc<dyn Storage>,
-        diverged: DivergedGroups,
-        metrics: Metrics,
-        interrupted: BTreeMap<u16, u64>,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, interrupted: BTreeMap<u16, u64>) -> Self {
+        let RpcContext { ctx, handle, storage, diverged, metrics, .. } = rpc.clone();
         let resumed = |(group, saved_index)| {
             tracing::info!(group, "resuming an interrupted index copy");
             let copy = IndexCopy::new(group);

@@ -106,12 +106,6 @@ struct Inner {
     lost: Mutex<BTreeSet<(LogNo, Sequence)>>,
 }
 
-impl std::fmt::Debug for Repairer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Repairer")
-    }
-}
-
 impl Repairer {
     pub(crate) fn new(
         ctx: NodeContext,

@@ -60,7 +60,6 @@ pub(crate) enum Effect {
 /// The store's logs and index, and its access to the disk. The worker lends it to one component at a time.
 ///
 /// The methods keep the catalog, the cache and the next write consistent with each other.
-#[derive(Debug)]
 pub(crate) struct StoreState {
     pub(crate) layout: Layout,
     pub(crate) catalog: Catalog,

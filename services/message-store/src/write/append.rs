@@ -39,6 +39,7 @@ use crate::shared::error::StoreError;
 use crate::shared::input::AppendInput;
 use crate::shared::layout::Layout;
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::shared::stream_queue::StreamTx;
 use crate::write::large::LargePayloads;
@@ -95,13 +96,8 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        shutdown: Shutdown,
-        diverged: DivergedGroups,
-        metrics: Metrics,
-        buckets: usize,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, shutdown: Shutdown, buckets: usize) -> Self {
+        let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         Self {
             wan_linger: WanLinger::new(&ctx.batching),
             ctx,

@@ -40,6 +40,7 @@ use crate::disk::rows::OrderedRuns;
 use crate::shared::error::StoreError;
 use crate::shared::input::{PayloadInput, PayloadLocation, UploadHeader};
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 
 /// Deferred records are requested again once this many fit.
@@ -73,7 +74,6 @@ struct Upload {
 }
 
 /// The large payloads whose records are not yet durable or not yet sequenced.
-#[derive(Debug)]
 pub(crate) struct LargePayloads {
     ctx: NodeContext,
     metrics: Metrics,
@@ -93,12 +93,9 @@ pub(crate) struct LargePayloads {
 }
 
 impl LargePayloads {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        metrics: Metrics,
-        fetcher: PayloadFetcher,
-        unsequenced: UnsequencedPayloads,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, unsequenced: UnsequencedPayloads) -> Self {
+        let RpcContext { ctx, metrics, handle, chunk_disk, .. } = rpc.clone();
+        let fetcher = PayloadFetcher::new(ctx.clone(), handle, chunk_disk);
         Self {
             ctx,
             metrics,

@@ -43,6 +43,7 @@ use crate::shared::convert;
 use crate::shared::handle::WorkerHandle;
 use crate::shared::input::{ReplicationInput, SkipResult};
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::shared::stream_queue::StreamTx;
 use crate::write::identity;
@@ -145,15 +146,8 @@ pub(crate) struct Replication {
 /// Events that concern both roles.
 impl Replication {
     /// Creates the component. [`Self::dial`] connects it to the peers.
-    pub(crate) fn new(
-        ctx: NodeContext,
-        handle: WorkerHandle,
-        repairer: Repairer,
-        metrics: Metrics,
-        incarnations: IncarnationTracker,
-        catch_up_bytes: usize,
-        copy_limit: CopyLimit,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, incarnations: IncarnationTracker, catch_up_bytes: usize) -> Self {
+        let RpcContext { ctx, handle, repairer, metrics, copy_limit, .. } = rpc.clone();
         Self {
             source: Source::new(catch_up_bytes),
             followers: BTreeMap::new(),

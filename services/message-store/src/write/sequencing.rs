@@ -31,6 +31,7 @@ use crate::shared::handle::WorkerHandle;
 use crate::shared::input::SequencingInput;
 use crate::shared::layout::SessionPlan;
 use crate::shared::metrics::Metrics;
+use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::shared::stream_queue::StreamTx;
 use crate::write::identity;
@@ -121,13 +122,8 @@ pub(crate) struct Sequencer {
 
 impl Sequencer {
     /// Creates a sequencer without groups. [`Self::set_layout`] adds them.
-    pub(crate) fn new(
-        ctx: NodeContext,
-        handle: WorkerHandle,
-        diverged: DivergedGroups,
-        metrics: Metrics,
-        checkpoints: BTreeMap<u16, AppliedHash>,
-    ) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, checkpoints: BTreeMap<u16, AppliedHash>) -> Self {
+        let RpcContext { ctx, handle, diverged, metrics, .. } = rpc.clone();
         Self {
             ctx,
             handle,

@@ -1,6 +1,5 @@
 //! Writes the chunks of large payloads, at a pace that leaves the disk to small records.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -42,12 +41,6 @@ struct ChunkPace {
     next_at: Instant,
     /// The interval between chunk writes, derived from the duration of the last one.
     interval: Duration,
-}
-
-impl fmt::Debug for ChunkDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChunkDisk").finish_non_exhaustive()
-    }
 }
 
 impl ChunkDisk {

@@ -39,12 +39,6 @@ pub(crate) struct PayloadFetcher {
     chunk_permits: Arc<Semaphore>,
 }
 
-impl std::fmt::Debug for PayloadFetcher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("PayloadFetcher")
-    }
-}
-
 /// A payload to fetch, and the stores to try, in order.
 pub(crate) struct FetchPlan {
     pub(crate) name: LogId,
