@@ -88,6 +88,22 @@ impl Group {
         self.leader.report(&self.state, source(store), Report { session, first: false, logs })
     }
 
+    /// Starts session 1 of one store in each datacenter.
+    fn first_reports(&mut self, logs: &[LogReport]) {
+        self.first_report(1, 1, logs.to_vec());
+        self.first_report(3, 1, logs.to_vec());
+    }
+
+    /// Continues those sessions.
+    fn next_reports(&mut self, logs: &[LogReport]) {
+        self.next_report(1, 1, logs.to_vec());
+        self.next_report(3, 1, logs.to_vec());
+    }
+
+    fn check_digest(&mut self, store: u64, digest: u64) -> ReportOutcome {
+        self.leader.check_digest(&self.state, source(store), 1, digest)
+    }
+
     fn assign(&mut self) -> Option<Proposal> {
         self.leader.assign(&self.state, 1, None)
     }

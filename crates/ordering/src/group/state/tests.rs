@@ -37,16 +37,12 @@ fn part_by_number(number: u32, from: u64, runs: &[(u64, u64)]) -> LogPart {
 }
 
 fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
-    let runs = runs
-        .iter()
-        .map(|&(counter, count)| PartRun {
-            kind: RunKind::Topic(counter),
-            count,
-            batch_continues: false,
-            seen_below: MessageId(0),
-        })
-        .collect();
+    let runs = runs.iter().map(|&(counter, count)| part_run(RunKind::Topic(counter), count)).collect();
     LogPart { log, from: Sequence(from), runs }
+}
+
+fn part_run(kind: RunKind, count: u64) -> PartRun {
+    PartRun { kind, count, batch_continues: false, seen_below: MessageId(0) }
 }
 
 fn assign(logs: Vec<LogPart>) -> Entry {

@@ -83,13 +83,7 @@ fn closing_requires_all_replicas_to_match() {
 fn leader_drops_closed_log_state() {
     let mut group = Group::new();
     let (log_id, other_log) = (log(1, 1, 1), log(2, 1, 1));
-    for store in [1, 3] {
-        group.first_report(
-            store,
-            1,
-            vec![log_report(log_id, 1, 4, &[(1, 3)]), log_report(other_log, 1, 2, &[(1, 1)])],
-        );
-    }
+    group.first_reports(&[log_report(log_id, 1, 4, &[(1, 3)]), log_report(other_log, 1, 2, &[(1, 1)])]);
     group.assign_all();
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
     let ended = group.index;
@@ -106,10 +100,7 @@ fn leader_drops_closed_log_state() {
         };
         assert_eq!(group.next_report(store, 1, vec![removal]), ReportOutcome::Accepted);
         let store_digest = digest([(other_log, Sequence(2))]);
-        assert_eq!(
-            group.leader.check_digest(&group.state, source(store), 1, store_digest),
-            ReportOutcome::Accepted
-        );
+        assert_eq!(group.check_digest(store, store_digest), ReportOutcome::Accepted);
         assert_eq!(group.leader.sessions.logs(NodeId(store)).collect::<Vec<_>>(), [(other_log, Sequence(2))]);
     }
     assert_eq!(group.leader.assigner.log_ids(), [other_log]);
@@ -139,9 +130,7 @@ fn unordered_record_keeps_log_open() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);
     group.create("two");
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log_id, 1, 4, &[(1, 2), (3, 1)])]);
-    }
+    group.first_reports(&[log_report(log_id, 1, 4, &[(1, 2), (3, 1)])]);
     group.assign_all();
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
     let index = group.index;

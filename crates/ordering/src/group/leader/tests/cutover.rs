@@ -28,9 +28,7 @@ impl Group {
 /// Returns a group in which stores 1 and 3, in different datacenters, have reported the same three records.
 fn reported() -> Group {
     let mut group = Group::new();
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
-    }
+    group.first_reports(&[log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
     group
 }
 

@@ -38,9 +38,7 @@ fn producer_kind(producer: ProducerReference, sequence: u64) -> RunKind {
 fn copies_do_not_count_as_pushes() {
     let mut group = Group::new();
     let copy = Run::single(TOPIC, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence: 1 }));
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report_of(log(1, 1, 1), 1, &[copy])]);
-    }
+    group.first_reports(&[log_report_of(log(1, 1, 1), 1, &[copy])]);
     assert_eq!(kinds(&group.assign()).len(), 1);
     assert!(group.leader.take_parts_by_writer().is_empty());
 }
@@ -49,14 +47,10 @@ fn copies_do_not_count_as_pushes() {
 fn producer_uses_shortest_encoding() {
     let mut group = Group::new();
     let log = log(1, 1, 1);
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report_of(log, 1, &[producer_run(1, 2), producer_run(9, 1)])]);
-    }
+    group.first_reports(&[log_report_of(log, 1, &[producer_run(1, 2), producer_run(9, 1)])]);
     let (first, id) = (group.assign(), ProducerReference::Id(ProducerId([7; 16])));
     assert_eq!(kinds(&first), [producer_kind(id, 1), producer_kind(id, 9)]);
-    for store in [1, 3] {
-        group.next_report(store, 1, vec![log_report_of(log, 4, &[producer_run(10, 1), producer_run(3, 1)])]);
-    }
+    group.next_reports(&[log_report_of(log, 4, &[producer_run(10, 1), producer_run(3, 1)])]);
     let second = group.assign();
     assert_eq!(
         kinds(&second),
@@ -65,9 +59,7 @@ fn producer_uses_shortest_encoding() {
     );
     group.commit(&first.unwrap());
     group.commit(&second.unwrap());
-    for store in [1, 3] {
-        group.next_report(store, 1, vec![log_report_of(log, 6, &[producer_run(5, 1), producer_run(4, 2)])]);
-    }
+    group.next_reports(&[log_report_of(log, 6, &[producer_run(5, 1), producer_run(4, 2)])]);
     let number = ProducerReference::Number(1);
     assert_eq!(kinds(&group.assign()), [producer_kind(number, 5), producer_kind(number, 4)]);
 }
@@ -76,9 +68,7 @@ fn producer_uses_shortest_encoding() {
 fn new_leader_continues_ordered_run() {
     let mut group = Group::new();
     let log = log(1, 1, 1);
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report_of(log, 1, &[producer_run(1, 2)])]);
-    }
+    group.first_reports(&[log_report_of(log, 1, &[producer_run(1, 2)])]);
     group.assign_all();
     group.leader = Leader::new(group.leader.replicas.clone());
     for store in [1, 3] {
@@ -94,13 +84,9 @@ fn new_leader_continues_ordered_run() {
 fn lost_run_is_proposed_in_full() {
     let mut group = Group::new();
     let log = log(1, 1, 1);
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report_of(log, 1, &[producer_run(1, 2)])]);
-    }
+    group.first_reports(&[log_report_of(log, 1, &[producer_run(1, 2)])]);
     let lost = group.assign().unwrap();
-    for store in [1, 3] {
-        group.next_report(store, 1, vec![log_report_of(log, 3, &[producer_run(3, 2)])]);
-    }
+    group.next_reports(&[log_report_of(log, 3, &[producer_run(3, 2)])]);
     let second = group.assign().unwrap();
     assert_eq!(kinds(&Some(second.clone())), [RunKind::Continuation]);
     group.leader.completed(&group.state, lost.id, false);
@@ -133,10 +119,7 @@ impl Group {
     fn sync_store(&mut self, store: u64, durable_end: u64) {
         self.progress(store, self.index, &[]);
         let store_digest = digest([(log(1, 1, 1), Sequence(durable_end))]);
-        assert_eq!(
-            self.leader.check_digest(&self.state, source(store), 1, store_digest),
-            ReportOutcome::Accepted
-        );
+        assert_eq!(self.check_digest(store, store_digest), ReportOutcome::Accepted);
     }
 
     fn forgets(&mut self) -> bool {

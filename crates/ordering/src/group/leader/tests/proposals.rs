@@ -85,9 +85,7 @@ fn reelected_leader_starts_empty() {
 fn records_wait_for_topic_creation() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log_id, 1, 4, &[(1, 1), (2, 1), (1, 1)])]);
-    }
+    group.first_reports(&[log_report(log_id, 1, 4, &[(1, 1), (2, 1), (1, 1)])]);
     group.assign_all();
     assert_eq!(group.ordered(log_id), 2);
     group.create("two");
@@ -121,13 +119,7 @@ fn backlog_does_not_starve_other_logs() {
     group.create("two");
     let (long, short) = (log(1, 1, 1), log(2, 1, 1));
     let mixed: Vec<(u64, u64)> = (0..3_000).map(|n| (n % 2 + 1, 1)).collect();
-    for store in [1, 3] {
-        group.first_report(
-            store,
-            1,
-            vec![log_report(long, 1, 3_001, &mixed), log_report(short, 1, 2, &[(1, 1)])],
-        );
-    }
+    group.first_reports(&[log_report(long, 1, 3_001, &mixed), log_report(short, 1, 2, &[(1, 1)])]);
     let proposal = group.assign();
     assert_eq!(parts(&proposal), [(1, 1_024), (1, 1), (1_025, 1_024), (2_049, 952)]);
     group.commit(&proposal.unwrap());

@@ -29,7 +29,7 @@ fn only_latest_live_report_counts() {
             }
         }),
         ("its digest differs", |group| {
-            let digest = group.leader.check_digest(&group.state, source(3), 1, 5);
+            let digest = group.check_digest(3, 5);
             assert_eq!(digest, ReportOutcome::Restart);
         }),
     ];
@@ -73,17 +73,11 @@ fn closed_log_is_not_proposed() {
 fn missing_runs_restart_the_session() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log_id, 3, 5, &[(1, 2)])]);
-    }
+    group.first_reports(&[log_report(log_id, 3, 5, &[(1, 2)])]);
     assert_eq!(group.assign(), None, "records 1 and 2 are durable but have no runs");
     let digest = digest([(log_id, Sequence(5))]);
-    assert_eq!(
-        group.leader.check_digest(&group.state, source(1), 1, digest),
-        ReportOutcome::Accepted,
-        "the report may be in flight"
-    );
-    assert_eq!(group.leader.check_digest(&group.state, source(1), 1, digest), ReportOutcome::Restart);
+    assert_eq!(group.check_digest(1, digest), ReportOutcome::Accepted, "the report may be in flight");
+    assert_eq!(group.check_digest(1, digest), ReportOutcome::Restart);
     group.first_report(1, 2, vec![log_report(log_id, 1, 5, &[(1, 4)])]);
     group.assign_all();
     assert_eq!(group.ordered(log_id), 5);
@@ -96,7 +90,7 @@ fn missing_end_of_a_batch_restarts_the_session() {
     start.runs[0].batch_continues = true;
     group.first_report(1, 1, vec![start]);
     let digest = digest([(log_id, Sequence(5))]);
-    let outcomes = [(); 2].map(|()| group.leader.check_digest(&group.state, source(1), 1, digest));
+    let outcomes = [(); 2].map(|()| group.check_digest(1, digest));
     assert_eq!(outcomes, [ReportOutcome::Accepted, ReportOutcome::Restart]);
 }
 

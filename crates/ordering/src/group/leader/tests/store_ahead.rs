@@ -5,9 +5,7 @@ use super::*;
 /// Returns a group, and its assignment of the records `1..4` of `log(1, 1, 1)`, which is in flight.
 fn assigning() -> (Group, Proposal) {
     let mut group = Group::new();
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
-    }
+    group.first_reports(&[log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
     let proposal = group.assign().unwrap();
     (group, proposal)
 }
@@ -29,14 +27,12 @@ fn report_that_omits_ordered_runs_keeps_its_session() {
     let (mut group, log_id) = (Group::new(), log(1, 1, 1));
     // The assignment is that of an earlier leader, so this one has no runs for it.
     let (_, assignment) = assigning();
-    for store in [1, 3] {
-        group.first_report(store, 1, vec![log_report(log_id, 4, 6, &[(1, 2)])]);
-    }
+    group.first_reports(&[log_report(log_id, 4, 6, &[(1, 2)])]);
     let digest = digest([(log_id, Sequence(6))]);
-    assert_eq!(group.leader.check_digest(&group.state, source(1), 1, digest), ReportOutcome::Accepted);
+    assert_eq!(group.check_digest(1, digest), ReportOutcome::Accepted);
     assert_eq!(group.assign(), None);
     group.apply(&assignment.entry);
-    assert_eq!(group.leader.check_digest(&group.state, source(1), 1, digest), ReportOutcome::Accepted);
+    assert_eq!(group.check_digest(1, digest), ReportOutcome::Accepted);
     assert_eq!(parts(&group.assign()), [(4, 2)]);
 }
 
@@ -45,9 +41,7 @@ fn log_is_closed_only_at_the_end_that_the_leader_has_applied() {
     let ((mut group, first), log_id) = (assigning(), log(1, 1, 1));
     group.commit(&first);
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    for store in [1, 3] {
-        group.next_report(store, 1, vec![log_report(log_id, 4, 6, &[(1, 2)])]);
-    }
+    group.next_reports(&[log_report(log_id, 4, 6, &[(1, 2)])]);
     let (second, ahead) = (group.assign().unwrap(), group.index + 1);
     STORES.into_iter().for_each(|store| group.progress(store, ahead, &[(log_id, 6)]));
     assert_eq!(group.leader.propose_close_logs(&group.state, 1), None);

@@ -60,12 +60,7 @@ fn cutover_rejects_older_deletions() {
     group.apply(&Entry::ConfigureTopic { topic, config_index: 1, options: vec![Vec::new()], retention });
     let config_index = group.index;
     let producer = ProducerReference::Id(ProducerId([7; 16]));
-    let runs = vec![PartRun {
-        kind: RunKind::WithProducer { topic_counter: 1, producer, sequence: 1 },
-        count: 2,
-        batch_continues: false,
-        seen_below: MessageId(0),
-    }];
+    let runs = vec![part_run(RunKind::WithProducer { topic_counter: 1, producer, sequence: 1 }, 2)];
     group.assign(LogPart { runs, ..part_by_id(log(1, 1, 1), 1, &[]) });
     let pushed = group.index;
     let time = EntryTime::at(2 * u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap());

@@ -26,14 +26,7 @@ fn append(
     let kind = RunKind::WithProducer { topic_counter: topic.counter(), producer, sequence };
     let from = group.state.logs().first_unordered(&log_id).unwrap();
     let log = LogReference::Id { log_id, predecessor: None };
-    assert_eq!(
-        group.assign(LogPart {
-            log,
-            from,
-            runs: vec![PartRun { kind, count, batch_continues: false, seen_below: MessageId(0) }]
-        }),
-        count
-    );
+    assert_eq!(group.assign(LogPart { log, from, runs: vec![part_run(kind, count)] }), count);
     group.ordered().into_iter().map(|(_, first_id, count)| (first_id, count)).collect()
 }
 

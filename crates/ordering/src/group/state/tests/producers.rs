@@ -16,30 +16,20 @@ fn id(producer: u8) -> ProducerId {
 
 fn producer_run(topic_counter: u64, producer: u8, sequence: u64, count: u64) -> PartRun {
     let producer = ProducerReference::Id(id(producer));
-    PartRun {
-        kind: RunKind::WithProducer { topic_counter, producer, sequence },
-        count,
-        batch_continues: false,
-        seen_below: MessageId(0),
-    }
+    part_run(RunKind::WithProducer { topic_counter, producer, sequence }, count)
 }
 
 fn numbered_run(number: u32, sequence: u64, count: u64) -> PartRun {
     let producer = ProducerReference::Number(number);
-    PartRun {
-        kind: RunKind::WithProducer { topic_counter: 1, producer, sequence },
-        count,
-        batch_continues: false,
-        seen_below: MessageId(0),
-    }
+    part_run(RunKind::WithProducer { topic_counter: 1, producer, sequence }, count)
 }
 
 fn continuation(count: u64) -> PartRun {
-    PartRun { kind: RunKind::Continuation, count, batch_continues: false, seen_below: MessageId(0) }
+    part_run(RunKind::Continuation, count)
 }
 
 fn plain(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false, seen_below: MessageId(0) }
+    part_run(RunKind::Topic(topic_counter), count)
 }
 
 fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {

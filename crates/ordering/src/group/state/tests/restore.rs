@@ -29,12 +29,7 @@ fn restoring() -> Group {
 /// Returns a part of the log of `node` with `count` records of `producer`, numbered from `sequence`.
 fn records(node: u64, from: u64, producer: ProducerId, sequence: u64, count: u64) -> LogPart {
     let producer = ProducerReference::Id(producer);
-    let run = PartRun {
-        kind: RunKind::WithProducer { topic_counter: COUNTER, producer, sequence },
-        count,
-        batch_continues: false,
-        seen_below: MessageId(0),
-    };
+    let run = part_run(RunKind::WithProducer { topic_counter: COUNTER, producer, sequence }, count);
     LogPart { runs: vec![run], ..part_by_id(log(node, 1, 1), from, &[]) }
 }
 
