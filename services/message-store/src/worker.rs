@@ -475,7 +475,7 @@ impl Worker {
 /// A store that is not busy flushes them in every iteration. A busy one flushes them at the ticks of its
 /// [`Batching`] policy. Reports and records from other datacenters that follow a pause do not wait for this timer.
 ///
-/// A timer for the node's ticks, which is armed only while something is waiting for one.
+/// The timer is armed only while something is waiting for a tick.
 #[derive(Debug)]
 struct FlushTimer {
     batching: Batching,

@@ -128,8 +128,8 @@ pub enum OrderEvent {
 /// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
 ///
 /// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
-/// duplicate, if its topic is deleted, if it has lost a write conflict (I13), or if it is a restored, delayed or compacted message that
-/// arrived out of turn.
+/// duplicate, if its topic is deleted, if it has lost a write conflict (I13), or if it is a restored, delayed or compacted
+/// message that arrived out of turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.

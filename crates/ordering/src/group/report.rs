@@ -93,8 +93,8 @@ pub struct Run {
     pub producer_seq: Option<ProducerSeq>,
     /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
     pub batch_continues: bool,
-    /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the topic. 0 for
-    /// other records.
+    /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the
+    /// topic. 0 for other records.
     pub seen_below: MessageId,
 }
 

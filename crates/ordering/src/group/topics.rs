@@ -437,7 +437,7 @@ pub(super) struct Unfinished {
 
 /// Decides whether a conditional push may get IDs (ADR 41).
 ///
-/// The origin log that has a partition's latest message.
+/// Holds the origin log that has a partition's latest message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LastWriter {
     /// The group's number for the log, or 0 if no message has got an ID.

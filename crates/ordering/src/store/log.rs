@@ -336,7 +336,7 @@ impl LogState {
 /// A bounded window of runs that describes a log's next unordered records. It is refilled from disk as
 /// ordering advances.
 ///
-/// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
+/// Holds the topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
 ///
 /// The window and its slices can end inside a batch. The leader then waits for the batch's other runs.
 #[derive(Clone, Debug)]

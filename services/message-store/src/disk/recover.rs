@@ -268,7 +268,7 @@ async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, Star
 /// The row contains the whole map, because the node's own map can be older: the store may have learned of the switch
 /// from a peer.
 ///
-/// The map whose roles the store applies, and how far it has come in leaving buckets.
+/// It also records how far the store has come in leaving buckets.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedRoles {
     /// The map, without its access policy.

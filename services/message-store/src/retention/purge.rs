@@ -428,7 +428,7 @@ const RANGE_ROWS_MIN: usize = 64;
 
 /// Adds the markers that become due when the messages of `page` below the ID `below` are purged. Returns whether
 /// there are any.
-pub(super) fn mark_purged(batch: &mut Batch, page: &TopicRows, below: MessageId) -> bool {
+fn mark_purged(batch: &mut Batch, page: &TopicRows, below: MessageId) -> bool {
     let purged = page.runs.iter().filter(|run| run.end() <= below);
     let mut due: BTreeSet<MergeMarker> = purged.map(|run| MergeMarker::due(run.log, run.seq)).collect();
     for waiting in page.merges.iter().filter(|marker| marker.after.1 < below) {
@@ -446,7 +446,7 @@ pub(super) fn mark_purged(batch: &mut Batch, page: &TopicRows, below: MessageId)
 ///
 /// A purge writes a [`MergeMarker`] for each block of a log in which it deletes records. The markers are a queue on
 /// disk, so a restart loses no work, and a merge reads only rows near the purged ones.
-pub(super) fn merge(batch: &mut Batch, catalog: &Catalog, page: &MergePage) {
+fn merge(batch: &mut Batch, catalog: &Catalog, page: &MergePage) {
     let Some(last) = page.last else { return };
     let after_last = MergeMarker { block: last.block + 1, ..last };
     batch.delete_range(keys::MERGES, keys::topic_key(MergeMarker::DUE.0), after_last.key());

@@ -400,7 +400,7 @@ struct Sum {
 /// cut off accepts pushes and orders none. The sums are not saved, so a store that restarts overlooks its earlier records
 /// until they have IDs.
 ///
-/// The uncounted bytes of each topic. It records nothing unless a quota needs it.
+/// Nothing is recorded unless a quota needs it.
 #[derive(Debug, Default)]
 pub(crate) struct UncountedBytes {
     is_enabled: bool,

@@ -293,8 +293,8 @@ impl Primary {
         Ok(())
     }
 
-    /// Returns the `seen_below` of a conditional batch that is about to be appended. Fails if the batch could overtake an earlier
-    /// one of its flow.
+    /// Returns the `seen_below` of a conditional batch that is about to be appended. Fails if the batch could overtake an
+    /// earlier one of its flow.
     fn prepare_conditional(
         &mut self,
         store: &mut StoreState,
@@ -545,7 +545,8 @@ impl Primary {
         self.queue_results(store, log, results);
     }
 
-    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one has conditional pushes.
+    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one has conditional
+    /// pushes.
     pub(crate) fn on_foreign_writes(&mut self, store: &StoreState, topics: impl Iterator<Item = TopicId>) {
         let before = self.foreign.count();
         for id in topics.filter(|id| !id.is_hidden()) {

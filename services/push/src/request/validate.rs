@@ -138,7 +138,8 @@ pub(crate) fn chunks_of_topic(field: &str, topic: &TopicInfo, inline_max: u64) -
     Ok(())
 }
 
-/// Checks an effective ack level. A write conflict can discard a message until it has an ID, so it must not be acknowledged earlier.
+/// Checks an effective ack level. A write conflict can discard a message until it has an ID, so it must not be acknowledged
+/// earlier.
 pub(crate) fn level_of_topic(level: AckLevel, topic: &TopicInfo) -> Result<(), Status> {
     if topic.has_conditional_pushes && level < AckLevel::Ordered {
         let message = format!(

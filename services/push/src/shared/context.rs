@@ -140,8 +140,8 @@ impl PushContext {
         }
     }
 
-    /// Fails if the push is conditional, and this datacenter stays cut off for a short time. The push would be stranded here, and
-    /// discarded after any write elsewhere (I13). The client can still fail over instead.
+    /// Fails if the push is conditional, and this datacenter stays cut off for a short time. The push would be stranded
+    /// here, and discarded after any write elsewhere (I13). The client can still fail over instead.
     pub(crate) async fn check_connected(
         &self,
         name: &TopicName,

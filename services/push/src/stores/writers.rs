@@ -1,5 +1,5 @@
-//! Remembers which store has won the last write conflict in each partition with conditional pushes, so that concurrent producers in all
-//! datacenters converge on one primary (ADR 41). Safety does not depend on this choice.
+//! Remembers which store has won the last write conflict in each partition with conditional pushes, so that concurrent
+//! producers in all datacenters converge on one primary (ADR 41). Safety does not depend on this choice.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

@@ -1,8 +1,8 @@
 //! Sends a stream's conditional batches, and sends them again after a write conflict, in their order (I8).
 //!
-//! A partition's batches in flight all go to one store, under one stream number. Once a write conflict has discarded one of them,
-//! that store lets no later one pass. The partition then pauses until each has its result, and continues at the store that
-//! has won, with a new number.
+//! A partition's batches in flight all go to one store, under one stream number. Once a write conflict has discarded one of
+//! them, that store lets no later one pass. The partition then pauses until each has its result, and continues at the store
+//! that has won, with a new number.
 //!
 //! A batch is sent again only while its client is waiting, because the client could otherwise have written a newer value
 //! (I13). If it is not, or after any other failure of a store, the stream stores nothing more in that partition.

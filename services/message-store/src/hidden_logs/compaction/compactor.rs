@@ -387,7 +387,7 @@ struct Scan {
 
 /// Decides when to ask for a compaction's bounds, and when they justify a scan of the key index.
 ///
-/// The plans and scans of one partition since its last compaction.
+/// Holds the plans and scans of one partition since its last compaction.
 #[derive(Debug, Default)]
 pub(super) struct Trigger {
     /// The partition's revision when its state was last read, and the interval between plans that its options gave.
