@@ -9,10 +9,10 @@ use std::time::Duration;
 use tonic::Status;
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{
-    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
-    LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
+    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, FRAME_BYTES_MAX,
+    KEY_BYTES_MAX, PAGE_BYTES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
     PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
-    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
+    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX,
 };
 
 pub use self::encoded::{batch_rules, encoded_batch, large_record, whole_batch};
@@ -22,6 +22,13 @@ use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::{AckLevel, CleanupPolicy, Compression, LargeMessage, Message, TopicOptions};
 
+/// The shortest time to live (TTL) of a message.
+const TTL_MIN: Duration = Duration::from_secs(1);
+/// Maximum number of labels of a topic or subscription.
+pub(crate) const LABELS_MAX: usize = 64;
+/// Maximum total size of the labels of a topic.
+const LABELS_BYTES_MAX: usize = 16 << 10;
+const _: () = assert!(PAGE_BYTES_MAX + 2 * (LABELS_BYTES_MAX + LABELS_MAX * 1_024) < FRAME_BYTES_MAX);
 /// The entry of `TopicOptions.kafka_settings` that has the number of replicas which Kafka's clients see.
 pub const KAFKA_REPLICATION_FACTOR: &str = "replication.factor";
 /// Tools read Kafka's state from these topics, and would take an empty one for a cluster without such state.

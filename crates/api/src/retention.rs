@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use trunkline_types::TopicId;
-use trunkline_types::limits::{
-    COMPACTION_LAG_DEFAULT, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT,
-    TOMBSTONE_RETENTION_DEFAULT,
-};
+use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT};
 
 use crate::convert::duration::to_std;
 use crate::v1::{AckLevel, CleanupPolicy, TopicOptions};
+
+/// The default of the minimum time for which a compacted topic keeps a tombstone.
+const TOMBSTONE_RETENTION_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
+/// The time by which a topic's maximum compaction lag exceeds its minimum one, unless it is set. It bounds how long replaced
+/// values stay on disk, at the cost of about one compaction in this time.
+const COMPACTION_LAG_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 impl TopicOptions {
     /// The names of the options that only the server sets. An update mask must not contain them.

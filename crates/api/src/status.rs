@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
-use trunkline_types::limits::{DISK_FULL_RETRY, STATUS_BYTES_MAX};
+use trunkline_types::limits::STATUS_BYTES_MAX;
 
+/// The retry delay for a push that was rejected because the disk is full. It is long because space must be freed first.
+const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 /// The value of the `domain` field in the `google.rpc.ErrorInfo` detail of Trunkline's errors.
 pub const DOMAIN: &str = "trunkline";
 

@@ -12,15 +12,14 @@ use prost::Message as _;
 use tonic::Status;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{
-    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, DEAD_LETTER_ATTEMPTS_DEFAULT,
-    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, FILTER_BYTES_MAX, LABELS_MAX,
-    PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX, SUBSCRIPTION_LABELS_BYTES_MAX,
-    SUBSCRIPTION_OPTIONS_BYTES_MAX,
+    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, FILTER_BYTES_MAX, PROCESSING_TIME_DEFAULT,
+    RETRY_DELAY_MAX, SUBSCRIPTION_OPTIONS_BYTES_MAX,
 };
 
 pub use stored::StoredOptions;
 
 use crate::check;
+use crate::check::LABELS_MAX;
 use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::start_position::At;
@@ -28,6 +27,18 @@ use crate::v1::{
     AckMode, DeadLetterPolicy, KeyDelivery, Latest, RetryPolicy, StartPosition, SubscriptionOptions, Webhook,
 };
 
+/// Maximum total size of the labels of a subscription.
+const SUBSCRIPTION_LABELS_BYTES_MAX: usize = 2 << 10;
+/// The highest configurable time for which a client can keep one delivery by extending its ack deadline.
+const PROCESSING_TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// The shortest configurable time after which an idle subscription is deleted.
+const DELETE_AFTER_IDLE_MIN: Duration = Duration::from_secs(1);
+/// The longest configurable time after which an idle subscription is deleted.
+const DELETE_AFTER_IDLE_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// The default number of attempts before a message is moved to a dead letter topic.
+const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
+/// The highest configurable number of attempts before a message is moved to a dead letter topic.
+const DEAD_LETTER_ATTEMPTS_MAX: u32 = 1_000;
 /// The options that an update may state only with their current values.
 pub const IMMUTABLE: &[&str] = &["start", "key_delivery"];
 

@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, TRACESTATE_BYTES_MAX};
+use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX};
 
 use crate::content::{headers_bytes, pairs_bytes, size};
 use crate::v1::{Header, Message};
 
+/// Maximum length of a W3C `tracestate` that is passed on. The specification recommends this length.
+const TRACESTATE_BYTES_MAX: usize = 512;
 /// The name of the header and of the attribute that identify a span.
 pub const TRACEPARENT: &str = "traceparent";
 /// The name of the header and of the attribute with the data that tracing vendors add to a trace.

@@ -4,10 +4,15 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use http::Uri;
 use tonic::Status;
-use trunkline_types::limits::{WEBHOOK_CONCURRENCY_DEFAULT, WEBHOOK_CONCURRENCY_MAX, WEBHOOK_URL_BYTES_MAX};
+use trunkline_types::limits::WEBHOOK_CONCURRENCY_MAX;
 
 use crate::status::invalid;
 use crate::v1::{Webhook, WebhookFormat};
+
+/// Maximum length of a webhook's URL, and of the audience of its tokens.
+const WEBHOOK_URL_BYTES_MAX: usize = 1 << 10;
+/// The default number of concurrent requests of one webhook.
+const WEBHOOK_CONCURRENCY_DEFAULT: u32 = 16;
 
 /// The parts of a webhook's URL (RFC 3986).
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,8 +6,9 @@ use std::time::SystemTime;
 use humantime::format_rfc3339_seconds;
 use thiserror::Error;
 use trunkline_types::access::InvalidPrincipalName;
-use trunkline_types::limits::IDENTITY_GROUPS_MAX;
 
+/// Maximum number of identity groups in one token. Each costs a lookup in every check of a permission.
+pub(crate) const IDENTITY_GROUPS_MAX: usize = 200;
 const QUOTED_CHARS_MAX: usize = 100;
 
 /// Text from an untrusted source, made safe for errors and logs: quoted, escaped, and cut after 100 characters.

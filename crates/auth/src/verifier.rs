@@ -15,10 +15,9 @@ use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
 use trunkline_types::access::{Grantee, IssuedCredential, Principal, PrincipalName, UNIX_SECONDS_MAX};
-use trunkline_types::limits::IDENTITY_GROUPS_MAX;
 
 use self::issued::issued_token;
-use crate::error::{Quoted, TokenError};
+use crate::error::{IDENTITY_GROUPS_MAX, Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
 use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options};

@@ -25,8 +25,8 @@ use trunkline_rpc::peer_timer::PeerTimer;
 use trunkline_rpc::{Process, TrafficClass};
 use trunkline_tls::{RELOAD_INTERVAL, explain};
 use trunkline_types::limits::{
-    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_INTERVAL, STREAM_RESETS_MAX,
-    STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LISTENER_KEEPALIVE_INTERVAL,
+    STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
 };
 
 use crate::coalescer::coalesce_writes;
@@ -35,6 +35,17 @@ use crate::executor::ClientExecutor;
 use crate::security::ServerNode;
 use crate::socket::Socket;
 
+// Connections.
+/// The interval between HTTP/2 pings on a connection to another node.
+///
+/// A connection to a silent peer is closed after the time in the setting `timeouts.failure`. That time consists of
+/// this interval, until the next ping is sent, and the wait for the ping's response.
+///
+/// Received data postpones the ping. The interval exceeds `HEARTBEAT_INTERVAL`, so that a connection whose streams
+/// receive heartbeats needs no pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(550);
+const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() < KEEPALIVE_INTERVAL.as_millis());
+const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 /// The maximum HTTP/2 frame size. It exceeds the default of 16 KiB because most messages between stores are
 /// larger.
 pub const FRAME_SIZE: u32 = 64 * 1024;

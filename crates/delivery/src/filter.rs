@@ -16,12 +16,15 @@
 use std::str::FromStr;
 
 use thiserror::Error;
-use trunkline_types::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
+use trunkline_types::limits::FILTER_BYTES_MAX;
 use winnow::Parser;
 use winnow::ascii::multispace0;
 use winnow::combinator::{alt, cut_err, delimited, eof, fail, opt, peek, preceded, repeat, terminated};
 use winnow::error::{ContextError, ErrMode};
 use winnow::token::{any, none_of, take_while};
+
+/// Maximum number of nested parentheses in a filter.
+const FILTER_DEPTH_MAX: usize = 16;
 
 /// A parsed filter. Create one with [`str::parse`].
 #[derive(Clone, Debug, PartialEq, Eq)]

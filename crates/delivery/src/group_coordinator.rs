@@ -18,13 +18,16 @@ use trunkline_api::v1::{
     LeaveConsumerGroupResponse, Member, MemberIdentity, Membership, SyncConsumerGroupRequest,
     SyncConsumerGroupResponse,
 };
-use trunkline_types::limits::{
-    INITIAL_REBALANCE_DELAY, MEMBER_OVERHEAD_BYTES, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX, SESSION_TIMEOUT_MIN,
-};
+use trunkline_types::limits::{MEMBER_OVERHEAD_BYTES, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX};
 
 pub use outbox::{CallId, Effect, Response};
 
 use outbox::Outbox;
+
+use crate::limits::SESSION_TIMEOUT_MIN;
+
+/// How long the first rebalance of an empty consumer group waits for another member, after each new one.
+const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of one consumer group at its group coordinator.
 #[derive(Debug)]

@@ -11,5 +11,6 @@
 pub mod dispatcher;
 pub mod filter;
 pub mod group_coordinator;
+mod limits;
 pub mod position;
 pub mod token;

@@ -34,7 +34,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use trunkline_types::limits::{DELETED_WITH_REDRIVES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
+use trunkline_types::limits::SUBSCRIPTIONS_PER_GROUP_MAX;
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
 pub use apply_result::{ApplyResult, CommitRejection};
@@ -51,6 +51,9 @@ pub use redrives::Redrives;
 pub use subscription::{
     AttemptCounts, DeadLetterDedupKeys, PartitionCommit, PopNode, RetryDelay, Subscription,
 };
+
+/// Maximum number of deleted subscriptions of one topic whose redrives a position group remembers.
+const DELETED_WITH_REDRIVES_MAX: usize = 16;
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
 /// that a topic that is deleted and created again does not inherit the old subscriptions.

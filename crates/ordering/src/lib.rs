@@ -68,6 +68,7 @@
 
 mod closed_logs;
 pub mod group;
+mod limits;
 pub mod store;
 
 pub use closed_logs::ClosedLogs;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+/// Maximum open connections of one listener. The file descriptor limit is usually reached first.
+pub(crate) const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
 /// The timeout of a stream that has no deadline. It is long enough to never matter.
 pub(crate) const NO_DEADLINE_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 

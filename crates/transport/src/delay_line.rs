@@ -12,10 +12,11 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, duplex, split};
 use tokio::time::{Instant, sleep_until};
 use trunkline_rpc::Process;
-use trunkline_types::limits::DELAY_LINE_BYTES_MAX;
 
 use crate::wan::WanLink;
 
+/// Maximum bytes that the WAN emulation of `trunkline dev` holds back to add latency, per connection and direction.
+const DELAY_LINE_BYTES_MAX: usize = 64 << 20;
 /// Size of the read buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Size of the buffer between the connection and the delay line.

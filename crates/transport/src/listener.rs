@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_channel::Socket;
 use trunkline_rpc::Process;
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::limits::CONNECTIONS_PER_LISTENER_MAX;
 
 use crate::admission::{ClientLimits, Connection, Connections, Peer, Protection};
+use crate::bounds::CONNECTIONS_PER_LISTENER_MAX;
 use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 

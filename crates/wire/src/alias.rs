@@ -12,12 +12,15 @@ mod visit;
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::ALIASES_MAX;
 use trunkline_types::{Incarnation, LogId, NodeId};
 
 use crate::convert::Malformed;
 use crate::internal::{self, ForwardedReport};
 pub use visit::ContainsLogIds;
+
+/// Maximum number of aliases in one direction of a stream between nodes. An alias is a small number that is sent in
+/// place of a long, repeated ID. At the limit, the oldest alias is reassigned.
+const ALIASES_MAX: u32 = 1 << 16;
 
 /// The aliases that a sender has assigned. After `max` assignments, the oldest alias is reused.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use trunkline_api::v1::{AckLevel, Compression, Message, Topic, TopicOptions};
 use trunkline_api::{Message as _, Status, partitions, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{DEADLINE_DEFAULT, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
+use trunkline_types::limits::{DEADLINE_DEFAULT, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX};
 use trunkline_types::{Bucket, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{StoreFindTopicRequest, StoreFindTopicResponse, store_service};
@@ -28,6 +28,8 @@ use crate::access::{Authorizer, QuotaTracker, topic_denial};
 use crate::metadata::ChangeLog;
 use crate::peers::local;
 
+/// Maximum number of topic lookups that one push server sends concurrently to nodes of its own datacenter.
+const TOPIC_LOOKUPS_MAX: usize = 1_024;
 /// Timeout for a lookup within this datacenter.
 const LOCAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a local voter before the local replicas are queried in parallel.

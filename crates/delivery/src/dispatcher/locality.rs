@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use trunkline_types::limits::DISPATCH_MOVES_AFTER;
+/// After this many consecutive pops from other datacenters, a subscription's dispatcher moves to a pop server in
+/// the caller's datacenter.
+const DISPATCH_MOVES_AFTER: usize = 8;
 
 /// Tracks whether a subscription's recent Pops came from the dispatcher's own datacenter. Used to decide when a pop
 /// server closer to the clients should become the dispatcher.
@@ -14,7 +16,7 @@ pub struct Locality {
 impl Locality {
     /// Records a Pop. `is_local` is whether it came from the dispatcher's own datacenter.
     ///
-    /// Returns `true` if the last [`DISPATCH_MOVES_AFTER`] Pops all came from other datacenters. A pop server
+    /// Returns `true` if the last `DISPATCH_MOVES_AFTER` Pops all came from other datacenters. A pop server
     /// closer to the clients should then become the dispatcher.
     pub fn record_pop(&mut self, is_local: bool) -> bool {
         if self.recent.len() == DISPATCH_MOVES_AFTER {

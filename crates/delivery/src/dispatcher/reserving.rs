@@ -4,13 +4,13 @@
 //! reserves messages by acknowledging them in advance, in batches that grow with the demand. A dispatcher
 //! that ends cleanly withdraws its unused reservations. If it crashes, those messages are never delivered.
 
-use trunkline_types::limits::RESERVED_MAX;
 use trunkline_types::{IntervalSet, MessageId};
 
 use super::ledger::{Ledger, Outstanding};
 use super::payload::Payload;
 use super::prefetch::Prefetcher;
 use super::waiting::Blocked;
+use crate::limits::RESERVED_MAX;
 
 /// The batch size doubles if the previous batch was reserved less than this long ago.
 const GROWTH_WINDOW_MS: u64 = 1_000;

@@ -7,7 +7,12 @@ use std::time::Duration;
 use trunkline_api::v1::{
     GroupError, JoinConsumerGroupRequest, JoinConsumerGroupResponse, Member, MemberProtocol, Membership,
 };
-use trunkline_types::limits::{NAME_BYTES_MAX, SESSION_TIMEOUT_MAX, SESSION_TIMEOUT_MIN};
+use trunkline_types::limits::NAME_BYTES_MAX;
+
+use crate::limits::SESSION_TIMEOUT_MIN;
+
+/// The longest session timeout of a member. It is the default of Kafka's `group.max.session.timeout.ms`.
+const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(1_800);
 
 /// Returns the index of a member, or else the index at which to insert it.
 pub(super) fn position(membership: &Membership, member_id: &str) -> Result<usize, usize> {

@@ -14,9 +14,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::{
-    CONSUMER_GROUPS_BYTES_MAX, CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX, PEER_NUMBER_MAX,
-};
+use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{ConsumerGroupName, MessageId, Partition, TopicId};
 
 pub use change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
@@ -24,6 +22,10 @@ pub use group::ConsumerGroup;
 use group::OffsetIndex;
 pub use membership::StoredMembership;
 
+/// Maximum counted size of the consumer groups in one position group.
+const CONSUMER_GROUPS_BYTES_MAX: usize = 256 << 20;
+/// Like `CONSUMER_GROUPS_BYTES_MAX`, for those that one principal has created, while no other has any.
+const CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX: usize = 32 << 20;
 /// The owner of the consumer groups that were created without authentication. It has no limit of its own.
 const NO_OWNER: u64 = 0;
 
@@ -60,7 +62,7 @@ impl ConsumerGroups {
         self.groups.is_empty()
     }
 
-    /// Returns the bytes that count toward [`CONSUMER_GROUPS_BYTES_MAX`].
+    /// Returns the bytes that count toward `CONSUMER_GROUPS_BYTES_MAX`.
     pub fn counted_bytes(&self) -> usize {
         self.usage.total
     }

@@ -11,11 +11,12 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::v1::{EarlierFilter, RevisitedMessages};
-use trunkline_types::limits::{EARLIER_FILTERS_MAX, FILTER_BYTES_MAX};
+use trunkline_types::limits::FILTER_BYTES_MAX;
 use trunkline_types::{IntervalSet, MessageId};
 
 use super::ids::{decode_set, encode_set, extend_bounded, keep_longest};
 use crate::filter::{Filter, FilterError};
+use crate::limits::EARLIER_FILTERS_MAX;
 
 /// Filters in ID order, each with the first ID to which it no longer applies.
 type Spans = Vec<(MessageId, String)>;

@@ -6,12 +6,16 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::v1::SubscriptionHistory;
-use trunkline_types::limits::{EARLIER_FILTERS_MAX, EARLIER_FILTERS_TOTAL_MAX, HISTORY_RANGES_MAX};
+use trunkline_types::limits::HISTORY_RANGES_MAX;
 use trunkline_types::{IntervalSet, MessageId, ProducerSeq, TopicName};
 
 use super::filters::FilterHistory;
 use super::ids::{decode_range, decode_set, encode_range, encode_set, extend_bounded, keep_longest};
 use super::redrives::Redrives;
+use crate::limits::EARLIER_FILTERS_MAX;
+
+/// Like `EARLIER_FILTERS_MAX`, for all partitions together. It keeps a restored subscription within one Raft entry.
+const EARLIER_FILTERS_TOTAL_MAX: usize = 2_048;
 
 /// One partition's share of the limits on a subscription's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,13 @@ use trunkline_api::Message as _;
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{StartPosition, SubscriptionOptions};
-use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DEAD_LETTERS_AT_ONCE, DELIVERY_COUNTS_MAX};
+use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
     FencingToken, Generation, IntervalSet, NodeId, PartitionedId, ProducerId, ProducerSeq,
 };
 
 use super::*;
+use crate::limits::DEAD_LETTERS_AT_ONCE;
 use crate::token::TokenKey;
 
 const TOPIC: TopicId = TopicId(7 << 16 | 5);

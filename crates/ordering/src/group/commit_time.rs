@@ -15,11 +15,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trunkline_types::NodeId;
 use trunkline_types::clock::{TimeRange, TimeTracker};
-use trunkline_types::limits::{
-    CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, DEFAULT_FAILURE_TIMEOUT, STANDBY_INTERVAL,
-    TIME_CHECKPOINT_INTERVAL,
-};
+use trunkline_types::limits::{CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, DEFAULT_FAILURE_TIMEOUT, STANDBY_INTERVAL};
 
+/// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
+/// new time without an operator's confirmation.
+const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
+/// How often an idle ordering group saves its *retention clock* in the Raft log. That clock measures the age of
+/// messages, to decide when they expire.
+///
+/// If all voters of the group restart, the clock continues from the last saved value. Messages then expire late, by
+/// the downtime plus at most this interval.
+const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a voter's clock reading is used. A voter sends one at least once per [`STANDBY_INTERVAL`].
 const READING_AGE_MAX: Duration = STANDBY_INTERVAL.saturating_add(DEFAULT_FAILURE_TIMEOUT);
 
@@ -190,7 +196,7 @@ impl CommitClock {
     }
 
     /// Returns `true` if the voters' wall clocks have jumped by more than [`CLOCK_JUMP_MAX`], and the leader has not
-    /// accepted the new time yet. The leader accepts it after [`CLOCK_JUMP_ACCEPTED_AFTER`], or earlier if
+    /// accepted the new time yet. The leader accepts it after `CLOCK_JUMP_ACCEPTED_AFTER`, or earlier if
     /// [`Self::confirm`] is called.
     pub fn has_unaccepted_jump(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))

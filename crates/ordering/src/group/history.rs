@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::{EVENTS_MESSAGE_BYTES_MAX, EVENTS_MESSAGE_RUNS_MAX};
+use trunkline_types::limits::EVENTS_MESSAGE_RUNS_MAX;
 
 use super::event::{EntryEvents, OrderEvent};
+use crate::limits::EVENTS_MESSAGE_BYTES_MAX;
 
 /// The recent results of a Raft group's entries ([order events](crate#events), such as new message IDs), in Raft index
 /// order. The group retains them so that a store that is behind can still receive them.

@@ -21,9 +21,7 @@ mod trims;
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::{
-    EVENT_RUNS_KEPT, EVENT_RUNS_MAX, PRODUCERS_CHECKED_MAX, PRODUCERS_FORGOTTEN_MAX,
-};
+use trunkline_types::limits::{EVENT_RUNS_KEPT, EVENT_RUNS_MAX};
 use trunkline_types::{DatacenterName, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use self::assigner::Assigner;
@@ -39,6 +37,10 @@ use super::report::{Report, ReportSource, Run, StoreProgress};
 use super::state::GroupState;
 use crate::group::producers::Producer;
 
+/// Maximum number of producers per second that an ordering group's leader checks for expired deduplication state.
+const PRODUCERS_CHECKED_MAX: usize = 4_096;
+/// Maximum number of producers whose expired deduplication state one Raft entry deletes.
+const PRODUCERS_FORGOTTEN_MAX: usize = 256;
 /// Maximum number of ended logs that one entry opens or closes.
 const LOGS_CLOSED_MAX: usize = 1_024;
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::OPEN_LOGS_PER_GROUP_MAX;
 use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
 
 use super::assignment::LogReference;
 use super::report::{Predecessor, Run};
 use crate::closed_logs::ClosedLogs;
+use crate::limits::OPEN_LOGS_PER_GROUP_MAX;
 
 /// Whether the messages in a store's log ([origin log](crate#logs)) must wait for their IDs until those in the store's
 /// previous log have theirs. The wait keeps a producer's messages in order when the store starts a new log.

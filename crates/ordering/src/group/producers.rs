@@ -9,12 +9,19 @@ use std::ops::{Bound, Range};
 use std::time::Duration;
 
 use trunkline_types::limits::{
-    GENERATED_PRODUCER_KEPT_MIN, KAFKA_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX,
-    PRODUCERS_PER_GROUP_CROWDED, PRODUCERS_PER_TOPIC_CROWDED, RETENTION_AGE_MAX,
+    GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX, RETENTION_AGE_MAX,
 };
 use trunkline_types::{IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
 use super::assignment::ProducerReference;
+use crate::limits::PRODUCERS_PER_TOPIC_CROWDED;
+
+/// Like `PRODUCERS_PER_TOPIC_CROWDED`, for the sum over the partitions of one ordering group. It is far below
+/// `PRODUCERS_PER_PRINCIPAL_DEFAULT`, because a store has the partitions of several groups.
+const PRODUCERS_PER_GROUP_CROWDED: usize = 10_000;
+/// How long the deduplication state of a Kafka producer is kept, at least, above either of these numbers. By
+/// default, Kafka's clients retry a batch for up to five minutes.
+const KAFKA_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(15 * 60);
 
 /// The deduplication state of one producer in one topic: the sequence numbers that it has used, and when it last
 /// pushed.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use trunkline_types::compaction::Compaction;
-use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
+use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
 use trunkline_types::{
     Bucket, DatacenterName, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
@@ -23,6 +23,7 @@ use super::report::Run;
 use super::retention::Retention;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{NewPartition, NewTopic, Topic, TopicStatus, TopicTable};
+use crate::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX};
 
 /// The Raft state machine that assigns message IDs, for the topics of one [ordering group](crate#ordering).
 ///
@@ -786,7 +787,7 @@ impl SequencedRuns {
     /// Returns whether the records of `runs` can be sequenced within the limit.
     ///
     /// A record produces at most one run, and the creation of a delay log counts as another. The estimate is capped at
-    /// [`ASSIGNMENT_RUNS_MAX`]. That is enough because a run is split only at a gap in a producer's sequence numbers,
+    /// `ASSIGNMENT_RUNS_MAX`. That is enough because a run is split only at a gap in a producer's sequence numbers,
     /// and stores accept far fewer gaps.
     fn has_room_for(&self, runs: &[Run]) -> bool {
         let creations = u64::from(runs.iter().any(|run| run.topic.is_delay_log()));

@@ -5,10 +5,10 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 
 use crate::group::{Predecessor, Run};
+use crate::limits::REPORT_RUNS_PER_LOG_MAX;
 
 /// A store's own short number for an [origin log](crate#logs), a log to which one store appends the messages that it
 /// accepts. It appears in the keys on disk, and is never reused. Raft entries also number logs, but their numbers are

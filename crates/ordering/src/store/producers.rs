@@ -10,15 +10,22 @@ use std::ops::Range;
 
 use thiserror::Error;
 use trunkline_types::access::{AccessPolicy, PrincipalName};
-use trunkline_types::limits::{
-    PRODUCER_RANGES_MAX, PRODUCERS_PER_PRINCIPAL_RESERVED, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX,
-    RANGES_PER_PRODUCER, REDRIVE_PRODUCERS_MAX,
-};
+use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, PRODUCERS_PER_STORE_MAX};
 use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
 use crate::group::Run;
+use crate::limits::PRODUCERS_PER_TOPIC_MAX;
 
-/// The number of a topic's producers without an owner that are exempt from [`REDRIVE_PRODUCERS_MAX`].
+/// The number of producers that a store accepts from each principal, even if others have filled its table.
+const PRODUCERS_PER_PRINCIPAL_RESERVED: u64 = 100;
+/// The number of producers at which a store accepts no more for redrives, except for the first few of each topic. These
+/// producers belong to no principal, and could otherwise fill the store's table.
+const REDRIVE_PRODUCERS_MAX: u64 = 200_000;
+/// This many ranges of sequence numbers need about as much memory as a producer, and count as one toward the limits
+/// per store and per principal.
+const RANGES_PER_PRODUCER: usize = 16;
+const _: () = assert!(PRODUCERS_PER_PRINCIPAL_MAX + REDRIVE_PRODUCERS_MAX < PRODUCERS_PER_STORE_MAX / 2);
+/// The number of a topic's producers without an owner that are exempt from `REDRIVE_PRODUCERS_MAX`.
 const REDRIVE_PRODUCERS_RESERVED: u64 = 4;
 
 /// The producer sequence numbers of one producer in one topic.
@@ -150,7 +157,7 @@ impl ProducerTracker {
     }
 
     /// Returns the number of producers whose sequence numbers the store tracks. A producer counts once for each topic,
-    /// and once more for every [`RANGES_PER_PRODUCER`] ranges of its sequence numbers.
+    /// and once more for every `RANGES_PER_PRODUCER` ranges of its sequence numbers.
     pub fn count(&self) -> u64 {
         self.counts.total
     }

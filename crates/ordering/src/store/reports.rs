@@ -3,14 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::limits::{PROGRESS_TOPICS_MAX, PROGRESS_TOPICS_REPEATED, REPORT_RUNS_PER_LOG_MAX};
 use trunkline_types::{LogId, MessageId, Sequence, TopicId};
 
 use super::catalog::Catalog;
 use super::log::{LogNo, LogState};
 use super::topic::TopicIndex;
 use crate::group::{self, LogReport, Report, TopicProgress};
+use crate::limits::REPORT_RUNS_PER_LOG_MAX;
 
+/// Maximum number of changed topics in a store's once-per-second progress report to an ordering group.
+const PROGRESS_TOPICS_MAX: usize = 4_096;
+/// Number of unchanged topics that a store includes in its once-per-second progress report to an ordering group.
+/// The topics take turns, so the state of each is eventually sent again.
+const PROGRESS_TOPICS_REPEATED: usize = 16;
 /// Maximum number of logs in one report.
 const LOGS_PER_REPORT_MAX: usize = 512;
 /// A report takes no further logs once it has this many runs.

@@ -7,7 +7,16 @@
 
 use std::time::Duration;
 
-use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
+/// If replication to other datacenters makes no progress for this long, a primary treats that as an outage.
+/// When the outage ends, it lets new records get their IDs before the backlog of older records, so that new
+/// messages are not delayed.
+const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
+/// Minimum time before a primary starts another *overtaking log* for the same bucket.
+///
+/// An overtaking log is a new origin log that the primary starts when a replica reconnects after an outage. New
+/// records go into it, so they can get IDs without waiting until the old log's backlog is replicated. Several
+/// replicas reconnect after one outage, and this interval keeps each of them from causing a new log.
+const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Decides when a store starts a new log for the messages that it accepts (an [origin log](crate#logs)) after a network
 /// outage.
@@ -40,8 +49,8 @@ impl LogRollover {
     /// outage.
     ///
     /// It counts as an outage if the current origin log has had unreplicated records for longer than
-    /// [`OVERTAKE_AFTER`], with no acknowledgement from another datacenter. The next call of [`Self::take_due`] then
-    /// requests a new origin log, unless it has already requested one within the last [`OVERTAKE_INTERVAL`].
+    /// `OVERTAKE_AFTER`, with no acknowledgement from another datacenter. The next call of [`Self::take_due`] then
+    /// requests a new origin log, unless it has already requested one within the last `OVERTAKE_INTERVAL`.
     /// Returns whether it will.
     pub fn follower_connected(&mut self, now: Duration) -> bool {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);

@@ -4,11 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trunkline_types::limits::UNKNOWN_TOPIC_REPORTED_AFTER;
 use trunkline_types::{LogId, TopicId};
 
 use super::catalog::Catalog;
 use super::log::LogNo;
+
+/// How long stored records may wait for a topic that the ordering group does not know, before the operator is
+/// warned. Such records cannot get IDs, and a long wait suggests that the creation of the topic failed.
+const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 struct BlockedLog {

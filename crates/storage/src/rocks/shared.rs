@@ -10,7 +10,7 @@ use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
 use trunkline_ports::{ColumnFamily, Pacer, StorageError};
 use trunkline_rpc::Process;
-use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
+use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
 
 use super::disk_space::{CHECK_INTERVAL, DiskSpace, DiskUsage};
 use super::integrity::Integrity;
@@ -24,6 +24,13 @@ use crate::ballast::Ballast;
 use crate::options::Options;
 use crate::segment::SegmentFolder;
 
+/// Maximum bytes of writes that are queued for one store's disk. This is a last resort, because backpressure
+/// normally keeps the queue far smaller.
+///
+/// If a write exceeds the limit, the store treats its disk as failed. Rejecting only that write would be unsafe:
+/// later writes could succeed, and the rejected records would be a gap in their origin log.
+const STORAGE_QUEUE_BYTES_MAX: usize = 1024 << 20;
+const _: () = assert!(APPEND_QUEUE_BYTES_MAX * 4 <= STORAGE_QUEUE_BYTES_MAX);
 /// Writes leave this much space free, for small files such as the cluster map and RocksDB's MANIFEST.
 const FREE_BYTES_MIN: u64 = 256 << 10;
 /// The cleaner may be this far ahead of its rate limit or behind it, so that it does not sleep for very short times.

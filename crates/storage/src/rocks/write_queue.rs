@@ -45,7 +45,7 @@ pub(super) enum Dequeued {
 pub(super) enum EnqueueError {
     /// The database was closed or has failed.
     Closed,
-    /// The queue is over its limit. See [`trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX`].
+    /// The queue is over its limit. See `STORAGE_QUEUE_BYTES_MAX`.
     Overflow,
 }
 

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::watch;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, CallClass, Caller, Process, Reservation, ResponseMeter};
-use trunkline_types::limits::{CONNECTIONS_PER_LISTENER_MAX, OVERLOAD_RETRY};
+use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::limits::ClientLimits;
 use super::peer::Peer;
+use crate::bounds::CONNECTIONS_PER_LISTENER_MAX;
 
 /// Maximum bytes of incomplete request messages at an internal or admin listener.
 const INCOMPLETE_BYTES_MAX: usize = 256 << 20;

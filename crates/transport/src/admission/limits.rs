@@ -8,10 +8,27 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, CallClass, Reservation};
-use trunkline_types::limits::{
-    CLIENT_CALLS_MAX, CLIENT_POLLS_MAX, CLIENT_REQUEST_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, OVERLOAD_RETRY,
-};
+use trunkline_types::limits::{OVERLOAD_RETRY, STREAMS_PER_CONNECTION_MAX};
 
+/// Default of the setting `clients.calls-max`: the maximum number of concurrent client calls on one listener.
+///
+/// Four kinds of call each get this many: Push, PushStream, health checks, and all others. Calls that wait for
+/// messages are limited by `CLIENT_POLLS_MAX` instead. One principal's three quarters exceed the 16,384 pushes that
+/// can wait for other datacenters, so that its LOCAL pushes still pass (I7).
+const CLIENT_CALLS_MAX: usize = 24_000;
+/// Default of the setting `clients.polls-max`: the maximum number of concurrent long polls, such as Pop and Read
+/// calls, on one listener. It is twice the planned load of 50,000 concurrent long polls.
+const CLIENT_POLLS_MAX: usize = 100_000;
+/// Default of the setting `clients.request-bytes-max`: the maximum total size of the client requests that a server
+/// is receiving or processing.
+///
+/// Four kinds of call each get this much: Push, PushStream, calls that wait for messages (such as Pop), and all
+/// other calls.
+const CLIENT_REQUEST_BYTES_MAX: usize = 256 << 20;
+/// Default of `clients.response-bytes-max`: the maximum total size of the responses to clients that a server has
+/// not yet written to a socket.
+const CLIENT_RESPONSE_BYTES_MAX: usize = 256 << 20;
+const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);
 /// Concurrent reflection streams.
 const REFLECTION_CALLS_MAX: usize = 256;
 /// The request budget of health checks and of reflection, whose requests are small.

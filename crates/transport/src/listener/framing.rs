@@ -23,13 +23,15 @@ use trunkline_api::{Code, status};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::http_api::HttpRequestBody;
 use trunkline_rpc::{Reservation, ResponseMeter as _};
-use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX, REST_BODY_BYTES_MAX};
+use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
 
 use crate::admission::{Call, Connection, InFlight};
 use crate::bounds::too_large;
 use crate::listener::read_ahead;
 use crate::listener::request_body::{RequestBody, Responding};
 
+/// Maximum size of the JSON body of a REST request. It leaves room for the largest gRPC message in base64.
+const REST_BODY_BYTES_MAX: usize = 14 << 20;
 /// A message starts with a compression flag and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
 /// Response messages that are ready are sent together up to this size. A stream's larger messages are not copied.

@@ -2,10 +2,19 @@
 
 use trunkline_api::v1::LargePayload;
 use trunkline_types::checksum;
-use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_CHUNKS_MAX};
+use trunkline_types::limits::{
+    ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
+};
 
 use super::malformed::Malformed;
 use crate::internal::{ChunkedPayload, StoredBatch};
+
+/// Maximum number of chunks in one payload, regardless of the chunk size.
+const PAYLOAD_CHUNKS_MAX: usize = 4_096;
+const _: () = assert!(PAYLOAD_BYTES_MAX.div_ceil(PAYLOAD_CHUNK_BYTES as u64) <= PAYLOAD_CHUNKS_MAX as u64);
+// A record that holds the checksums of all its chunks must fit the inline limit.
+const _: () =
+    assert!(PAYLOAD_CHUNKS_MAX * 8 + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX < PAYLOAD_INLINE_BYTES_MAX);
 
 impl ChunkedPayload {
     /// Extracts and validates the description of a large payload (its size, chunk size and checksums) from the batch of

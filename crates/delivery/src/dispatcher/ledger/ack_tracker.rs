@@ -16,17 +16,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
 
-use trunkline_types::limits::{
-    ACKNOWLEDGED_RANGES_MAX, COMMIT_INTERVAL, DELIVERY_COUNTS_MAX, UNCOMMITTED_DELIVERIES_MAX,
-    UNCOMMITTED_DELIVERIES_MIN, WAITING_ACKS_MAX,
-};
+use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
 use crate::dispatcher::effect::{AckRejection, Effect, ExpiredTokens};
+use crate::limits::{UNCOMMITTED_DELIVERIES_MAX, UNCOMMITTED_DELIVERIES_MIN};
 use crate::position::{AckSummary, AttemptCounts};
 use crate::token::Delivery;
 
+/// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
+/// acknowledgement is committed sooner if a client is waiting for the commit.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of ack requests of one subscription that wait for their acknowledgements to be committed.
+const WAITING_ACKS_MAX: usize = 1_000;
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
 /// The commit interval of a slow subscription on a busy server. A multiple of the normal one, so that both share calls.

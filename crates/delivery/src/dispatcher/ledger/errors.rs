@@ -5,9 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use trunkline_types::MessageId;
-use trunkline_types::limits::NACK_ERRORS_BYTES_MAX;
 
 use crate::position::{ERROR_OVERHEAD_BYTES, StoredErrors};
+
+/// The memory in which a dispatcher keeps the error texts of unacknowledged messages. The oldest are dropped first.
+const NACK_ERRORS_BYTES_MAX: usize = 4 << 20;
 
 /// At the limit, the oldest texts are dropped. A dead letter needs that of its last nack, which is among the newest.
 #[derive(Debug, Default)]

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use trunkline_types::MessageId;
-use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
+use trunkline_types::limits::{READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
 
 use crate::dispatcher::payload::{Payload, cost};
+use crate::limits::CACHED_BYTES_MAX;
 
 /// The space that a full buffer frees at once. Each eviction moves the prefetched messages in memory.
 const EVICTED_BYTES_MIN: u64 = 256 << 10;

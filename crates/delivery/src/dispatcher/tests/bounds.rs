@@ -1,8 +1,7 @@
 //! Tests of the limits on uncommitted deliveries and on response size.
 
-use trunkline_types::limits::{UNCOMMITTED_DELIVERIES_MAX, UNCOMMITTED_DELIVERIES_MIN};
-
 use super::*;
+use crate::limits::{UNCOMMITTED_DELIVERIES_MAX, UNCOMMITTED_DELIVERIES_MIN};
 
 #[test]
 fn limits_uncommitted_deliveries() {

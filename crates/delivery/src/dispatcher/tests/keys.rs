@@ -148,7 +148,7 @@ fn slow_key_blocks_only_itself() {
     assert_eq!(got, UNACKNOWLEDGED_MAX - 1, "every other key, until the window is full");
     let held = harness.pending();
     assert_eq!(held, UNACKNOWLEDGED_MAX - 1);
-    assert!(harness.dispatcher.cached_bytes() <= trunkline_types::limits::CACHED_BYTES_MAX);
+    assert!(harness.dispatcher.cached_bytes() <= crate::limits::CACHED_BYTES_MAX);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of the ack modes EXPLICIT and IMMEDIATE, and of Consume streams.
 
+use crate::limits::RESERVED_MAX;
+
 use super::*;
 
 fn harness(mode: AckMode, last: u64) -> Harness {
@@ -307,7 +309,6 @@ fn retry_delay_keeps_dispatcher_busy() {
 
 #[test]
 fn reservations_are_bounded() {
-    use trunkline_types::limits::RESERVED_MAX;
     let mut harness = harness(AckMode::Immediate, 9_000);
     for _ in 0..60 {
         let pop = harness.start_pop(named("a"), &[], 100, 0);

@@ -1,8 +1,9 @@
 //! Tests of the limits on held and on unacknowledged messages.
 
-use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, CACHED_BYTES_MAX};
+use trunkline_types::limits::ACKNOWLEDGED_RANGES_MAX;
 
 use super::*;
+use crate::limits::CACHED_BYTES_MAX;
 
 const DELAY_MS: u64 = 3_600_000;
 

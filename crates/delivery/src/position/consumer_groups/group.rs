@@ -6,13 +6,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use trunkline_api::consumer_groups::CONSUMER_PROTOCOL_TYPE;
 use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
-use trunkline_types::limits::{
-    CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS,
-    OFFSETS_BYTES_MAX,
-};
+use trunkline_types::limits::{CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, hash64};
 
 use super::change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
+use crate::limits::{OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS};
 
 /// The offsets of all consumer groups: topic, partition, offset, and the name of the consumer group. The names are shared,
 /// because they can be long.

@@ -3,12 +3,11 @@ use trunkline_api::v1::{
     CommittedOffset, ConsumerGroupState, GroupError, Member, MemberIdentity, MemberProperties,
     MemberProtocol, Membership,
 };
-use trunkline_types::limits::{
-    MEMBERSHIP_BYTES_MAX, OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS, OFFSETS_BYTES_MAX,
-};
+use trunkline_types::limits::{MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
 use trunkline_types::{FencingToken, NodeId, TopicName};
 
 use super::*;
+use crate::limits::{OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS};
 use crate::position::{ApplyResult, Entry, PopNode, Positions};
 
 /// The topic `a`, to which the test's member subscribes.

@@ -1,9 +1,8 @@
 //! Tests of changes to the filter.
 
-use trunkline_types::limits::EARLIER_FILTERS_MAX;
-
 use super::administration::{seek, update};
 use super::*;
+use crate::limits::EARLIER_FILTERS_MAX;
 
 /// Applies the filter `attributes:NAME` from the ID `from` on.
 fn change(positions: &mut Positions, name: &str, from: u64) {

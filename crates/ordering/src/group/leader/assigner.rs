@@ -3,10 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use trunkline_types::limits::{
-    ASSIGNMENT_RUNS_MAX, BATCH_MESSAGES_MAX, OPEN_LOGS_PER_GROUP_MAX, PEER_NUMBER_MAX,
-    REPORT_RUNS_PER_LOG_MAX,
-};
+use trunkline_types::limits::{BATCH_MESSAGES_MAX, PEER_NUMBER_MAX};
 use trunkline_types::{LogId, NodeId, Sequence};
 
 use super::reported_runs::ReportedRuns;
@@ -15,6 +12,7 @@ use crate::group::logs::{LogDependency, dependency_of};
 use crate::group::report::{LogReport, Predecessor, Run};
 use crate::group::state::GroupState;
 use crate::group::topics::TopicStatus;
+use crate::limits::{ASSIGNMENT_RUNS_MAX, OPEN_LOGS_PER_GROUP_MAX, REPORT_RUNS_PER_LOG_MAX};
 
 /// Maximum number of runs that one log adds to an assignment before the next log's turn, so that a backlog
 /// does not delay other logs.

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::{OPEN_LOGS_PER_GROUP_MAX, TOPICS_PER_GROUP_MAX};
+use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
 use trunkline_types::{Incarnation, LogId, NodeId, Sequence, TopicId};
 
 use crate::group::report::{ReportSource, StoreProgress, TopicProgress, digest};
+use crate::limits::OPEN_LOGS_PER_GROUP_MAX;
 
 /// Ticks (seconds) without a message after which a session expires. Stores send a digest every tick.
 pub(super) const IDLE_TICKS_MAX: u64 = 5;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::{POSITION_QUERIES_MAX, TRIM_TOPICS_CHECKED_MAX, TRIM_TOPICS_MAX};
+use trunkline_types::limits::POSITION_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 
 use super::sessions::Sessions;
@@ -15,6 +15,10 @@ use crate::group::replicas::Replicas;
 use crate::group::state::GroupState;
 use crate::group::topics::Topic;
 
+/// Maximum number of topics in one *trim*, the Raft entry that expires old messages.
+const TRIM_TOPICS_MAX: usize = 1_024;
+/// Maximum number of topics per second that an ordering group's leader checks for messages to expire.
+const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
 /// Ticks (seconds) after which a topic's acknowledged position is stale and must be queried again.
 const ACKNOWLEDGED_TICKS_MAX: u64 = 15;
 /// Minimum ticks between two `durable_everywhere` updates while records are still being discarded.

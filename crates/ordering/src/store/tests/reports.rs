@@ -1,8 +1,7 @@
 //! Tests of how unordered records are reported.
 
-use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
-
 use super::*;
+use crate::limits::REPORT_RUNS_PER_LOG_MAX;
 
 #[test]
 fn unknown_topic_is_reported_once() {

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::ProducerId;
-use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
+use trunkline_types::limits::{PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
 
 use super::*;
 use crate::group::assignment::ProducerReference;
+use crate::limits::ENTRY_EVENT_RUNS_MAX;
 
 fn id(producer: u8) -> ProducerId {
     ProducerId([producer; 16])
