@@ -6,29 +6,30 @@
 //!
 //! - `save` reads subscriptions, producer state and messages.
 //! - `restore` writes them to a new topic.
-//! - `gaps` prepares the restored messages whose IDs have gaps for the compacted log.
 //! - `offsets` does both for the offsets of consumer groups.
 //! - `record` converts between saved messages and records.
 
-mod gaps;
 mod offsets;
 mod record;
 mod restore;
 mod save;
-mod topic;
 
 use std::sync::Arc;
 
-use trunkline_api::{Message as _, v1};
+use tokio::time::Instant;
+use trunkline_api::{Message as _, partitions, v1};
+use trunkline_cluster::topics::TopicClient;
 use trunkline_ports::services::BackupService;
 use trunkline_rpc::declaration::{new_subscription_target, target};
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 use trunkline_types::access::Permission;
+use trunkline_types::compaction::Compaction;
+use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_wire::internal::OrderFindTopicResponse;
 
-use crate::error::PopError;
+use crate::error::{PopError, invalid};
 use crate::shared::Shared;
-use crate::shared::calls::access::AccessControl;
-use crate::shared::calls::access::owners::holder_names;
+use crate::shared::calls::access::{AccessControl, holder_names};
 use crate::shared::calls::validate;
 use crate::subscriptions::routing::DispatchRouter;
 use offsets::OffsetCopier;
@@ -231,4 +232,86 @@ impl BackupService for BackupServer {
         let sent = responses.send(&v1::RestoreLargeMessageResponse { next_id }).await;
         sent.map_err(|_| PopError::ClientDisconnected)
     }
+}
+
+/// A topic as a voter has reported it, with the partition that the call names.
+struct FoundTopic {
+    name: TopicName,
+    id: TopicId,
+    topic: v1::Topic,
+    /// The topic ID of the partition.
+    partition_id: TopicId,
+    /// The partition's lowest ID that has not expired.
+    earliest_id: MessageId,
+    /// The partition's next ID.
+    next_id: MessageId,
+    /// The partition's latest compaction.
+    compaction: Option<Compaction>,
+}
+
+impl FoundTopic {
+    /// Looks up the topic with a linearizable read. An ID of 0 in `reference` matches any topic with the name.
+    async fn confirmed(
+        topics: &TopicClient,
+        reference: &v1::TopicReference,
+        deadline: Instant,
+    ) -> Result<Self, PopError> {
+        let name = topic_name(reference)?;
+        let found = topics.find_with_partitions(&name, true, deadline).await?;
+        Self::new(topics, name, reference, found)
+    }
+
+    /// Looks up the topic at the nearest voter, whose state may lag. An error is always confirmed.
+    async fn nearby(
+        topics: &TopicClient,
+        reference: &v1::TopicReference,
+        deadline: Instant,
+    ) -> Result<Self, PopError> {
+        let name = topic_name(reference)?;
+        let found = topics.find_with_partitions(&name, false, deadline).await?;
+        match Self::new(topics, name, reference, found) {
+            Ok(topic) => Ok(topic),
+            Err(_) => Self::confirmed(topics, reference, deadline).await,
+        }
+    }
+
+    fn new(
+        topics: &TopicClient,
+        name: TopicName,
+        reference: &v1::TopicReference,
+        found: OrderFindTopicResponse,
+    ) -> Result<Self, PopError> {
+        let Some(topic) = found.topic else { return Err(PopError::NoTopic(name)) };
+        if reference.topic_id != 0 && reference.topic_id != topic.topic_id {
+            return Err(PopError::TopicRecreated(name, TopicId(reference.topic_id)));
+        }
+        let partition =
+            partitions::named("topic.partition", Some(reference.partition), topic.partition_count())?;
+        let range =
+            found.partitions.get(partition.index()).ok_or(PopError::MalformedResponse("partitions"))?;
+        let (earliest_id, next_id) = (MessageId(range.earliest_id), MessageId(range.next_id));
+        let compaction = range.compaction.map(Compaction::try_from).transpose();
+        let compaction = compaction.map_err(|_| PopError::MalformedResponse("compaction"))?;
+        let id = TopicId(topic.topic_id);
+        Ok(Self {
+            name,
+            id,
+            topic,
+            partition_id: topics.layout().partition_id(id, partition),
+            earliest_id,
+            next_id,
+            compaction,
+        })
+    }
+}
+
+fn topic_name(reference: &v1::TopicReference) -> Result<TopicName, PopError> {
+    TopicName::new(reference.name.as_str()).map_err(|problem| invalid("topic.name", problem.to_string()))
+}
+
+/// Returns the `topic` field of a request that must name the topic's ID.
+fn with_id(reference: Option<&v1::TopicReference>) -> Result<&v1::TopicReference, PopError> {
+    reference
+        .filter(|reference| reference.topic_id != 0)
+        .ok_or_else(|| invalid("topic.topic_id", "must be set to the ID from GetTopicRange or BeginRestore"))
 }

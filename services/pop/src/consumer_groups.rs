@@ -2,15 +2,10 @@
 //! group. The calls of members then go to the group coordinator, and all others to the position groups.
 //!
 //! - `offsets` commits, reads, resets and deletes offsets.
-//! - `listing` describes and lists consumer groups.
-//! - `topics` resolves the topics of offsets.
-//! - `requests` validates the calls of members.
+//! - `coordinators` runs the group coordinators. They check the rules that have a `GroupError`.
 
-pub(crate) mod coordinators;
-mod listing;
+mod coordinators;
 mod offsets;
-mod requests;
-mod topics;
 
 use std::sync::Arc;
 
@@ -23,18 +18,20 @@ use trunkline_rpc::declaration::target;
 use trunkline_rpc::{
     Audit, Budget, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs, Router,
 };
-use trunkline_types::ConsumerGroupName;
-use trunkline_types::access::Permission;
-use trunkline_types::limits::COORDINATED_BYTES_MAX;
+use trunkline_types::access::{NamePattern, Permission};
+use trunkline_types::limits::{
+    CONSUMER_GROUP_NAME_BYTES_MAX, COORDINATED_BYTES_MAX, MEMBERS_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX,
+};
+use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
+use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
 
-use crate::error::PopError;
+use crate::error::{PopError, invalid};
 use crate::shared::Shared;
-use crate::shared::calls::validate::{self, deadline};
+use crate::shared::calls::validate::{self, at_most, deadline};
 use crate::subscriptions::lag_scan::LagScans;
 use coordinators::Coordinators;
-use listing::ListingHandler;
 use offsets::OffsetHandler;
 
 /// Maximum number of topics that an audit record names.
@@ -153,7 +150,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::JoinConsumerGroupResponse, PopError> {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
-        requests::join(&request)?;
+        check_join(&request)?;
         if let Some(properties) = &mut request.properties {
             let is_denied = |topic: &str| !self.shared.access.shows_offsets(caller, topic);
             let has_denied_topics = properties.subscribed_topics().into_iter().flatten().any(is_denied);
@@ -175,7 +172,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::SyncConsumerGroupResponse, PopError> {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
-        requests::sync(&request)?;
+        check_sync(&request)?;
         // After an error, Kafka's clients would start another rebalance.
         if timeout((deadline - Instant::now()) / 2, self.syncs.wait(caller)).await.is_err() {
             return Ok(v1::SyncConsumerGroupResponse { pending: true, ..Default::default() });
@@ -195,7 +192,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::HeartbeatConsumerGroupResponse, PopError> {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
-        requests::member(request.member.as_ref())?;
+        check_member(request.member.as_ref())?;
         self.admit_if_large(caller, request.encoded_len(), deadline).await?;
         let response = self.coordinators.run(&name, Call::Heartbeat(request), caller, deadline).await?;
         let Response::Heartbeat(response) = response else { return Err(WRONG_RESPONSE) };
@@ -209,7 +206,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::LeaveConsumerGroupResponse, PopError> {
         let (caller, deadline) = (&context.caller, deadline(&context));
         let name = self.authorize(caller, &request.consumer_group)?;
-        requests::leave(&request)?;
+        check_leave(&request)?;
         self.admit_if_large(caller, request.encoded_len(), deadline).await?;
         let response = self.coordinators.run(&name, Call::Leave(request), caller, deadline).await?;
         let Response::Leave(response) = response else { return Err(WRONG_RESPONSE) };
@@ -223,7 +220,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
         let name = self.authorize(&context.caller, &request.consumer_group)?;
         if let Some(member) = &request.member {
-            requests::identity("member", member)?;
+            check_identity("member", member)?;
         }
         self.offsets.commit(&context.caller, &name, request, deadline(&context)).await
     }
@@ -285,6 +282,149 @@ impl ConsumerGroupService for ConsumerGroupServer {
     ) -> Result<v1::DeleteConsumerGroupResponse, PopError> {
         let name = self.authorize(&context.caller, &request.consumer_group)?;
         self.offsets.delete_consumer_group(&context.caller, &name, deadline(&context)).await
+    }
+}
+
+/// Checks that `value` fits in a string of Kafka's protocol, because another member may receive it there.
+fn check_text(field: &str, value: &str) -> Result<(), PopError> {
+    at_most(field, value.len(), CONSUMER_GROUP_NAME_BYTES_MAX, "bytes")
+}
+
+fn check_identity(field: &str, member: &v1::MemberIdentity) -> Result<(), PopError> {
+    check_text(&format!("{field}.member_id"), &member.member_id)?;
+    check_text(&format!("{field}.instance_id"), member.instance_id())
+}
+
+/// Validates the required field `member`.
+fn check_member(member: Option<&v1::MemberIdentity>) -> Result<(), PopError> {
+    check_identity("member", member.ok_or_else(|| invalid("member", "must be set"))?)
+}
+
+fn check_join(request: &v1::JoinConsumerGroupRequest) -> Result<(), PopError> {
+    let properties = request.properties.as_ref().ok_or_else(|| invalid("properties", "must be set"))?;
+    check_text("member_id", &request.member_id)?;
+    check_text("protocol_type", &request.protocol_type)?;
+    check_text("properties.instance_id", properties.instance_id())?;
+    check_text("properties.client_id", &properties.client_id)?;
+    check_text("properties.client_host", &properties.client_host)?;
+    properties
+        .protocols
+        .iter()
+        .try_for_each(|protocol| check_text("properties.protocols.name", &protocol.name))
+}
+
+fn check_sync(request: &v1::SyncConsumerGroupRequest) -> Result<(), PopError> {
+    check_member(request.member.as_ref())?;
+    at_most("assignments", request.assignments.len(), MEMBERS_MAX, "entries")
+}
+
+fn check_leave(request: &v1::LeaveConsumerGroupRequest) -> Result<(), PopError> {
+    at_most("members", request.members.len(), MEMBERS_MAX, "entries")?;
+    request.members.iter().try_for_each(|member| check_identity("members", member))
+}
+
+/// Handler of the calls that describe consumer groups.
+///
+/// GetConsumerGroup and ListConsumerGroups. Both are linearizable reads of the position groups.
+struct ListingHandler {
+    shared: Arc<Shared>,
+    lag_scans: LagScans,
+}
+
+impl ListingHandler {
+    async fn get(
+        &self,
+        name: ConsumerGroupName,
+        deadline: Instant,
+    ) -> Result<v1::GetConsumerGroupResponse, PopError> {
+        let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
+        let found = self.shared.offsets.find(&name, query, deadline).await?;
+        let stored = found.ok_or(PopError::NoConsumerGroup(name))?;
+        let has_members = stored.membership.as_ref().is_some_and(|membership| !membership.members.is_empty());
+        let coordinator = stored.coordinator.filter(|_| has_members).unwrap_or_default();
+        Ok(v1::GetConsumerGroupResponse {
+            membership: stored.membership,
+            coordinator_datacenter: coordinator.datacenter,
+        })
+    }
+
+    /// Returns one page. The page token is the name after which the next page starts.
+    async fn list(
+        &self,
+        caller: &Caller,
+        request: v1::ListConsumerGroupsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
+        let patterns = self.shared.access.visible_consumer_groups(caller)?;
+        at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "consumer groups")?;
+        if !request.page_token.is_empty() {
+            validate::consumer_group("page_token", &request.page_token)?;
+        }
+        let mut topic = None;
+        if !request.topic.is_empty() {
+            let name = validate::topic(&request.topic)?;
+            self.shared.access.check_visible(caller, &[Permission::Manage], &name)?;
+            topic = self.shared.topics.confirm(&name, deadline).await?;
+            if topic.is_none() {
+                return Ok(v1::ListConsumerGroupsResponse::default());
+            }
+        }
+        let mut page = self.page(patterns, topic, &request, deadline).await?;
+        if request.with_lag && !page.consumer_groups.is_empty() {
+            let snapshot = self.lag_scans.recent(deadline).await.ok();
+            for summary in &mut page.consumer_groups {
+                let total = snapshot.as_ref().map(|snapshot| {
+                    snapshot.offsets().total(&summary.name, |lag| match topic {
+                        Some(id) => lag.topic_id == id,
+                        None => self.shared.access.shows_offsets(caller, &lag.topic),
+                    })
+                });
+                summary.lag = Some(total.unwrap_or_default());
+            }
+        }
+        Ok(page)
+    }
+
+    /// Lists the `patterns` one after another. They are sorted and no name matches two, so the names are in order.
+    async fn page(
+        &self,
+        patterns: Vec<NamePattern>,
+        topic: Option<TopicId>,
+        request: &v1::ListConsumerGroupsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
+        let size = if request.page_size == 0 { PAGE_SIZE_MAX } else { request.page_size as usize };
+        let (mut page, token) = (v1::ListConsumerGroupsResponse::default(), &request.page_token);
+        for pattern in patterns {
+            let is_resumed = !pattern.exact && pattern.matches(token);
+            if !is_resumed && *token >= pattern.prefix {
+                continue;
+            }
+            let room = size.saturating_sub(page.consumer_groups.len());
+            if let Some(last) = page.consumer_groups.last()
+                && (room == 0 || page.encoded_len() >= PAGE_BYTES_MAX)
+            {
+                page.next_page_token = last.name.clone();
+                break;
+            }
+            let query = ScanConsumerGroupsRequest {
+                prefix: pattern.prefix.clone(),
+                after: if is_resumed { token.clone() } else { String::new() },
+                // A name sorts before all others that start with it.
+                limit: if pattern.exact { 1 } else { u32::try_from(room).unwrap_or(u32::MAX) },
+                confirmed: true,
+                topic_id: topic.map_or(0, |id| id.0),
+                ..Default::default()
+            };
+            let scanned = self.shared.offsets.scan_all(query, deadline).await?;
+            let summaries = scanned.consumer_groups.into_iter().filter_map(|stored| stored.summary);
+            page.consumer_groups.extend(summaries.filter(|summary| pattern.matches(&summary.name)));
+            if !pattern.exact && !scanned.next_after.is_empty() {
+                page.next_page_token = scanned.next_after;
+                break;
+            }
+        }
+        Ok(page)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The pop service: delivers the messages of subscriptions and serves reads.
+//! The pop service: serves subscriptions, consumer groups, reads of the log, and backups.
 //!
 //! One pop server at a time dispatches a subscription. It tracks deliveries in memory and commits
 //! acknowledgements asynchronously. It stores none of that on disk, so after a takeover the new dispatcher starts
@@ -18,22 +18,12 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `service` | Implements the gRPC services for clients and for other pop servers. |
+//! | `service` | Implements `PopService`, whose calls belong to two jobs, and the service for other pop servers. |
 //! | `backup` | Reads topics for a backup, and restores them. |
-//! | `consumer_groups` | Implements the gRPC service of consumer groups: permissions, offsets and listings. |
-//! | `coordinators` | Runs the group coordinators, and routes the calls of members to them. |
-//! | `subscriptions` | Creates, describes, lists, changes and deletes subscriptions, and measures their lag. |
-//! | `consuming` | Serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream. |
-//! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
-//! | `worker` | Runs one task per dispatched subscription. |
-//! | `webhooks` | Checks the destinations of webhooks, and sends their requests. |
-//! | `dead_letters` | Pushes, lists and redrives dead letters. |
-//! | `delayed` | Lists and cancels delayed messages. |
-//! | `log` | Serves `LogService`, which reads stored batches and finds IDs in many partitions. |
-//! | `reading` | Serves Read and Fetch, which need no subscription. |
-//! | `calls` | Validates requests, checks permissions and quotas, slows down polls under overload, ends waits in a network cut, and queues responses. |
-//! | `stores` | The client of the message stores. |
-//! | `positions` | The client of the position groups. |
+//! | `consumer_groups` | Runs the group coordinators, and commits offsets. |
+//! | `subscriptions` | Manages subscriptions, runs their dispatchers, and delivers their messages. |
+//! | `log` | Serves the reads that need no subscription. |
+//! | `shared` | Checks calls, routes them to their owners, and calls the other services. |
 
 mod backup;
 mod consumer_groups;
@@ -79,9 +69,8 @@ use shared::stores::memory::MemoryBudget;
 use subscriptions::lag_scan::{LagScanner, LagScans};
 use subscriptions::routing::DispatchRouter;
 use subscriptions::webhooks::Webhooks;
-use subscriptions::worker::commands::WorkerRegistry;
+use subscriptions::worker::commands::{WorkerRegistry, watch_changes};
 use subscriptions::worker::context::WorkerContext;
-use subscriptions::worker::invalidation::watch_changes;
 
 pub use error::StartError;
 pub use options::Options;

@@ -1,5 +1,7 @@
 //! The configuration of a pop server.
 
+pub(crate) mod destinations;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
 
 use crate::error::StartError;
-use crate::subscriptions::webhooks::destinations::Destinations;
+use destinations::Destinations;
 
 /// The settings of a pop server, from the `pop` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

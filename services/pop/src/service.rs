@@ -34,21 +34,17 @@ use crate::log::fetching::FetchHandler;
 use crate::log::reading::ReadHandler;
 use crate::shared::Shared;
 use crate::shared::calls::access::{delivered_bytes, received_amount};
-use crate::shared::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::shared::calls::pacing::{Pacer, Poller};
-use crate::shared::calls::validate;
+use crate::shared::calls::{AckCall, AckOp, PopCall, validate};
 use crate::shared::ownership::{Unanswered, forwarded_deadline};
-use crate::shared::positions::SubscriptionKey;
-use crate::shared::positions::change::SubscriptionChange;
+use crate::shared::positions::{SubscriptionChange, SubscriptionKey};
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
-use crate::subscriptions::consuming::spans::record_reads;
 use crate::subscriptions::consuming::stream::ConsumeHandler;
-use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
+use crate::subscriptions::consuming::{DeliveryHandler, Subscriber, record_reads};
 use crate::subscriptions::dead_letters::RedriveHandler;
 use crate::subscriptions::lag_scan::{HistoryQuery, LagScans};
-use crate::subscriptions::options_update::OptionsUpdate;
-use crate::subscriptions::requested_options::RequestedOptions;
-use crate::subscriptions::routing::{DispatchRouter, forwarding};
+use crate::subscriptions::requested_options::{OptionsUpdate, RequestedOptions};
+use crate::subscriptions::routing::{DispatchRouter, decode_ack_op};
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 
@@ -546,7 +542,7 @@ impl PopPeerService for PeerServer {
         self.ctx.check_sender(request.envelope.as_ref())?;
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
-        let (key, op) = (key(&target)?, forwarding::decode_ack_op(request.kind, &request.last_acks)?);
+        let (key, op) = (key(&target)?, decode_ack_op(request.kind, &request.last_acks)?);
         let principal = PrincipalTag::new(request.principal_tag);
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => AckOutcome::NotDispatcher(newer),

@@ -1,4 +1,9 @@
 //! The parts that several of the four jobs use.
+//!
+//! - `calls` validates requests, checks permissions and quotas, slows down polls under overload, and queues responses.
+//! - `ownership` runs a call at the one pop server that owns its subscription or consumer group.
+//! - `stores` and `positions` are the clients of the message stores and of the position groups.
+//! - `partitions` and `starts` look up IDs in the partitions of a topic.
 
 pub(crate) mod calls;
 pub(crate) mod ownership;

@@ -1,11 +1,17 @@
-//! Subscribe, GetSubscription and ListSubscriptions.
+//! Subscriptions. This file serves Subscribe, GetSubscription and ListSubscriptions.
+//!
+//! - `administration` serves Seek, UpdateSubscription and DeleteSubscription.
+//! - `consuming` serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream.
+//! - `routing` finds or acquires a subscription's dispatcher, and `orphan_scan` acquires those that no client calls.
+//! - `worker` runs one task per dispatched subscription.
+//! - `webhooks` sends requests to URLs, and `dead_letters` pushes, lists and redrives dead letters.
+//! - `backlog` defines the lag, and `lag_scan` measures it.
 
 pub(crate) mod administration;
 pub(crate) mod backlog;
 pub(crate) mod consuming;
 pub(crate) mod dead_letters;
 pub(crate) mod lag_scan;
-pub(crate) mod options_update;
 pub(crate) mod orphan_scan;
 pub(crate) mod requested_options;
 pub(crate) mod routing;
@@ -33,11 +39,10 @@ use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, 
 use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 
 use crate::error::{AccessError, PopError};
-use crate::log::keys::reject_compacted;
-use crate::shared::calls::access::owners::{holder_names, owned_by};
-use crate::shared::positions::ownership::dead_letter_topic;
+use crate::log::reading::reject_compacted;
+use crate::shared::calls::access::{holder_names, owned_by};
 use crate::shared::positions::{
-    ChangeOutcome, ListFilter, NewSubscription, Owners, SubscriptionKey, position,
+    ChangeOutcome, ListFilter, NewSubscription, Owners, SubscriptionKey, dead_letter_topic, position,
 };
 use crate::shared::starts::{Start, StartResolver};
 use crate::shared::{Shared, partitions};
@@ -346,7 +351,7 @@ impl SubscriptionHandler {
         }
     }
 
-    /// Returns up to `limit` subscriptions from each position group. See [`PositionClient::list`].
+    /// Returns up to `limit` subscriptions from each position group. See `PositionClient::list`.
     async fn list_groups(
         &self,
         filter: ListFilter<'_>,

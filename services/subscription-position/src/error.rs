@@ -159,3 +159,7 @@ fn proposal_status(error: &ProposeError) -> Status {
         }
     }
 }
+
+pub(crate) fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
+    if count > max { Err(PositionError::TooMany { field, count, max }) } else { Ok(()) }
+}

@@ -2,26 +2,21 @@
 //! current dispatcher, and each consumer group's members and offsets.
 //!
 //! The logic is in the state machine [`trunkline_delivery::position`], which every voter runs. This service
-//! never sees messages. The path of a commit: `commits` decodes it, `groups` proposes it, `machine` applies it
+//! never sees messages. The path of a commit: `commits` decodes it, `groups` proposes it and applies it
 //! on every voter, and `commits` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
-//! - `hours`: counts the hours after which offsets expire.
-//! - `idle`: deletes the subscriptions that have been idle for too long.
 //! - `offsets`: serves the calls that concern consumer groups.
-//! - `sweep`: removes the subscriptions and offsets of deleted topics.
+//! - `cleanup`: removes idle subscriptions, expired offsets, and the state of deleted topics.
 
+mod cleanup;
 mod commits;
 mod convert;
 mod error;
 mod groups;
-mod hours;
-mod idle;
-mod machine;
 mod metrics;
 mod offsets;
 mod service;
-mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -34,12 +29,13 @@ use trunkline_ports::{Consensus, NodeContext};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, replaced};
 
-pub use error::StartError;
-
+use cleanup::{count_hours, delete_idle, sweep};
 use groups::PositionGroups;
 use metrics::Metrics;
 use offsets::OffsetServer;
 use service::PositionServer;
+
+pub use error::StartError;
 
 /// Starts the subscription-position service, which runs each position group of which this node is a voter.
 ///
@@ -55,9 +51,9 @@ pub fn start(
         let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
         ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
         let (status, ready) = (groups.clone(), groups.clone());
-        ctx.process.spawn("hours", hours::run(groups.clone()));
-        ctx.process.spawn("idle", idle::run(ctx.clone(), groups.clone()));
-        ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
+        ctx.process.spawn("hours", count_hours(groups.clone()));
+        ctx.process.spawn("idle", delete_idle(ctx.clone(), groups.clone()));
+        ctx.process.spawn("sweep", sweep(ctx.clone(), groups.clone()));
         Ok(Service {
             internal: groups
                 .feed

@@ -19,8 +19,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error::PositionError;
-use crate::groups::{GroupMember, PositionGroups};
-use crate::service::admit;
+use crate::groups::{GroupMember, PositionGroups, admit};
 
 /// The maximum number of consumer groups that are examined for one page.
 const SCAN_MAX: usize = 10_000;

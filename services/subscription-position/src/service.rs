@@ -1,7 +1,6 @@
 //! The gRPC service `PositionService`. A [`PositionError`] becomes a gRPC status when a method returns.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Message as _;
@@ -24,14 +23,11 @@ use trunkline_wire::internal::{
     UpdateSubscriptionResponse,
 };
 
+use crate::cleanup::find_topic;
 use crate::commits::commit_all;
 use crate::convert;
-use crate::error::PositionError;
-use crate::groups::{GroupMember, PositionGroups};
-use crate::sweep::find_topic;
-
-/// How long before the caller's deadline a handler gives up, so that its specific error arrives in time.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+use crate::error::{PositionError, at_most};
+use crate::groups::{GroupMember, PositionGroups, admit};
 
 /// Serves the calls of pop servers and message-id nodes to this node's position groups.
 pub(crate) struct PositionServer {
@@ -361,18 +357,4 @@ impl PositionServer {
         self.groups.metrics.record_proposal(call, "rejected");
         error
     }
-}
-
-/// Checks the caller's envelope, and returns the time by which the handler must respond.
-pub(crate) fn admit(
-    ctx: &NodeContext,
-    context: &CallContext,
-    envelope: Option<&Envelope>,
-) -> Result<Instant, PositionError> {
-    ctx.check_sender(envelope).map(drop).map_err(PositionError::Envelope)?;
-    Ok(context.deadline - RESPONSE_MARGIN)
-}
-
-pub(crate) fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
-    if count > max { Err(PositionError::TooMany { field, count, max }) } else { Ok(()) }
 }

@@ -11,7 +11,7 @@ use trunkline_wire::internal::{
 };
 
 use super::restore::restored_ranges;
-use super::topic::{FoundTopic, with_id};
+use super::{FoundTopic, with_id};
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::validate;

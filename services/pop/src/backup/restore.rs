@@ -33,19 +33,17 @@ use trunkline_types::{Checksum, IntervalSet, MessageId, Partition, PartitionedId
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::ChunkedPayload;
 
-use super::gaps;
-use super::record::{self, RestoredMessage};
-use super::topic::{FoundTopic, with_id};
+use super::record::{self, RestoredMessage, encode_with_gaps, last_position};
+use super::{FoundTopic, with_id};
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
-use crate::shared::calls::access::AccessControl;
-use crate::shared::calls::access::owners::owned_by;
+use crate::shared::calls::access::{AccessControl, owned_by};
 use crate::shared::calls::validate;
 use crate::shared::positions::{
     CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, SubscriptionKey,
 };
 use crate::shared::stores::append::Push;
-use crate::shared::stores::sizes::content_bytes;
+use crate::shared::stores::batches::content_bytes;
 
 /// The size of a request's messages from which it waits for its turn to compress them.
 const LARGE_REQUEST_BYTES: u64 = 256 << 10;
@@ -362,7 +360,9 @@ impl Restorer {
         };
         let append = async {
             let encode = || match to.gap_position {
-                Some(place) => gaps::encode(to.topic, place, records, push.compression, uploaded, deadline),
+                Some(place) => {
+                    encode_with_gaps(to.topic, place, records, push.compression, uploaded, deadline)
+                }
                 None => push.encode(&ids, BATCH_MESSAGES_MAX, uploaded),
             };
             let bytes = records.values().map(|stored| content_bytes(&stored.content)).sum();
@@ -493,7 +493,7 @@ fn destination(
         if waiting {
             return Err(invalid("gap_position", "cannot be set for waiting messages"));
         }
-        let last = gaps::last_position(range, place, records)?;
+        let last = last_position(range, place, records)?;
         return Ok(Destination { topic: partition.compacted_log(), last, gap_position });
     }
     if waiting && first >= MessageId::FIRST {

@@ -17,14 +17,12 @@ use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
-use super::record;
-use super::topic::{FoundTopic, with_id};
+use super::{FoundTopic, record, with_id};
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::access::received_amount;
 use crate::shared::calls::validate;
-use crate::shared::positions::ownership::history;
-use crate::shared::positions::{ListFilter, SubscriptionKey, position};
+use crate::shared::positions::{ListFilter, SubscriptionKey, history, position};
 use crate::shared::stores::{ReadBatch, ReadRange};
 use crate::subscriptions::routing::DispatchRouter;
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};

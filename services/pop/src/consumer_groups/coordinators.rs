@@ -1,7 +1,6 @@
 //! Routes the joins, syncs, heartbeats and leaves of a consumer group to its group coordinator.
 
 mod calls;
-mod ownership;
 mod task;
 
 use std::sync::Arc;
@@ -32,8 +31,7 @@ use crate::shared::ownership::registry::{OwnerRegistry, Slot};
 use crate::shared::ownership::{OwnerCall as _, OwnerRouter, Reply, Unanswered, forwarded_deadline, hash_of};
 use crate::shared::positions::offsets::name_of;
 use calls::{MemberCall, TaskHandle};
-use ownership::{Acquisition, route_of};
-use task::TaskContext;
+use task::{Acquisition, TaskContext, route_of};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const SCAN_PAGE_SIZE: u32 = 1_000;

@@ -1,4 +1,7 @@
 //! The calls that read or change the offsets of a consumer group. The caller has the permission on that consumer group.
+//!
+//! Resolves the topics of offsets. No lookup creates a topic. Only a linearizable read proves that a topic or a partition
+//! is absent, and a lookup that fails makes the call fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,24 +10,25 @@ use futures::future::join;
 use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{self, GroupError};
+use trunkline_api::v1::{self, CommittedOffset, GroupError};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Budget, Caller, Cost, Guard as _};
 use trunkline_types::limits::{
     CONSUMER_GROUP_OVERHEAD_BYTES, OFFSET_METADATA_BYTES_MAX, OFFSET_OVERHEAD_BYTES, OFFSETS_BYTES_MAX,
 };
-use trunkline_types::{ConsumerGroupName, TopicId};
+use trunkline_types::{ConsumerGroupName, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::{
     ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest, RemoveConsumerGroup,
     RemoveOffsets, StoredOffset, WriteOffsets,
 };
 
-use super::topics::{self, TopicOffset};
 use crate::error::PopError;
 use crate::shared::Shared;
 use crate::shared::calls::access::principal_tag;
 use crate::shared::calls::validate;
+use crate::shared::partitions::{CONCURRENCY_MAX, try_all};
 use crate::subscriptions::backlog::{PartitionLag, offset_lag};
 use crate::subscriptions::lag_scan::{LagMeter, Measured};
 
@@ -45,15 +49,15 @@ impl OffsetHandler {
         request: v1::CommitOffsetsRequest,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
-        let cached = topics::resolve(&self.shared, caller, &request.offsets, deadline).await?;
+        let cached = resolve_topics(&self.shared, caller, &request.offsets, deadline).await?;
         let (written, confirmed) = join(
             self.write(caller, name, request.clone(), cached.clone(), deadline),
-            topics::confirm(&self.shared.topics, &cached, &request.offsets, deadline),
+            confirm_topics(&self.shared.topics, &cached, &request.offsets, deadline),
         )
         .await;
         let mut response = written?;
         confirmed?;
-        let current = topics::resolve(&self.shared, caller, &request.offsets, deadline).await?;
+        let current = resolve_topics(&self.shared, caller, &request.offsets, deadline).await?;
         let replaced =
             Vec::from_iter((0..cached.len()).filter(|&at| current[at].is_ok() && current[at] != cached[at]));
         if !replaced.is_empty() {
@@ -87,7 +91,7 @@ impl OffsetHandler {
         let bytes: usize = offsets
             .iter()
             .filter_map(|stored| stored.committed.as_ref())
-            .map(v1::CommittedOffset::counted_bytes)
+            .map(CommittedOffset::counted_bytes)
             .sum();
         let rejection = if offsets.is_empty() {
             GroupError::Unspecified
@@ -124,7 +128,7 @@ impl OffsetHandler {
         let (allowed, denied): (BTreeSet<String>, BTreeSet<String>) =
             wanted.into_iter().partition(|topic| self.shared.access.shows_offsets(caller, topic));
         // This comes first, because a restore could write its offsets and finish between the two reads.
-        topics::reject_restoring(&self.shared.topics, &allowed, deadline).await?;
+        reject_restoring(&self.shared.topics, &allowed, deadline).await?;
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
         let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default().offsets;
         let wants_all = allowed.is_empty() && denied.is_empty();
@@ -136,7 +140,7 @@ impl OffsetHandler {
             allowed.contains(&offset.topic)
                 || (wants_all && self.shared.access.shows_offsets(caller, &offset.topic))
         });
-        topics::remove_deleted(&self.shared.topics, &mut offsets, deadline).await?;
+        remove_deleted(&self.shared.topics, &mut offsets, deadline).await?;
         offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         let lags = if request.with_lag { self.lags(&offsets, deadline).await } else { Vec::new() };
         Ok(v1::GetOffsetsResponse {
@@ -176,7 +180,7 @@ impl OffsetHandler {
         let id = self.shared.topics.confirm(&topic, deadline).await?;
         let id = id.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
         let starts = self.shared.starts.resolve_seek(&topic, id, request.partition, 0, &to, deadline).await?;
-        let offsets = Vec::from_iter(starts.into_iter().map(|(partition, ids)| v1::CommittedOffset {
+        let offsets = Vec::from_iter(starts.into_iter().map(|(partition, ids)| CommittedOffset {
             topic: request.topic.clone(),
             partition: partition.get(),
             offset: ids.start.0.saturating_sub(1).cast_signed(),
@@ -212,15 +216,15 @@ impl OffsetHandler {
         validate::at_most("topics", bytes.sum(), OFFSETS_BYTES_MAX, "bytes of offsets")?;
         let mut offsets = Vec::new();
         for v1::TopicPartitions { topic, partitions } in request.topics {
-            offsets.extend(partitions.into_iter().map(|partition| v1::CommittedOffset {
+            offsets.extend(partitions.into_iter().map(|partition| CommittedOffset {
                 topic: topic.clone(),
                 partition,
                 ..Default::default()
             }));
         }
-        let cached = topics::resolve(&self.shared, caller, &offsets, deadline).await?;
-        topics::confirm(&self.shared.topics, &cached, &offsets, deadline).await?;
-        let resolved = topics::resolve(&self.shared, caller, &offsets, deadline).await?;
+        let cached = resolve_topics(&self.shared, caller, &offsets, deadline).await?;
+        confirm_topics(&self.shared.topics, &cached, &offsets, deadline).await?;
+        let resolved = resolve_topics(&self.shared, caller, &offsets, deadline).await?;
         let change = Change::DeleteOffsets(RemoveOffsets { offsets: distinct(&resolved, offsets) });
         let response = self.change(caller, name, change, deadline).await?;
         if response.error() != GroupError::Unspecified {
@@ -284,15 +288,12 @@ fn record_rejection(caller: &Caller, name: &ConsumerGroupName) {
     caller.add_to_record(|| target("rejected", name.as_str()));
 }
 
-fn to_stored(topic: TopicId, offset: v1::CommittedOffset) -> StoredOffset {
+fn to_stored(topic: TopicId, offset: CommittedOffset) -> StoredOffset {
     StoredOffset { topic_id: topic.0, committed: Some(offset), active: false }
 }
 
 /// Returns the last of `offsets` for each partition, without those whose entry in `resolved` is an error.
-fn distinct(
-    resolved: &[Result<TopicId, GroupError>],
-    offsets: Vec<v1::CommittedOffset>,
-) -> Vec<StoredOffset> {
+fn distinct(resolved: &[Result<TopicId, GroupError>], offsets: Vec<CommittedOffset>) -> Vec<StoredOffset> {
     let mut last = BTreeMap::new();
     for (result, offset) in resolved.iter().zip(offsets) {
         if let Ok(id) = *result {
@@ -301,4 +302,133 @@ fn distinct(
         }
     }
     last.into_values().collect()
+}
+
+/// An offset, and the ID of its topic.
+type TopicOffset = (TopicId, CommittedOffset);
+
+/// Returns the topic ID of each of `offsets`, or the reason why `caller` cannot change it.
+async fn resolve_topics(
+    Shared { topics, access, .. }: &Shared,
+    caller: &Caller,
+    offsets: &[CommittedOffset],
+    deadline: Instant,
+) -> Result<Vec<Result<TopicId, GroupError>>, PopError> {
+    let mut highest = BTreeMap::<&str, u32>::new();
+    for offset in offsets {
+        let partition = highest.entry(offset.topic.as_str()).or_default();
+        *partition = offset.partition.max(*partition);
+    }
+    highest.retain(|name, _| access.allows_offsets(caller, name));
+    let mut lookups = Vec::new();
+    for (&name, &partition) in &highest {
+        lookups.push(find_topic(topics, name, partition, deadline));
+    }
+    let found = try_all(lookups).await?;
+    let found: BTreeMap<&str, _> = highest.into_keys().zip(found).collect();
+    let resolved = offsets.iter().map(|offset| match found.get(offset.topic.as_str()) {
+        None => Err(GroupError::TopicAuthorizationFailed),
+        Some(&Some((id, count))) if offset.partition < count.get() => Ok(id),
+        Some(_) => Err(GroupError::UnknownTopicOrPartition),
+    });
+    Ok(resolved.collect())
+}
+
+/// Checks the `resolved` topic IDs of `offsets` with linearizable reads, so that [`resolve_topics`] no longer returns a deleted one.
+/// It makes only one round of reads, to limit the delay. For further topics, that gives the change feed time to catch up.
+async fn confirm_topics(
+    topics: &TopicResolver,
+    resolved: &[Result<TopicId, GroupError>],
+    offsets: &[CommittedOffset],
+    deadline: Instant,
+) -> Result<(), PopError> {
+    let (mut seen, mut checks) = (BTreeSet::new(), Vec::new());
+    for (result, offset) in resolved.iter().zip(offsets) {
+        if let Ok(id) = *result
+            && seen.insert(id)
+            && let Ok(name) = TopicName::new(offset.topic.as_str())
+        {
+            checks.push(async move {
+                if topics.confirm(&name, deadline).await? != Some(id) {
+                    topics.mark_deleted(&name, id);
+                }
+                Ok::<(), PopError>(())
+            });
+        }
+    }
+    checks.truncate(CONCURRENCY_MAX);
+    try_all(checks).await.map(drop)
+}
+
+/// Looks up a topic. The read is linearizable unless this server is current and knows `partition`.
+async fn find_topic(
+    topics: &TopicResolver,
+    name: &str,
+    partition: u32,
+    deadline: Instant,
+) -> Result<Option<(TopicId, PartitionCount)>, PopError> {
+    let Ok(name) = TopicName::new(name) else { return Ok(None) };
+    let Some(id) = topics.resolve(&name, deadline).await? else { return Ok(None) };
+    if let Some(count) = topics.partition_count(&name, id, deadline).await?
+        && partition < count.get()
+        && topics.client().is_current(&name)
+    {
+        return Ok(Some((id, count)));
+    }
+    match topics.client().find_confirmed(&name, deadline).await?.topic {
+        Some(topic) if topic.is_restoring() => Err(status::topic_restoring(name.as_str()).into()),
+        found => Ok(found.map(|topic| (TopicId(topic.topic_id), topic.partition_count()))),
+    }
+}
+
+/// Fails if one of the topics is being restored, because its offsets may still be missing.
+async fn reject_restoring(
+    topics: &TopicResolver,
+    names: &BTreeSet<String>,
+    deadline: Instant,
+) -> Result<(), PopError> {
+    let names = Vec::from_iter(names.iter().filter_map(|name| TopicName::new(name.as_str()).ok()));
+    for round in names.chunks(CONCURRENCY_MAX) {
+        let mut lookups = Vec::new();
+        for name in round {
+            lookups.push(topics.resolve(name, deadline));
+        }
+        try_all(lookups).await?;
+    }
+    Ok(())
+}
+
+/// Removes the offsets of deleted topics, which a position group keeps for a while.
+async fn remove_deleted(
+    topics: &TopicResolver,
+    offsets: &mut Vec<TopicOffset>,
+    deadline: Instant,
+) -> Result<(), PopError> {
+    let mut stored = BTreeMap::<String, BTreeSet<TopicId>>::new();
+    for (id, offset) in offsets.iter() {
+        stored.entry(offset.topic.clone()).or_default().insert(*id);
+    }
+    let mut lookups = Vec::new();
+    for (name, ids) in stored {
+        lookups.push(current_id(topics, name, ids, deadline));
+    }
+    let current: BTreeSet<TopicId> = try_all(lookups).await?.into_iter().flatten().collect();
+    offsets.retain(|(id, _)| current.contains(id));
+    Ok(())
+}
+
+/// Returns the ID of the topic `name`. The read is linearizable unless this server is current and knows the only one of the `stored` IDs.
+async fn current_id(
+    topics: &TopicResolver,
+    name: String,
+    stored: BTreeSet<TopicId>,
+    deadline: Instant,
+) -> Result<Option<TopicId>, PopError> {
+    let name = TopicName::new(name).map_err(|_| PopError::MalformedResponse("topic"))?;
+    match topics.resolve(&name, deadline).await? {
+        Some(id) if stored != BTreeSet::from([id]) || !topics.client().is_current(&name) => {
+            Ok(topics.confirm(&name, deadline).await?)
+        }
+        found => Ok(found),
+    }
 }

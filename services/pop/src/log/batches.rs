@@ -1,32 +1,32 @@
 //! The ReadBatches call. It finds the partitions that have messages, reads those, and waits for all if that was not enough.
 
-mod response;
-
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::v1;
+use trunkline_api::{Status, status, v1};
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_rpc::CallContext;
+use trunkline_rpc::data_access::Amount;
+use trunkline_rpc::{CallContext, Reservation, ResponseMeter};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::Permission;
-use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{MessageId, TopicName};
+use trunkline_types::limits::{DEADLINE_MAX, PEER_NUMBER_MAX, READ_AHEAD_MESSAGES_MAX};
+use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_wire::internal::PartitionRange;
 
-use super::targets::{self, Ranges};
+use super::targets::{self, Ranges, Target};
 use crate::error::PopError;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::pacing::{Paced, Poller};
-use crate::shared::calls::validate;
-use crate::shared::calls::waiting::unless_cut_off;
+use crate::shared::calls::{unless_cut_off, validate};
 use crate::shared::partitions::CONCURRENCY_MAX;
+use crate::shared::stores::unopened::UnopenedBatch;
 use crate::shared::stores::{ID_PAST_END, ReadBatch, ReadRange, StoreClient};
-use response::{Response, Room, Wanted};
 
 /// The maximum size of the batches of a response, as they are stored. It leaves room in a frame for the other fields.
 const STORED_BYTES_MAX: u64 = 7 << 20;
@@ -36,6 +36,10 @@ const UNCOMPRESSED_BYTES_MAX: u64 = 64 << 20;
 const BOUNDS_CONCURRENCY_MAX: usize = 256;
 /// A response that has batches starts no further reads after this time, so that slow reads do not use up its deadline.
 const FILL_TIME_MAX: Duration = Duration::from_secs(1);
+/// The maximum number of batches in a response, because their framing does not count as their size.
+const BATCHES_MAX: usize = 20_000;
+/// The maximum number of reads that return only lost IDs. A store reports those one at a time.
+const GAPS_MAX: usize = 1_000;
 
 /// The index of a partition in the request, and the result of a read from it.
 type Outcome = (usize, Result<ReadBatch, PopError>);
@@ -208,4 +212,353 @@ impl BatchReader<'_> {
         let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
         (wanted.index, result.and_then(|read| read.map_err(PopError::from)))
     }
+}
+
+/// The amounts that may still be added to a response.
+#[derive(Clone, Copy)]
+struct Room {
+    /// As the batches are stored.
+    bytes: u64,
+    /// This and `messages` may be exceeded by one batch.
+    uncompressed_bytes: u64,
+    messages: u64,
+}
+
+/// The next read from one partition.
+#[derive(Clone, Copy)]
+struct Wanted {
+    /// The position of the partition in the request.
+    index: usize,
+    partition: TopicId,
+    from: MessageId,
+    messages_max: u64,
+    /// Without compression.
+    bytes_max: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// The partition may have further messages.
+    Unread,
+    /// A further read would have to wait.
+    AtEnd,
+    /// A limit or an error prevents further batches.
+    Closed,
+}
+
+/// The result of one partition so far.
+struct Cursor {
+    target: Result<Target, Status>,
+    progress: Progress,
+    from: MessageId,
+    next: MessageId,
+    bytes_left: u64,
+    /// The factor by which compression has shrunk the last batch.
+    ratio: u64,
+    /// Without its error, which is in `target`.
+    result: v1::PartitionBatches,
+    /// The number of messages and the uncompressed size of each batch.
+    sizes: Vec<(u64, u64)>,
+}
+
+impl Cursor {
+    fn add_bounds(&mut self, earliest: u64, highest: u64) {
+        self.result.earliest = self.result.earliest.max(earliest);
+        self.result.watermark = self.result.watermark.max(highest);
+    }
+
+    fn is_expired(&self) -> bool {
+        self.next.0 < self.result.earliest
+    }
+}
+
+/// The response so far. Its partitions are identified by their position in the request.
+///
+/// Collects the batches of a ReadBatches call within its limits, and decides which reads are still needed.
+struct Response {
+    cursors: Vec<Cursor>,
+    room: Room,
+    /// The bytes for which the call still waits.
+    missing_bytes: u64,
+    batch_count: usize,
+    gap_count: usize,
+    /// Whether a partition is closed.
+    has_closed: bool,
+    meter: Option<Arc<dyn ResponseMeter>>,
+    reservations: Vec<Reservation>,
+}
+
+impl Response {
+    /// `targets` has the partitions of `request`. The batches count toward `meter` until the response is finished.
+    fn new(
+        request: &v1::ReadBatchesRequest,
+        targets: Vec<Result<Target, Status>>,
+        room: Room,
+        meter: Option<Arc<dyn ResponseMeter>>,
+    ) -> Self {
+        let cursor = |(read, target): (&v1::PartitionRead, Result<Target, Status>)| {
+            let target = match target {
+                Ok(_) if read.from > PEER_NUMBER_MAX => {
+                    Err(out_of_range(read.from, "above the highest possible ID"))
+                }
+                target => target,
+            };
+            Cursor {
+                progress: if target.is_ok() { Progress::Unread } else { Progress::Closed },
+                target,
+                from: MessageId(read.from),
+                next: MessageId(read.from),
+                bytes_left: read.max_bytes,
+                ratio: 1,
+                result: v1::PartitionBatches { earliest: 1, ..Default::default() },
+                sizes: Vec::new(),
+            }
+        };
+        let cursors = Vec::from_iter(request.partitions.iter().zip(targets).map(cursor));
+        let has_closed = cursors.iter().any(|cursor| cursor.progress == Progress::Closed);
+        let missing_bytes = request.min_bytes;
+        Self {
+            cursors,
+            room,
+            missing_bytes,
+            batch_count: 0,
+            gap_count: 0,
+            has_closed,
+            meter,
+            reservations: Vec::new(),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.batch_count == 0
+    }
+
+    /// Returns whether there is no reason to wait.
+    fn is_complete(&self) -> bool {
+        self.missing_bytes == 0 || self.has_closed || self.is_full()
+    }
+
+    /// Returns whether every partition has been read to its end without a batch or an error.
+    fn is_idle(&self) -> bool {
+        self.is_empty() && !self.has_closed
+    }
+
+    fn is_full(&self) -> bool {
+        let Room { bytes, uncompressed_bytes, messages } = self.room;
+        !self.is_empty()
+            && (bytes.min(uncompressed_bytes).min(messages) == 0 || self.batch_count >= BATCHES_MAX)
+    }
+
+    fn first_topic(&self) -> Option<TopicName> {
+        Some(self.cursors.first()?.target.as_ref().ok()?.name.clone())
+    }
+
+    /// Returns the next read from a partition, unless it is closed.
+    fn wanted_of(&self, index: usize) -> Option<Wanted> {
+        let cursor = &self.cursors[index];
+        let partition =
+            cursor.target.as_ref().ok().filter(|_| cursor.progress != Progress::Closed)?.partition;
+        let bytes_max = cursor.bytes_left.min(self.room.bytes).saturating_mul(cursor.ratio);
+        Some(Wanted {
+            index,
+            partition,
+            from: cursor.next,
+            messages_max: self.room.messages.clamp(1, READ_AHEAD_MESSAGES_MAX),
+            bytes_max: bytes_max.min(self.room.uncompressed_bytes).max(1),
+        })
+    }
+
+    /// Returns the next read from each partition that is not closed.
+    fn wanted(&self) -> Vec<Wanted> {
+        (0..self.cursors.len()).filter_map(|index| self.wanted_of(index)).collect()
+    }
+
+    /// Returns up to `count_max` reads that can be served at once. Stops early when they would fill the response.
+    fn next_reads(&self, count_max: usize) -> Vec<Wanted> {
+        let (mut reads, mut bytes) = (Vec::new(), 0_u64);
+        for (index, cursor) in self.cursors.iter().enumerate() {
+            if self.is_full() || reads.len() == count_max || (!reads.is_empty() && bytes >= self.room.bytes) {
+                break;
+            }
+            if cursor.progress == Progress::Unread {
+                reads.extend(self.wanted_of(index));
+                bytes = bytes.saturating_add(cursor.bytes_left);
+            }
+        }
+        reads
+    }
+
+    /// Returns the partitions whose next ID is beyond that of their store.
+    fn ahead(&self) -> Vec<(usize, Target)> {
+        let ahead =
+            self.cursors.iter().enumerate().filter(|(_, cursor)| cursor.next.0 - 1 > cursor.result.watermark);
+        ahead.filter_map(|(index, cursor)| Some((index, cursor.target.as_ref().ok()?.clone()))).collect()
+    }
+
+    /// Adds the range that the ordering group has confirmed for one of [`Self::ahead`].
+    fn add_confirmed(&mut self, index: usize, range: Result<PartitionRange, Status>) {
+        let cursor = &mut self.cursors[index];
+        let from = cursor.next.0;
+        match range {
+            Ok(range) if from <= range.next_id => cursor.add_bounds(range.earliest_id, range.next_id - 1),
+            Ok(range) => {
+                self.fail(index, out_of_range(from, &format!("above the next ID {}", range.next_id)))
+            }
+            Err(error) => self.fail(index, error),
+        }
+        self.fail_if_expired(index);
+    }
+
+    /// Adds the result of a read that has no messages.
+    fn add_bounds(&mut self, index: usize, read: Result<ReadBatch, PopError>) {
+        match read {
+            Ok(read) => self.take_bounds(index, &read),
+            Err(error) => self.fail(index, error.into()),
+        }
+    }
+
+    /// Adds the result of the partition's [`Wanted`] read.
+    fn add(&mut self, index: usize, read: Result<ReadBatch, PopError>) {
+        let read = match read {
+            Ok(read) => read,
+            Err(error) => return self.fail(index, error.into()),
+        };
+        let (from, room_before) = (self.cursors[index].next, self.room.bytes);
+        if from >= read.earliest {
+            let mut batches = read.unopened.iter();
+            if batches.all(|batch| self.add_batch(index, batch)) {
+                self.cursors[index].next = read.next(from);
+            }
+        }
+        if read.unopened.is_empty() && self.cursors[index].next > from {
+            self.gap_count += 1;
+            if self.gap_count >= GAPS_MAX {
+                self.close(index);
+            }
+        }
+        self.take_bounds(index, &read);
+        let cursor = &mut self.cursors[index];
+        // A message can have an ID before a store has it.
+        if cursor.progress == Progress::Unread && cursor.next == from {
+            cursor.progress = Progress::AtEnd;
+        }
+        // Another read would probably return a batch that does not fit.
+        let last_bytes = cursor.result.batches.last().map_or(0, |last| last.records.len() as u64);
+        if cursor.progress == Progress::Unread && cursor.bytes_left < last_bytes {
+            self.close(index);
+        }
+        if let Some(meter) = self.meter.as_ref().filter(|_| self.room.bytes < room_before) {
+            self.reservations
+                .extend(meter.reserve(usize::try_from(room_before - self.room.bytes).unwrap_or(usize::MAX)));
+        }
+    }
+
+    fn take_bounds(&mut self, index: usize, read: &ReadBatch) {
+        let cursor = &mut self.cursors[index];
+        cursor.add_bounds(read.earliest.0, read.watermark.max(read.indexed).0);
+        if cursor.progress == Progress::Unread && cursor.next.0 > cursor.result.watermark {
+            cursor.progress = Progress::AtEnd;
+        }
+        self.fail_if_expired(index);
+    }
+
+    /// Returns whether the partition can take more batches.
+    fn add_batch(&mut self, index: usize, batch: &UnopenedBatch) -> bool {
+        // A large message is alone, because its payload does not count toward the limits.
+        if self.is_full() || (batch.large.is_some() && !self.cursors[index].sizes.is_empty()) {
+            return self.close(index);
+        }
+        let parts = match batch.encoded() {
+            Ok(parts) => parts,
+            Err(error) => {
+                self.fail(index, error.into());
+                return false;
+            }
+        };
+        // This also bounds the work for batches that are encoded again and then do not fit.
+        self.room.uncompressed_bytes = self.room.uncompressed_bytes.saturating_sub(batch.uncompressed_bytes);
+        let bytes: u64 = parts.iter().map(|(_, records)| records.len() as u64).sum();
+        if !self.is_empty() && bytes > self.room.bytes {
+            self.room.uncompressed_bytes = 0;
+            return self.close(index);
+        }
+        if !self.is_empty() && bytes > self.cursors[index].bytes_left {
+            return self.close(index);
+        }
+        self.room.bytes = self.room.bytes.saturating_sub(bytes);
+        self.room.messages = self.room.messages.saturating_sub(batch.count());
+        self.missing_bytes = self.missing_bytes.saturating_sub(bytes);
+        self.batch_count += parts.len();
+        let cursor = &mut self.cursors[index];
+        for (first, records) in parts {
+            cursor.result.batches.push(v1::LogBatch { first_id: first.0, records, large: batch.large });
+        }
+        cursor.sizes.push((batch.count(), batch.uncompressed_bytes));
+        (cursor.next, cursor.ratio) = (batch.ids.end, (batch.uncompressed_bytes / bytes).max(1));
+        cursor.bytes_left = cursor.bytes_left.saturating_sub(bytes);
+        if batch.large.is_some() || cursor.bytes_left == 0 { self.close(index) } else { true }
+    }
+
+    /// Returns `false`, as [`Self::add_batch`] does for a closed partition.
+    fn close(&mut self, index: usize) -> bool {
+        self.cursors[index].progress = Progress::Closed;
+        self.has_closed = true;
+        false
+    }
+
+    fn fail_if_expired(&mut self, index: usize) {
+        let cursor = &self.cursors[index];
+        if cursor.target.is_ok() && cursor.is_expired() {
+            let error =
+                out_of_range(cursor.next.0, &format!("below the earliest ID {}", cursor.result.earliest));
+            self.fail(index, error);
+        }
+    }
+
+    /// A partition that has advanced keeps its result. The caller's next read reports the error.
+    fn fail(&mut self, index: usize, error: Status) {
+        self.close(index);
+        let cursor = &mut self.cursors[index];
+        if cursor.next == cursor.from {
+            cursor.target = Err(error);
+        }
+    }
+
+    /// Replaces the result of each partition for which `check` fails.
+    fn check_all(&mut self, check: impl Fn(&Target) -> Result<(), Status>) {
+        for cursor in &mut self.cursors {
+            if let Some(error) = cursor.target.as_ref().ok().and_then(|target| check(target).err()) {
+                cursor.target = Err(error);
+                cursor.sizes.clear();
+            }
+        }
+    }
+
+    /// Returns the size of each message for the rate quota: an equal share of its whole batch without compression.
+    fn message_sizes(&self) -> impl Iterator<Item = u64> + '_ {
+        let batches = self.cursors.iter().flat_map(|cursor| &cursor.sizes);
+        batches.flat_map(|&(count, bytes)| (0..count).map(move |_| bytes / count))
+    }
+
+    /// Returns the topic of each partition that has batches, and their amounts for the audit log.
+    fn amounts(&self) -> impl Iterator<Item = (&TopicName, impl Iterator<Item = Amount>)> {
+        self.cursors.iter().filter(|cursor| !cursor.sizes.is_empty()).filter_map(|cursor| {
+            let amounts = cursor.sizes.iter().map(|&(messages, bytes)| Amount { messages, bytes });
+            Some((&cursor.target.as_ref().ok()?.name, amounts))
+        })
+    }
+
+    fn into_results(self) -> Vec<v1::PartitionBatches> {
+        let result = |cursor: Cursor| match cursor.target {
+            Ok(_) => v1::PartitionBatches { next: cursor.next.0, ..cursor.result },
+            Err(error) => {
+                v1::PartitionBatches { error: Some(status::to_message(&error)), ..Default::default() }
+            }
+        };
+        self.cursors.into_iter().map(result).collect()
+    }
+}
+
+fn out_of_range(from: u64, problem: &str) -> Status {
+    Status::out_of_range(format!("from is {from}, which is {problem}"))
 }

@@ -24,8 +24,7 @@ use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::access::AccessControl;
-use crate::shared::calls::outbox::Outbox;
-use crate::shared::calls::validate;
+use crate::shared::calls::{Outbox, validate};
 use crate::shared::stores::payloads::PayloadReader;
 
 /// A download that has waited this long for a rate quota sends an empty response, to show that the server is alive.

@@ -1,8 +1,216 @@
 //! The parts that the handlers of all client calls share.
 
 pub(crate) mod access;
-pub(crate) mod decoded;
-pub(crate) mod outbox;
 pub(crate) mod pacing;
 pub(crate) mod validate;
-pub(crate) mod waiting;
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep_until};
+use trunkline_api::Message;
+use trunkline_cluster::topics::TopicClient;
+use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard, Nack};
+use trunkline_delivery::token::{PrincipalTag, Token};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Prepared, Responder, ResponseMeter, StreamClosed};
+use trunkline_types::TopicName;
+use trunkline_wire::internal::PausedStream;
+
+use crate::error::PopError;
+
+/// A validated and decoded Pop.
+#[derive(Clone, Debug)]
+pub(crate) struct PopCall {
+    pub(crate) client: Client,
+    /// Describes the client to operators.
+    pub(crate) report: ClientReport,
+    /// The principal to which `ack_tokens` and the tokens of the response are bound.
+    pub(crate) principal: Option<PrincipalTag>,
+    /// The tokens from the previous response, which this Pop acknowledges.
+    pub(crate) ack_tokens: Vec<Token>,
+    pub(crate) key_shard: Option<KeyShard>,
+    /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
+    pub(crate) round: u64,
+    /// 0 if a quota has rejected the Pop, which then only acknowledges.
+    pub(crate) messages_max: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) options: DeliveryOptions,
+    /// Whether the caller is the sender of the subscription's webhook, and not a client.
+    pub(crate) is_for_webhook: bool,
+    /// The time at which the Pop returns an empty response if there is still no message.
+    pub(crate) wait_until: Instant,
+    /// The time by which the Pop must return a response or an error.
+    pub(crate) deadline: Instant,
+}
+
+/// A validated and decoded operation on outstanding deliveries.
+#[derive(Clone, Debug)]
+pub(crate) struct AckCall {
+    pub(crate) op: AckOp,
+    /// The principal that presents the tokens.
+    pub(crate) principal: Option<PrincipalTag>,
+    pub(crate) deadline: Instant,
+}
+
+/// An operation on outstanding deliveries.
+#[derive(Clone, Debug)]
+pub(crate) enum AckOp {
+    Ack(Vec<Token>),
+    /// Like [`Self::Ack`], but the reply does not wait for the commit, and reports no invalid tokens.
+    AckUnconfirmed(Vec<Token>),
+    Nack(Vec<Nack>),
+    /// Like [`Self::Nack`], but the reply waits until the delays are committed.
+    NackAndCommit(Vec<Nack>),
+    /// Sets each token's ack deadline to this many milliseconds from now. `None` uses the subscription's ack
+    /// deadline.
+    Extend(Vec<(Token, Option<u32>)>),
+    /// Makes the deliveries available again without counting a failed attempt.
+    Release(Vec<Token>),
+    /// A Consume stream has ended. The reply does not wait for a commit.
+    EndStream {
+        name: Arc<str>,
+        end: StreamEnd,
+        /// Tokens to acknowledge before the stream's other deliveries are redelivered.
+        last_acks: Vec<Token>,
+    },
+    /// A Consume stream is open, but does not pop.
+    PauseStream(Box<PausedStream>),
+    /// The download for this delivery waits for a rate quota.
+    Throttled(Token),
+}
+
+/// The effect of a Consume stream's end on its deliveries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    /// They count as failed.
+    Broken,
+    /// They are released, because the client has sent `stop` first.
+    Stopped,
+    /// The client keeps them, because it is expected to reconnect.
+    Detached,
+}
+
+impl AckOp {
+    /// Calls `change` for each token of the operation.
+    pub(crate) fn for_each_token(&mut self, mut change: impl FnMut(&mut Token)) {
+        match self {
+            Self::Ack(tokens)
+            | Self::AckUnconfirmed(tokens)
+            | Self::Release(tokens)
+            | Self::EndStream { last_acks: tokens, .. } => {
+                tokens.iter_mut().for_each(change);
+            }
+            Self::Nack(nacks) | Self::NackAndCommit(nacks) => {
+                nacks.iter_mut().for_each(|nack| change(&mut nack.token));
+            }
+            Self::Extend(tokens) => tokens.iter_mut().for_each(|(token, _)| change(token)),
+            Self::Throttled(token) => change(token),
+            Self::PauseStream(_) => {}
+        }
+    }
+}
+
+/// Queues responses without blocking. They count against the client's response budget while they wait.
+///
+/// The queue of stream responses that a slow client has not read yet.
+pub(crate) struct Outbox<A> {
+    responses: Responder<A>,
+    waiting: VecDeque<Prepared<A>>,
+    sending: Option<BoxFuture<'static, Result<usize, StreamClosed>>>,
+}
+
+impl<A: Message + 'static> Outbox<A> {
+    pub(crate) fn new(responses: Responder<A>) -> Self {
+        Self { responses, waiting: VecDeque::new(), sending: None }
+    }
+
+    /// Queues `response` and returns its encoded size in bytes.
+    pub(crate) fn push(&mut self, response: A) -> usize {
+        let prepared = self.responses.prepare(response);
+        let bytes = prepared.bytes();
+        self.waiting.push_back(prepared);
+        self.send();
+        bytes
+    }
+
+    /// Returns the number of responses that the transport has not taken yet.
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len() + usize::from(self.sending.is_some())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sending.is_none()
+    }
+
+    /// See [`Responder::headroom`].
+    pub(crate) fn headroom(&self) -> usize {
+        self.responses.headroom()
+    }
+
+    /// Waits until the transport has taken the oldest response, and returns its encoded size in bytes. Stays pending
+    /// while the outbox is empty. Cancel safe.
+    pub(crate) async fn sent(&mut self) -> Result<usize, PopError> {
+        let Some(sending) = &mut self.sending else { return std::future::pending().await };
+        let sent = sending.await;
+        self.sending = None;
+        self.send();
+        sent.map_err(|_| PopError::ClientDisconnected)
+    }
+
+    /// Starts sending the next response, unless one is already being sent.
+    fn send(&mut self) {
+        if self.sending.is_none()
+            && let Some(response) = self.waiting.pop_front()
+        {
+            let responses = self.responses.clone();
+            self.sending = Some(Box::pin(async move {
+                let bytes = response.bytes();
+                responses.send_prepared(response).await?;
+                responses.flushed().await.map(|()| bytes)
+            }));
+        }
+    }
+}
+
+/// Returns whether the client's connection has used up its share of the response budget.
+pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
+    meter.is_some_and(|meter| meter.headroom() == 0)
+}
+
+/// Runs `call`, which waits up to `wait` for a message of `topic`. `is_empty` returns whether a response has none.
+///
+/// If the datacenter is cut off, the result is [`PopError::CutOff`] instead of an empty response or a long wait. The call
+/// first gets most of the failure timeout to return the messages that the datacenter has.
+///
+/// Fails the calls that find no message in a datacenter that is cut off. Every API waits through this function.
+pub(crate) async fn unless_cut_off<R>(
+    topics: &TopicClient,
+    topic: &TopicName,
+    wait: Duration,
+    call: Pin<&mut impl Future<Output = Result<R, PopError>>>,
+    is_empty: impl FnOnce(&R) -> bool,
+) -> Result<R, PopError> {
+    let started = Instant::now();
+    let cut_off = async {
+        loop {
+            topics.wait_until_cut_off(topic).await;
+            sleep_until(started + failure_timeout() * 3 / 4).await;
+            if topics.is_cut_off(topic) {
+                return;
+            }
+        }
+    };
+    let response = tokio::select! {
+        biased;
+        result = call => result?,
+        () = cut_off, if !wait.is_zero() => return Err(PopError::CutOff),
+    };
+    if is_empty(&response) && topics.is_cut_off(topic) {
+        return Err(PopError::CutOff);
+    }
+    Ok(response)
+}

@@ -3,10 +3,8 @@
 //! Seeks, updates and deletions are conditional on the state that the caller last saw. `commits` batches the
 //! commits of acknowledgements. `offsets` is the client for consumer groups.
 
-pub(crate) mod change;
 mod commits;
 pub(crate) mod offsets;
-pub(crate) mod ownership;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,6 +16,7 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_delivery::dispatcher::Policy;
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives, StoredErrors};
 use trunkline_types::{
     ConsumerName, GroupId, IntervalSet, MessageId, Partition, PartitionedId, TopicId, TopicName,
@@ -30,7 +29,8 @@ use trunkline_wire::internal::position_service::{
 use trunkline_wire::internal::{
     self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest,
     FindSubscriptionRequest, PartitionProgress, PartitionSeek, PartitionStart, PopNode, PositionListRequest,
-    RecordRedrivesRequest, Route, SeekSubscriptionRequest, StoredSubscription, UpdateSubscriptionRequest,
+    RecordRedrivesRequest, Route, SeekSubscriptionRequest, StoredSubscription, SubscriptionChangedRequest,
+    UpdateSubscriptionRequest,
 };
 
 use super::ownership::this_node;
@@ -531,4 +531,109 @@ impl PositionClient {
 /// Returns the subscription's dispatcher and its fencing token.
 pub(crate) fn dispatcher_route(stored: &StoredSubscription) -> Route {
     Route { owner: stored.dispatcher.clone(), fencing_token: stored.fencing_token }
+}
+
+/// Returns a subscription's history in one partition. An entry of a listing has none.
+pub(crate) fn history(progress: &PartitionProgress) -> Result<History, PopError> {
+    History::from_message(progress.history.as_ref()).ok_or(PopError::MalformedResponse("history"))
+}
+
+/// Returns the subscription's dead letter topic, if it has one.
+pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<TopicName> {
+    subscription.options.as_ref()?.dead_letter_topic()
+}
+
+/// Returns the options that a dispatcher enforces.
+pub(crate) fn policy(subscription: &StoredSubscription) -> Policy {
+    subscription.options.as_deref().map(Policy::from).unwrap_or_default()
+}
+
+/// A committed change of a subscription.
+#[derive(Clone, Debug)]
+pub(crate) enum SubscriptionChange {
+    /// The subscription's new committed state.
+    Updated(Box<StoredSubscription>),
+    /// The subscription instance with this number was deleted.
+    Deleted(u64),
+}
+
+/// The effect of a [`SubscriptionChange`] on a dispatcher.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ChangeEffect {
+    /// The change predates the dispatcher's epoch and is ignored.
+    Outdated,
+    /// The dispatcher still owns the subscription, but the options may have changed.
+    StillOwner,
+    /// The dispatcher no longer owns the subscription, because of a seek, deletion or takeover.
+    OwnershipLost,
+}
+
+impl SubscriptionChange {
+    /// Returns the effect of this change on the dispatcher that owns the subscription in `epoch`.
+    pub(crate) fn effect_on(&self, epoch: OwnerEpoch) -> ChangeEffect {
+        let OwnerEpoch { instance, generation, token } = epoch;
+        match self {
+            Self::Deleted(deleted) if *deleted < instance => ChangeEffect::Outdated,
+            Self::Deleted(_) => ChangeEffect::OwnershipLost,
+            Self::Updated(stored) => {
+                let current = (stored.instance, stored.generation, stored.fencing_token);
+                match current.cmp(&(instance, generation, token)) {
+                    std::cmp::Ordering::Less => ChangeEffect::Outdated,
+                    std::cmp::Ordering::Equal => ChangeEffect::StillOwner,
+                    std::cmp::Ordering::Greater => ChangeEffect::OwnershipLost,
+                }
+            }
+        }
+    }
+
+    /// Encodes the change as a request. The caller sets the envelope and the target.
+    pub(crate) fn to_message(&self) -> SubscriptionChangedRequest {
+        let (subscription, deleted) = match self {
+            Self::Updated(stored) => (Some(StoredSubscription::clone(stored)), 0),
+            Self::Deleted(instance) => (None, *instance),
+        };
+        SubscriptionChangedRequest {
+            subscription,
+            deleted_instance: deleted,
+            ..SubscriptionChangedRequest::default()
+        }
+    }
+
+    pub(crate) fn from_message(request: SubscriptionChangedRequest) -> Self {
+        Self::from_lookup(request.subscription, request.deleted_instance)
+    }
+
+    /// Converts the result of looking up the subscription whose instance number was `instance`.
+    pub(crate) fn from_lookup(current: Option<StoredSubscription>, instance: u64) -> Self {
+        current.map_or(Self::Deleted(instance), |current| Self::Updated(Box::new(current)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_newer_changes_end_ownership() {
+        let epoch = OwnerEpoch { instance: 9, generation: 1, token: 4 };
+        let updated = |instance, generation, fencing_token| {
+            let stored = StoredSubscription { instance, generation, fencing_token, ..Default::default() };
+            SubscriptionChange::Updated(Box::new(stored))
+        };
+        let cases = [
+            (updated(9, 1, 4), ChangeEffect::StillOwner),
+            (updated(9, 2, 5), ChangeEffect::OwnershipLost),
+            (updated(9, 1, 5), ChangeEffect::OwnershipLost),
+            (updated(12, 0, 0), ChangeEffect::OwnershipLost),
+            (updated(9, 0, 3), ChangeEffect::Outdated),
+            (updated(8, 7, 7), ChangeEffect::Outdated),
+            (SubscriptionChange::Deleted(9), ChangeEffect::OwnershipLost),
+            (SubscriptionChange::Deleted(12), ChangeEffect::OwnershipLost),
+            (SubscriptionChange::Deleted(8), ChangeEffect::Outdated),
+        ];
+        for (change, expected) in cases {
+            assert_eq!(change.effect_on(epoch), expected, "{change:?}");
+            assert_eq!(SubscriptionChange::from_message(change.to_message()).effect_on(epoch), expected);
+        }
+    }
 }

@@ -7,17 +7,14 @@
 //! A store that is only slow keeps its reads until their deadlines. Repeating them elsewhere would add to the load.
 
 pub(crate) mod append;
-mod batches;
-mod filtering;
+pub(crate) mod batches;
 mod keys;
 mod lag;
 pub(crate) mod memory;
 pub(crate) mod payloads;
-mod ranges;
 mod read_batch;
 mod read_link;
 pub(crate) mod reader;
-pub(crate) mod sizes;
 pub(crate) mod unopened;
 
 use std::ops::Range;

@@ -16,17 +16,17 @@ use trunkline_types::access::Permission;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, hash64};
 use trunkline_wire::internal::{PopNode, StoredSubscription};
 
-use super::options_update::OptionsUpdate;
+use super::requested_options::OptionsUpdate;
 use super::routing::DispatchRouter;
 use super::to_public;
 use crate::error::{AccessError, PopError};
-use crate::log::keys::reject_compacted;
+use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
-use crate::shared::calls::access::owners::{owned_by, with_destination_by};
+use crate::shared::calls::access::{owned_by, with_destination_by};
 use crate::shared::calls::validate;
-use crate::shared::positions::change::SubscriptionChange;
-use crate::shared::positions::ownership::history;
-use crate::shared::positions::{ChangeOutcome, Owners, SubscriptionKey, position};
+use crate::shared::positions::{
+    ChangeOutcome, Owners, SubscriptionChange, SubscriptionKey, history, position,
+};
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.

@@ -1,7 +1,7 @@
 //! Pushes messages that are out of delivery attempts, or past their TTL, to a dead letter topic.
 //!
 //! A dead letter is appended to partition 0 of that topic, at the primary of its bucket. Its producer ID and sequence
-//! number are committed first (see `dedup_keys`), so a repeated push is deduplicated even if another
+//! number are committed first (see `content`), so a repeated push is deduplicated even if another
 //! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
 //! durable as the original.
 //!
@@ -16,10 +16,9 @@
 //! of a message, and [`crate::shared::stores::append`] to append it.
 
 mod content;
-mod dedup_keys;
 mod redrive;
-mod spans;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -30,19 +29,18 @@ use trunkline_api::v1;
 use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
-use trunkline_rpc::spans::Operation;
+use trunkline_rpc::spans::{MESSAGE_ID, MessageTracer, Operation, PendingSpan};
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
 use crate::error::PopError;
-use crate::log::keys::reject_compacted;
+use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
 use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::stores::append::{Push, PushOutcome, compression_of};
 use crate::shared::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
-use dedup_keys::{DedupKeyAllocator, with_origin};
-use spans::CopySpans;
+use content::{DedupKeyAllocator, with_origin};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
@@ -266,6 +264,42 @@ impl DeadLetterPublisher {
 /// time. This keeps a few large backlogs from blocking the dead letters of all other subscriptions.
 pub(crate) fn subscription_bytes_max(reservation: &MemoryReservation) -> u64 {
     if reservation.is_half_full() { u64::from(!reservation.is_full()) } else { DEAD_LETTER_BYTES_MAX }
+}
+
+/// The spans of the sampled messages of one push, each with the ID by which the [`PushOutcome`] identifies its message.
+///
+/// The spans of dead letters and redrives. A copy keeps the trace context of its message, so both join that trace.
+struct CopySpans(Vec<(MessageId, PendingSpan)>);
+
+impl CopySpans {
+    /// Starts the spans of `messages`, which are in the topic `source`. `tracer` names the topic of the copies.
+    fn start(
+        tracer: Option<MessageTracer<'_>>,
+        operation: Operation,
+        source: &TopicName,
+        messages: impl Iterator<Item = (MessageId, impl Borrow<v1::ReceivedMessage>)>,
+    ) -> Self {
+        let Some(tracer) = tracer else { return Self(Vec::new()) };
+        let spans = messages.filter_map(|(id, received)| {
+            let received: &v1::ReceivedMessage = received.borrow();
+            let span = tracer.start(operation, None, received.message.as_ref())?;
+            span.attribute("messaging.trunkline.source.name", source.to_string());
+            span.attribute("messaging.trunkline.source.message.id", received.partitioned_id().to_string());
+            Some((id, span))
+        });
+        Self(spans.collect())
+    }
+
+    /// Ends the spans of a push to `partition`. Those of the messages that have not moved fail with `error`.
+    fn finish(self, partition: Partition, outcome: &PushOutcome, error: &PopError) {
+        for (id, span) in self.0 {
+            if let Some(copy) = outcome.copies.get(&id) {
+                span.attribute(MESSAGE_ID, PartitionedId { partition, id: *copy }.to_string());
+            }
+            let error = outcome.failed.contains(&id).then(|| error.to_status());
+            span.set_outcome(error.as_ref().map_or(Ok(()), Err));
+        }
+    }
 }
 
 #[cfg(test)]

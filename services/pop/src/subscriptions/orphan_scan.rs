@@ -14,7 +14,7 @@ use trunkline_wire::internal::StoredSubscription;
 use super::routing::DispatchRouter;
 use super::worker::context::WorkerContext;
 use crate::error::PopError;
-use crate::shared::calls::access::owners::holder_names;
+use crate::shared::calls::access::holder_names;
 use crate::shared::calls::validate;
 use crate::shared::ownership::hash_of;
 use crate::shared::ownership::orphans::{Listed, OrphanFinder, SCAN_STEP_TIMEOUT};

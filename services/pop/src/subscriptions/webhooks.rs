@@ -1,9 +1,8 @@
 //! The parts of webhooks that all subscriptions of a server share: the allowed destinations, the limits and the metrics.
 //!
 //! A subscription's dispatcher runs the sender of its webhook (`worker::webhook`), which posts to an [`endpoint`].
-//! `routing::orphan_scan` makes sure that every such subscription has a dispatcher.
+//! `orphan_scan` makes sure that every such subscription has a dispatcher.
 
-pub(crate) mod destinations;
 pub(crate) mod endpoint;
 pub(crate) mod pacer;
 pub(crate) mod request;
@@ -28,9 +27,9 @@ use trunkline_wire::internal::StoredSubscription;
 use crate::error::{PopError, StartError};
 use crate::metrics::{Outcome, by_outcome};
 use crate::options::Options;
+use crate::options::destinations::Destinations;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::validate;
-use destinations::Destinations;
 use endpoint::Failure;
 
 /// Maximum number of connections that a server keeps for reuse.

@@ -6,37 +6,20 @@
 //!
 //! Each component owns a part of the worker's state:
 //!
-//! - `callers`: the calls that wait for a reply.
+//! - `commands`: the handle through which calls and metadata changes reach the worker, and the calls that wait for a reply.
 //! - `reads`, `commits` and `dead_lettering`: the effects in flight at other services.
-//! - `growth`: whether partitions were added to the topic.
-//! - `ownership_tracker`: whether the worker still owns the subscription.
-//! - `renewal`: the commits that keep a subscription from being deleted as idle.
+//! - `ownership`: whether the worker still owns the subscription.
 //! - `webhook`: the task that sends the messages to a URL.
-//! - `eviction`: the memory of the cached messages.
-//! - `subscription_metrics`, `diagnosis` and `stall_warning`: reports for operators.
-//!
-//! Calls find a worker in the `registry`, send it `commands`, and receive a `reply`. `invalidation` notifies it of
-//! metadata changes.
+//! - `diagnosis`: reports for operators.
+//! - `context`: the dependencies and counters that all components use.
 
-pub(crate) mod acquired;
-mod callers;
 pub(crate) mod commands;
 mod commits;
 pub(crate) mod context;
 mod dead_lettering;
-mod deletion_check;
 pub(crate) mod diagnosis;
-mod eviction;
-mod expiry;
-pub(crate) mod growth;
-mod in_flight;
-pub(crate) mod invalidation;
-mod new_reads;
-mod ownership_tracker;
-mod reads;
-mod renewal;
-mod stall_warning;
-pub(crate) mod subscription_metrics;
+pub(crate) mod ownership;
+pub(crate) mod reads;
 mod webhook;
 
 use std::ops::Range;
@@ -57,27 +40,21 @@ use trunkline_types::{MessageId, Partition, PartitionCount, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchProgress, DispatchStatus, StoredSubscription};
 
 use crate::error::PopError;
-use crate::shared::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::shared::calls::pacing::is_short_of_cpu;
+use crate::shared::calls::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::shared::ownership::Reply;
 use crate::shared::ownership::registry::Registration;
-use crate::shared::positions::change::SubscriptionChange;
-use crate::shared::positions::ownership::policy;
-use crate::shared::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
-use crate::shared::stores::memory::CachedMessage;
-use callers::PendingCalls;
-use commands::{Command, Inbox, WorkerHandle};
-use commits::{Commits, FinishedCommit};
-use context::{Dispatched, WorkerContext};
+use crate::shared::positions::{
+    CommitData, CommitResult, OwnerEpoch, SubscriptionChange, SubscriptionKey, policy,
+};
+use crate::shared::stores::memory::{CachedMessage, MemoryReservation};
+use commands::{Command, Inbox, PendingCalls, WorkerHandle};
+use commits::{Commits, FinishedCommit, Renewal};
+use context::{Dispatched, WorkerContext, WorkerCounters};
 use dead_lettering::DeadLetters;
-use diagnosis::{DescribeQuery, Wording, decode_pause};
-use eviction::Eviction;
-use growth::{GrowthCheck, KnownPartitions};
-use ownership_tracker::OwnershipTracker;
-use reads::{Reads, TopicDeleted};
-use renewal::Renewal;
-use stall_warning::StallWarning;
-use subscription_metrics::WorkerCounters;
+use diagnosis::{DescribeQuery, StallWarning, Wording, decode_pause};
+use ownership::{OwnershipTracker, initial_state};
+use reads::{GrowthCheck, KnownPartitions, Reads, TopicDeleted};
 use webhook::WebhookTask;
 
 /// Minimum interval between timer-driven checks for eviction and idleness.
@@ -86,6 +63,10 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 const REVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// While the server is short of CPU time, a delivery fails this many milliseconds after its ack deadline.
 const ACK_GRACE_MS: u64 = 5_000;
+/// Cached messages are evicted after this long without a call.
+const EVICT_AFTER: Duration = Duration::from_secs(15);
+/// A client that has made no call for this long does not notice a delay of a few batching ticks.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the task that drives one subscription's [`Dispatcher`].
 pub(crate) struct Worker {
@@ -127,7 +108,7 @@ impl Worker {
         let subscription =
             Dispatched { context, key, topic, principal, epoch: OwnerEpoch { instance, generation, token } };
         let Dispatched { context, key, topic, .. } = &subscription;
-        let (ownership, added_rules) = acquired::ownership(&subscription, acquired, partitions.count)?;
+        let (ownership, added_rules) = initial_state(&subscription, acquired, partitions.count)?;
         let further = ownership.further_partitions.iter().map(|partition| &partition.skip_rules);
         let rules = std::iter::once(&ownership.skip_rules).chain(further);
         let filters = Vec::from_iter(rules.map(|rules| rules.filters.clone()));
@@ -615,6 +596,62 @@ impl Worker {
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}
             }
         }
+    }
+}
+
+/// Tracks how recently a subscription was used, and the memory that its cached messages take.
+///
+/// Decides when a worker drops its cached messages, and when it is idle.
+struct Eviction {
+    last_call: Instant,
+    /// Whether the last call came [`EVICT_AFTER`] or more after the one before. The next probably will too,
+    /// so caching is pointless.
+    is_rarely_called: bool,
+    /// See [`Self::take_pause`].
+    follows_pause: bool,
+    reservation: MemoryReservation,
+}
+
+impl Eviction {
+    fn new(context: &WorkerContext, principal: Option<PrincipalTag>) -> Self {
+        let reservation = context.memory.reservation(principal);
+        Self { last_call: Instant::now(), is_rarely_called: false, follows_pause: false, reservation }
+    }
+
+    fn last_call(&self) -> Instant {
+        self.last_call
+    }
+
+    /// See [`MemoryReservation::is_full`].
+    fn is_memory_full(&self) -> bool {
+        self.reservation.is_full()
+    }
+
+    fn record_call(&mut self) {
+        let pause = self.last_call.elapsed();
+        (self.is_rarely_called, self.follows_pause) = (pause >= EVICT_AFTER, pause >= PAUSE_MIN);
+        self.last_call += pause;
+    }
+
+    /// Returns whether the last call came [`PAUSE_MIN`] or more after the one before. Returns `true` only once for each call.
+    fn take_pause(&mut self) -> bool {
+        std::mem::take(&mut self.follows_pause)
+    }
+
+    /// Returns when the cached messages are evicted or, if there are none, when the worker counts as idle.
+    fn due(&self, context: &WorkerContext) -> Instant {
+        self.last_call + if self.reservation.bytes() > 0 { EVICT_AFTER } else { context.idle_timeout }
+    }
+
+    /// Evicts the cached messages if they are of no use or the memory is full, and records the size of the rest.
+    /// `queued_bytes` is the size of the messages that have been read for the dispatcher, and that it does not have yet.
+    fn run(&mut self, dispatcher: &mut Dispatcher<CachedMessage>, queued_bytes: u64) {
+        let is_cache_useless =
+            self.last_call.elapsed() >= EVICT_AFTER || (self.is_rarely_called && !dispatcher.has_waiting());
+        if dispatcher.cached_bytes() > 0 && (is_cache_useless || self.is_memory_full()) {
+            dispatcher.evict();
+        }
+        self.reservation.set(dispatcher.cached_bytes() + queued_bytes);
     }
 }
 

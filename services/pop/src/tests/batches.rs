@@ -14,7 +14,7 @@ use super::dead_letters::with_dead_letters;
 use super::modes::{ack, attempts, nack, options};
 use super::redrive::redrive;
 use super::*;
-use crate::shared::stores::sizes::{message_sizes, open_records};
+use crate::shared::stores::batches::{message_sizes, open_records};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of each of [`numbered`], in bytes.

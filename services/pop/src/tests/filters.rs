@@ -117,7 +117,7 @@ async fn new_filter_spares_the_backlog_by_default() {
 fn stored_filter_that_cannot_be_parsed_is_an_error() {
     let stored = StoredSubscription { options: Some(with_filter("size > 3").into()), ..Default::default() };
     assert_eq!(
-        crate::subscriptions::worker::acquired::default_rules(&stored).unwrap_err().code(),
+        crate::subscriptions::worker::ownership::default_rules(&stored).unwrap_err().code(),
         Code::Internal
     );
 }

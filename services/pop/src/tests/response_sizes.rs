@@ -9,7 +9,7 @@ use trunkline_types::limits::{
 };
 
 use super::*;
-use crate::shared::stores::sizes::FREE_ENTRIES_MAX;
+use crate::shared::stores::batches::FREE_ENTRIES_MAX;
 
 const GRPC_DEFAULT_BYTES_MAX: usize = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ fn framing_fits_beside_the_content() {
     let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
     let timestamp = Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 });
     let message = v1::Message { payload, key, attributes, timestamp, ..Default::default() };
-    let content = usize::try_from(crate::shared::stores::sizes::content_bytes(&message)).unwrap();
+    let content = usize::try_from(crate::shared::stores::batches::content_bytes(&message)).unwrap();
     let received = v1::ReceivedMessage {
         message_id: u64::MAX,
         message: Some(message),

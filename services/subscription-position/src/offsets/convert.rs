@@ -21,8 +21,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::convert::{partition, pop_node, to_pop_node, topic};
-use crate::error::PositionError;
-use crate::service::at_most;
+use crate::error::{PositionError, at_most};
 
 pub(super) fn name(name: String) -> Result<ConsumerGroupName, Malformed> {
     ConsumerGroupName::new(name).map_err(|_| Malformed("consumer_group"))

@@ -21,8 +21,8 @@ use trunkline_types::limits::{
 use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
 
+use super::PopCall;
 use crate::error::{DeliveryError, PopError, invalid};
-use crate::shared::calls::decoded::PopCall;
 use crate::shared::positions::SubscriptionKey;
 
 pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {

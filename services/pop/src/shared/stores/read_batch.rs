@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use trunkline_api::tombstones::TombstoneWatch;
-use trunkline_api::v1;
-use trunkline_delivery::dispatcher::Payload as _;
+use trunkline_api::v1::{self, ProvenanceKind};
+use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
+use trunkline_delivery::position::Filters;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::KeptIds;
 use trunkline_wire::internal::{ReadResponse, SelectedBatch};
@@ -14,20 +17,23 @@ use trunkline_wire::internal::{ReadResponse, SelectedBatch};
 use super::batches::SharedBatch;
 use super::memory::CachedMessage;
 use super::unopened::UnopenedBatch;
-use super::{ReadRange, filtering};
+use super::{ReadError, ReadRange, StoreClient};
+
+/// The maximum number of ranges that are read at the same time.
+const CONCURRENT_RANGES_MAX: usize = 64;
 
 /// The result of a read: zero or more messages, and the topic's bounds. It covers the IDs from `first_id` up to
 /// [`Self::next_id`]. Those that have no message were filtered, removed by compaction, or lost.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
-    /// The partition to which all IDs refer. [`super::StoreClient::bounds`] does not set it.
+    /// The partition to which all IDs refer. [`StoreClient::bounds`] does not set it.
     pub(crate) partition: Partition,
     /// The first ID that the read covers.
     pub(crate) first_id: MessageId,
     /// The ID after the last covered one, or 0 if there is none.
     pub(super) end: MessageId,
     pub(crate) messages: Vec<CachedMessage>,
-    /// The result of [`super::StoreClient::read_unopened`].
+    /// The result of [`StoreClient::read_unopened`].
     pub(crate) unopened: Vec<UnopenedBatch>,
     /// The number of records that were selected for `unopened`, including the placeholders of lost messages.
     pub(super) unopened_count: u64,
@@ -41,7 +47,7 @@ pub(crate) struct ReadBatch {
     pub(crate) decompressed_bytes: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
-    /// The highest ID in the store's index. [`super::StoreClient::bounds`] does not set it.
+    /// The highest ID in the store's index. [`StoreClient::bounds`] does not set it.
     pub(crate) indexed: MessageId,
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
@@ -55,7 +61,7 @@ pub(crate) struct ReadBatch {
     pub(crate) lost: bool,
     /// The record that a restore or a compaction has appended in place of the last of those, if there is one.
     pub(crate) placeholder: Option<CachedMessage>,
-    /// The further ranges of [`super::StoreClient::read_ranges`], in order.
+    /// The further ranges of [`StoreClient::read_ranges`], in order.
     pub(crate) further: Vec<Self>,
     /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
     pub(crate) has_relative_times: bool,
@@ -199,7 +205,7 @@ impl ReadBatch {
             return false;
         }
         self.bytes += message.bytes();
-        if range.filter.is_some_and(|filter| filtering::excludes(filter, &message)) {
+        if range.filter.is_some_and(|filter| excludes(filter, &message)) {
             self.filtered += 1;
         } else if message.is_lost() {
             // After other messages or an expired range, the next read reports it. The lost IDs include the gap before it, as
@@ -217,5 +223,134 @@ impl ReadBatch {
         }
         self.end = id.saturating_add(1);
         true
+    }
+}
+
+/// Returns whether `filters` exclude `message`.
+///
+/// A filter does not apply to a redriven message, which names its recipient, to the placeholder of a lost message, whose
+/// attributes are unknown, or to a tombstone, which can delete a value that has matched. Such a message is excluded only if
+/// it was acknowledged before the filter changed.
+///
+/// Evaluates a subscription's filter on the headers of a record, without decoding the message.
+fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
+    let provenance = message.properties().provenance.as_ref();
+    if message.is_lost()
+        || message.is_tombstone()
+        || provenance.is_some_and(|provenance| provenance.kind() == ProvenanceKind::Redrive)
+    {
+        return filters.is_revisited(message.id());
+    }
+    !filters.selects(message.id(), |name| message.attribute(name))
+}
+
+impl ReadBatch {
+    /// Returns whether the read starts with `ids`, and has a message or a gap for each of them.
+    fn covers(&self, ids: Range<MessageId>) -> bool {
+        !self.lost && self.first_id == ids.start && self.next_id() >= ids.end
+    }
+}
+
+/// Reads several ranges of IDs with few round trips.
+///
+/// Each range is an ordinary read. Concurrent reads share the frames of the stream to their store.
+impl StoreClient {
+    /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`]. `first.from` and
+    /// `further` are packed IDs, which select partitions of `first.topic`. `filters` has an entry for each partition, and
+    /// replaces `first.filter`.
+    ///
+    /// Stops at about `first.bytes_max` bytes in total, or after a range that is incomplete. An error in a further range
+    /// only ends the result, because the caller's next read starts there and reports it.
+    pub(crate) async fn read_ranges(
+        &self,
+        first: ReadRange<'_>,
+        mut further: &[Range<MessageId>],
+        filters: &[Arc<Filters>],
+    ) -> Result<ReadBatch, ReadError> {
+        // An overrun could reach into the next range.
+        let first =
+            ReadRange { overrun_max: if further.is_empty() { first.overrun_max } else { 0 }, ..first };
+        let first = self.in_partition(first, filters);
+        let mut batch = self.read(first).await?;
+        if further.is_empty() || !batch.covers(first.from..first.from + first.messages_max) {
+            return Ok(batch);
+        }
+        let (mut bytes, mut count) = (batch.bytes, batch.read_count());
+        loop {
+            // Start only as many reads as fit in the limit if their messages have the average size so far.
+            let bytes_max = first.bytes_max.saturating_sub(bytes);
+            let average = bytes / count.max(1) + 1;
+            let totals = further.iter().take(CONCURRENT_RANGES_MAX).scan(0, |total, ids| {
+                Some(std::mem::replace(total, *total + (ids.end - ids.start) * average))
+            });
+            let (round, rest) = further.split_at(totals.take_while(|before| *before < bytes_max).count());
+            if round.is_empty() {
+                return Ok(batch);
+            }
+            let reads = round.iter().map(|ids| {
+                let (from, messages_max) = (ids.start, ids.end - ids.start);
+                let range = ReadRange { from, messages_max, bytes_max, wait: Duration::ZERO, ..first };
+                self.read(self.in_partition(range, filters))
+            });
+            for (ids, result) in round.iter().zip(join_all(reads).await) {
+                let Some(read) = result.ok().filter(|read| pack(read.partition, read.first_id) == ids.start)
+                else {
+                    return Ok(batch);
+                };
+                let is_complete = read.covers(read.first_id..read.first_id + (ids.end - ids.start));
+                bytes += read.bytes;
+                count += read.read_count();
+                batch.further.push(read);
+                if !is_complete || bytes >= first.bytes_max {
+                    return Ok(batch);
+                }
+            }
+            further = rest;
+        }
+    }
+
+    /// Converts a range whose `from` is a packed ID to one within that ID's partition.
+    fn in_partition<'a>(&self, range: ReadRange<'a>, filters: &'a [Arc<Filters>]) -> ReadRange<'a> {
+        let PartitionedId { partition, id: from } = unpack(range.from);
+        let topic = self.peers.ctx().map().partition_layout().partition_id(range.topic, partition);
+        let filter = Some(&*filters[partition.index()]).filter(|filter| !filter.is_empty());
+        ReadRange { topic, from, filter, ..range }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::v1::Provenance;
+    use trunkline_delivery::dispatcher::unpack;
+    use trunkline_delivery::position::FilterHistory;
+    use trunkline_types::MessageId;
+    use trunkline_wire::convert::StoredMessage;
+    use trunkline_wire::internal::{RecordProperties, RestoredRecord};
+
+    use super::*;
+    use crate::shared::stores::batches::SharedBatch;
+
+    #[test]
+    fn filter_spares_redrives_and_placeholders() {
+        let filters = FilterHistory::default().parse("attributes:missing").unwrap();
+        let provenance = |kind: ProvenanceKind| RecordProperties {
+            provenance: Some(Box::new(Provenance { kind: kind.into(), ..Provenance::default() })),
+            ..RecordProperties::default()
+        };
+        let restored = |lost| RecordProperties {
+            restored: Some(RestoredRecord { lost, ..Default::default() }),
+            ..RecordProperties::default()
+        };
+        for (properties, expected) in [
+            (RecordProperties::default(), true),
+            (provenance(ProvenanceKind::DeadLetter), true),
+            (provenance(ProvenanceKind::Redrive), false),
+            (restored(false), true),
+            (restored(true), false),
+        ] {
+            let batch = SharedBatch::copy_of(&[StoredMessage { properties, ..StoredMessage::default() }]);
+            let message = CachedMessage::new(batch, 0, unpack(MessageId(1)));
+            assert_eq!(excludes(&filters, &message), expected, "{message:?}");
+        }
     }
 }

@@ -10,26 +10,38 @@
 //! try another store. Otherwise a read waits until its deadline, however long the store's queue is.
 
 mod pending;
-mod session;
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
+use futures::future::OptionFuture;
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_rpc::Peer;
+use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
+use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::NodeId;
+use trunkline_types::limits::{HEARTBEAT_INTERVAL, SUSPECT_AFTER};
+use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
 use crate::error;
-use pending::QueuedRead;
+use pending::{PendingReads, QueuedRead};
+
 pub(crate) use pending::{ReadParams, SharedReadResult};
-use session::{Congestion, ReadSession};
 
 /// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;
+/// Maximum number of reads taken from the queue at once.
+const RECV_BATCH_MAX: usize = 256;
+/// The most batching ticks for which the reads of infrequent Pops wait. Their responses then share socket writes too.
+const LINGER_TICKS: u32 = 4;
+/// A stream without reads for this long is closed.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// A handle to the task that owns the stream to one store. Dropping the last clone aborts the task.
 #[derive(Clone, Debug)]
@@ -105,6 +117,160 @@ impl ReadLinks {
                 let link = ReadLink::start(&self.peers, &self.congestion, node, peer);
                 links.by_store.insert(node, link.clone());
                 link
+            }
+        }
+    }
+}
+
+/// The last time at which any store sent a message while it had kept a read queued for a heartbeat interval. Clones
+/// share it.
+#[derive(Clone, Default)]
+struct Congestion(Arc<Mutex<Option<Instant>>>);
+
+impl Congestion {
+    fn is_recent(&self) -> bool {
+        self.0.lock().expect("the lock is not poisoned").is_some_and(|at| at.elapsed() < 2 * SUSPECT_AFTER)
+    }
+
+    fn record(&self, at: Instant) {
+        let mut last = self.0.lock().expect("the lock is not poisoned");
+        *last = (*last).max(Some(at));
+    }
+}
+
+/// The state of the task that reads from one store.
+///
+/// The task behind a read link. It connects on demand, sends reads, detects an unresponsive store, and
+/// reconnects.
+struct ReadSession {
+    ctx: NodeContext,
+    peers: PeerSelector,
+    congestion: Congestion,
+    node: NodeId,
+    peer: Peer,
+    queue: mpsc::Receiver<QueuedRead>,
+    pending: PendingReads,
+}
+
+impl ReadSession {
+    fn new(
+        peers: PeerSelector,
+        congestion: Congestion,
+        node: NodeId,
+        peer: Peer,
+        queue: mpsc::Receiver<QueuedRead>,
+    ) -> Self {
+        Self {
+            ctx: peers.ctx().clone(),
+            peers,
+            congestion,
+            node,
+            peer,
+            queue,
+            pending: PendingReads::default(),
+        }
+    }
+
+    /// Serves reads until the link is dropped.
+    async fn run(mut self) {
+        let mut dialer = Dialer::new(&self.ctx, RECONNECT);
+        while !self.queue.is_closed() {
+            if self.pending.is_empty() {
+                let Some(first) = self.queue.recv().await else { return };
+                self.pending.add(first);
+            }
+            let ended = self.run_stream(&mut dialer).await;
+            self.peers.record_health(self.node, false);
+            let was_stable = dialer.disconnected();
+            match ended {
+                Ok(()) => {}
+                // Long polls and recent reads are sent again on the next stream.
+                Err(error) if was_stable && !matches!(error, StreamError::Unresponsive) => {
+                    tracing::debug!(store = %self.node, %error, "read stream ended, reconnecting");
+                    self.pending.fail_older_than(SUSPECT_AFTER);
+                }
+                Err(error) => {
+                    tracing::debug!(store = %self.node, %error, "read stream failed, backing off");
+                    let error = Status::from(error);
+                    self.pending.fail(&error);
+                    reject_during(&mut self.queue, dialer.back_off(), |read| read.fail(&error)).await;
+                }
+            }
+        }
+    }
+
+    /// Connects and serves reads. Returns `Ok` if the link is dropped or has had no reads for [`IDLE_MAX`].
+    async fn run_stream(&mut self, dialer: &mut Dialer) -> Result<(), StreamError> {
+        let hello = ReadsRequest { hello: Some(self.ctx.envelope()), ..ReadsRequest::default() };
+        let (outbound, inbound, response) = dialer.connect(&self.peer, store_service::READS, &hello).await?;
+        expect_node(response.hello.as_ref(), self.node)?;
+        self.pending.reset();
+        self.serve(outbound, inbound).await
+    }
+
+    async fn serve(
+        &mut self,
+        mut outbound: Outbound<ReadsRequest>,
+        mut inbound: Inbound<ReadsResponse>,
+    ) -> Result<(), StreamError> {
+        let mut reads = Vec::with_capacity(RECV_BATCH_MAX);
+        let (mut must_send, mut send_at, mut last_used) = (false, None::<Instant>, Instant::now());
+        let (mut schedule, lingering) = (FlushSchedule::default(), self.ctx.batching.slower(LINGER_TICKS));
+        let (mut received_at, mut is_disk_stalled) = (Instant::now(), false);
+        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            // Sending comes first, because the other branches may always be ready and would starve it.
+            tokio::select! {
+                biased;
+                ready = outbound.ready(), if must_send => {
+                    // The transport's keepalive may have closed the stream. Reconnecting would cost a second timeout.
+                    if ready.is_err() && !inbound.is_responsive() {
+                        return Err(StreamError::Unresponsive);
+                    }
+                    ready?;
+                    outbound.send(&self.pending.next_message()).await?;
+                    must_send = false;
+                    if send_at.take().is_some() {
+                        schedule.record_flush(Instant::now());
+                    }
+                }
+                now = heartbeat.tick() => {
+                    self.pending.remove_cancelled();
+                    if is_disk_stalled {
+                        self.pending.fail_older_than(SUSPECT_AFTER);
+                    } else if self.pending.oldest().is_some_and(|at| at + HEARTBEAT_INTERVAL <= received_at) {
+                        self.congestion.record(received_at);
+                    }
+                    if !self.pending.is_empty() {
+                        last_used = now;
+                    } else if now.saturating_duration_since(last_used) >= IDLE_MAX {
+                        return Ok(());
+                    }
+                    must_send = true;
+                }
+                response = inbound.next() => {
+                    let response = response?;
+                    (received_at, is_disk_stalled) = (Instant::now(), response.disk_stalled);
+                    self.peers.record_health(self.node, !is_disk_stalled);
+                    for result in response.results {
+                        self.pending.complete(result);
+                    }
+                }
+                count = self.queue.recv_many(&mut reads, RECV_BATCH_MAX) => {
+                    if count == 0 {
+                        return Ok(());
+                    }
+                    reads.drain(..).for_each(|read| self.pending.add(read));
+                }
+                Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}
+            }
+            let (now, (due, urgent)) = (Instant::now(), self.pending.due());
+            must_send |= urgent;
+            if due && !must_send {
+                let batching = if self.pending.may_linger() { &lingering } else { &self.ctx.batching };
+                let at = send_at.unwrap_or_else(|| schedule.flush_at(batching, now));
+                must_send = *send_at.insert(at.min(batching.flush_at(now))) <= now;
             }
         }
     }

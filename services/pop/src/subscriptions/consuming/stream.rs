@@ -5,11 +5,9 @@
 //! dispatcher. A stream without a consumer name reads the topic directly.
 //!
 //! - `source`: fetches the messages.
-//! - `credit`: flow control.
 //! - `acks`: applies operations on deliveries.
 
 mod acks;
-mod credit;
 mod source;
 
 use std::sync::Arc;
@@ -20,20 +18,20 @@ use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::status::reason;
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_delivery::dispatcher::StreamCredit;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
-use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
+use trunkline_types::limits::{
+    CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX,
+};
 
-use super::spans::record_reads;
-use super::{DeliveryHandler, Subscriber};
+use super::{DeliveryHandler, Subscriber, record_reads};
 use crate::error::{PopError, invalid};
 use crate::log::reading::ReadHandler;
 use crate::shared::Shared;
 use crate::shared::calls::access::delivered_bytes;
-use crate::shared::calls::decoded::AckOp;
-use crate::shared::calls::validate;
+use crate::shared::calls::{AckOp, validate};
 use acks::{AckResults, PendingAcks};
-use credit::Credit;
 use source::{MessageSource, SourceBatch, prefix_with_start};
 
 /// How long transient pop errors are retried before the stream ends with the error.
@@ -57,7 +55,7 @@ const PAUSE_REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How often the report is repeated. An idle stream renews its pop at the same rate.
 const PAUSE_REPORT_INTERVAL: Duration = Duration::from_secs(20);
 
-type Outbox = crate::shared::calls::outbox::Outbox<v1::ConsumeResponse>;
+type Outbox = crate::shared::calls::Outbox<v1::ConsumeResponse>;
 type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 
 /// Handler of the Consume call.
@@ -379,4 +377,80 @@ async fn finished(pending_pop: &mut Option<PopFuture>) -> Result<SourceBatch, Po
     let result = future.await;
     *pending_pop = None;
     result
+}
+
+/// The number of messages and bytes that the client is ready to receive.
+#[derive(Debug, Default)]
+struct Credit {
+    messages: u64,
+    /// Negative after a message that exceeded the remaining credit. The first message of a pop is always
+    /// delivered.
+    bytes: i64,
+}
+
+impl Credit {
+    /// Adds credit. Fails with `INVALID_ARGUMENT` if a total would exceed its limit.
+    fn add(&mut self, messages: u32, bytes: u64) -> Result<(), PopError> {
+        self.messages += u64::from(messages);
+        if self.messages > CREDIT_MESSAGES_MAX {
+            let problem = format!(
+                "raises the credit to {}, at most {CREDIT_MESSAGES_MAX} messages are allowed",
+                self.messages
+            );
+            return Err(invalid("credit_messages", problem));
+        }
+        let total = i64::try_from(bytes).ok().and_then(|bytes| self.bytes.checked_add(bytes));
+        match total.filter(|&total| total <= CREDIT_BYTES_MAX.cast_signed()) {
+            Some(total) => self.bytes = total,
+            None => {
+                let problem = format!("raises the credit above the limit of {CREDIT_BYTES_MAX} bytes");
+                return Err(invalid("credit_bytes", problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the remaining `(messages, bytes)`, or `None` unless both are positive.
+    fn remaining(&self) -> Option<(u64, u64)> {
+        let bytes = u64::try_from(self.bytes).ok().filter(|&bytes| bytes > 0)?;
+        (self.messages > 0).then_some((self.messages, bytes))
+    }
+
+    /// Returns both kinds of unused credit, for operators.
+    fn unused(&self) -> StreamCredit {
+        StreamCredit { messages: self.messages, bytes: u64::try_from(self.bytes).unwrap_or(0) }
+    }
+
+    fn spend(&mut self, messages: u64, bytes: u64) {
+        self.messages = self.messages.saturating_sub(messages);
+        self.bytes -= i64::try_from(bytes).unwrap_or(i64::MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credit_requires_both_messages_and_bytes() {
+        let mut credit = Credit::default();
+        credit.add(3, 0).unwrap();
+        assert_eq!(credit.remaining(), None);
+        credit.add(0, 100).unwrap();
+        assert_eq!(credit.remaining(), Some((3, 100)));
+        credit.spend(1, 250);
+        assert_eq!(credit.remaining(), None);
+        credit.add(0, 150).unwrap();
+        assert_eq!(credit.remaining(), None, "the overdraft is only just paid off");
+        credit.add(0, 1).unwrap();
+        assert_eq!(credit.remaining(), Some((2, 1)));
+        let rejected =
+            |credit: &mut Credit, messages, bytes| credit.add(messages, bytes).unwrap_err().to_status();
+        assert!(
+            rejected(&mut credit, 100_000, 0)
+                .message()
+                .starts_with("credit_messages raises the credit to 100002")
+        );
+        assert!(rejected(&mut Credit::default(), 0, u64::MAX).message().starts_with("credit_bytes raises"));
+    }
 }

@@ -39,18 +39,17 @@ use trunkline_types::{
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse, PartitionProgress};
 
-use super::content::{Destination, FailedSubscription};
-use super::dedup_keys::{forced_redrive_key, redrive_key, repeated_redrive_key};
-use super::spans::CopySpans;
+use super::CopySpans;
+use super::content::{
+    Destination, FailedSubscription, forced_redrive_key, redrive_key, repeated_redrive_key,
+};
 use crate::error::{PopError, invalid};
-use crate::log::keys::reject_compacted;
-use crate::log::reading::ReadHandler;
+use crate::log::reading::{ReadHandler, reject_compacted};
 use crate::shared::Shared;
 use crate::shared::calls::access::{copied_amount, copied_bytes};
 use crate::shared::calls::validate;
 use crate::shared::partitions::try_all;
-use crate::shared::positions::SubscriptionKey;
-use crate::shared::positions::ownership::{dead_letter_topic, history};
+use crate::shared::positions::{SubscriptionKey, dead_letter_topic, history};
 use crate::shared::stores::append::{Push, PushOutcome, compression_of};
 
 /// Maximum number of redrives of one server that continue if their call is cancelled.

@@ -23,8 +23,7 @@ use trunkline_wire::internal::MessageAddress;
 use super::request::{self, Attempt, Chunks};
 use super::{WebhookSettings, Webhooks};
 use crate::error::PopError;
-use crate::shared::calls::access::owners::holder_names;
-use crate::shared::calls::access::received_bytes;
+use crate::shared::calls::access::{holder_names, received_bytes};
 use crate::shared::positions::SubscriptionKey;
 use crate::shared::stores::payloads::Download;
 

@@ -1,19 +1,27 @@
 //! The handle through which calls reach the worker of a dispatched subscription.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot};
-use trunkline_api::v1;
+use trunkline_api::{ack_token, v1};
+use trunkline_cluster::metadata::{Invalidated, Watcher};
+use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions, unpack};
+use trunkline_delivery::token::{DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
+use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
+use trunkline_types::{ConsumerName, GroupId, TopicId};
 use trunkline_wire::internal::DispatchStatus;
 
 use super::diagnosis::DescribeQuery;
-use crate::error::PopError;
-use crate::shared::calls::decoded::{AckCall, PopCall};
-use crate::shared::ownership::registry::OwnerRegistry;
+use crate::error::{DeliveryError, PopError};
+use crate::shared::calls::{AckCall, PopCall};
+use crate::shared::ownership::registry::{OwnerRegistry, Slot};
 use crate::shared::ownership::{Reply, Unanswered};
-use crate::shared::positions::SubscriptionKey;
-use crate::shared::positions::change::SubscriptionChange;
+use crate::shared::positions::{SubscriptionChange, SubscriptionKey};
+use crate::shared::stores::memory::CachedMessage;
 
 /// Capacity of a worker's command queue.
 const COMMANDS_MAX: usize = 2_048;
@@ -137,4 +145,209 @@ impl WorkerHandle {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(Unanswered::Retry(None)),
         }
     }
+}
+
+/// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
+///
+/// The state machine signs its tokens without a principal. This type signs them again for the principal that
+/// receives them, and reverses that step when a principal presents them.
+#[derive(Debug)]
+pub(super) struct PendingCalls {
+    token_key: TokenKey,
+    /// The number of the most recent call.
+    last_number: u64,
+    pops: FxHashMap<u64, PendingPop>,
+    acks: FxHashMap<u64, oneshot::Sender<Reply<v1::AckResponse>>>,
+}
+
+#[derive(Debug)]
+struct PendingPop {
+    principal: Option<PrincipalTag>,
+    options: DeliveryOptions,
+    reply: oneshot::Sender<Reply<v1::PopResponse>>,
+}
+
+impl PendingCalls {
+    pub(super) fn new(token_key: TokenKey) -> Self {
+        Self { token_key, last_number: 0, pops: FxHashMap::default(), acks: FxHashMap::default() }
+    }
+
+    /// Registers a Pop for the subscription `instance`, unbinds its tokens, and returns its call number. Rejects it and
+    /// returns `None` if it has a token of another principal.
+    pub(super) fn register_pop(
+        &mut self,
+        call: &mut PopCall,
+        instance: u64,
+        reply: oneshot::Sender<Reply<v1::PopResponse>>,
+    ) -> Option<u64> {
+        if let Some(principal) = call.principal {
+            let mut unbind = self.token_key.unbinder(principal);
+            // The tokens of a deleted subscription were signed with another key. A Pop ignores them.
+            let is_foreign = |token: &mut Token| !unbind(token) && token.instance() == instance;
+            if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
+                drop(reply.send(Err(Unanswered::Failed(DeliveryError::OtherPrincipalsToken(index).into()))));
+                return None;
+            }
+        }
+        self.last_number += 1;
+        self.pops
+            .insert(self.last_number, PendingPop { principal: call.principal, options: call.options, reply });
+        Some(self.last_number)
+    }
+
+    /// Registers an ack operation, unbinds its tokens, and returns its call number.
+    pub(super) fn register_ack(
+        &mut self,
+        call: &mut AckCall,
+        reply: oneshot::Sender<Reply<v1::AckResponse>>,
+    ) -> u64 {
+        if let Some(principal) = call.principal {
+            let mut unbind = self.token_key.unbinder(principal);
+            // The state machine reports another principal's tokens as expired.
+            call.op.for_each_token(|token| _ = unbind(token));
+        }
+        self.last_number += 1;
+        self.acks.insert(self.last_number, reply);
+        self.last_number
+    }
+
+    /// Removes the Pops whose callers have cancelled, and returns their call numbers.
+    pub(super) fn take_cancelled(&mut self) -> Vec<u64> {
+        self.pops.extract_if(|_, caller| caller.reply.is_closed()).map(|(pop, _)| pop).collect()
+    }
+
+    /// Sends the response to a Pop. Returns `false` if the caller has cancelled. `ack_deadline_ms` returns the ack
+    /// deadline for the options of the Pop.
+    pub(super) fn deliver(
+        &mut self,
+        pop: u64,
+        deliveries: &[DeliveredMessage<CachedMessage>],
+        expired: &[ExpiredRangeToken],
+        terms: v1::DeliveryTerms,
+        ack_deadline_ms: impl FnOnce(&DeliveryOptions) -> u64,
+    ) -> bool {
+        let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
+        if self.pops.is_empty() {
+            // Most subscriptions are between two Pops most of the time.
+            self.pops.shrink_to_fit();
+        }
+        let Some(PendingPop { principal, options, reply }) = caller else { return false };
+        let bind = |token| match principal {
+            None => token,
+            Some(_) => self.token_key.sign_delivery_for(token, principal),
+        };
+        let encode_range = |&range: &ExpiredRangeToken| {
+            let token = self.token_key.sign_range_for(range, principal).encode().into();
+            let (from, to) = (unpack(range.from), unpack(range.to));
+            v1::ExpiredRange { from: from.id.0, to: to.id.0, token, partition: from.partition.get() }
+        };
+        let response = v1::PopResponse {
+            deliveries: encode_deliveries(deliveries, options.accepts_batches, bind),
+            expired: expired.iter().map(encode_range).collect(),
+            ack_deadline: Duration::from_millis(ack_deadline_ms(&options)).try_into().ok(),
+            terms: Some(terms),
+        };
+        reply.send(Ok(response)).is_ok()
+    }
+
+    pub(super) fn reply_to_pop(&mut self, pop: u64, reply: Reply<v1::PopResponse>) {
+        if let Some(caller) = self.pops.remove(&pop) {
+            drop(caller.reply.send(reply));
+        }
+    }
+
+    /// Reports the success of an ack operation.
+    pub(super) fn confirm_ack(&mut self, ack: u64) {
+        self.reply_to_ack(ack, Ok(v1::AckResponse {}));
+    }
+
+    pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
+        drop(self.acks.remove(&ack).map(|caller| caller.send(reply)));
+    }
+
+    /// Sends a final reply to every pending call.
+    pub(super) fn reply_to_all(
+        self,
+        pop: impl Fn() -> Reply<v1::PopResponse>,
+        ack: impl Fn() -> Reply<v1::AckResponse>,
+    ) {
+        self.pops.into_values().for_each(|caller| drop(caller.reply.send(pop())));
+        self.acks.into_values().for_each(|caller| drop(caller.send(ack())));
+    }
+}
+
+/// Converts a dispatcher's deliveries to protobuf messages. With `accepts_batches`, the first attempts of a whole batch
+/// become one entry. `bind` returns the token that the client receives.
+fn encode_deliveries(
+    deliveries: &[DeliveredMessage<CachedMessage>],
+    accepts_batches: bool,
+    bind: impl Fn(DeliveryToken) -> DeliveryToken,
+) -> Vec<v1::Delivery> {
+    let mut entries: Vec<v1::Delivery> =
+        Vec::with_capacity(if accepts_batches { 0 } else { deliveries.len() });
+    // All tokens share one allocation.
+    let (mut tokens, mut token_lengths) = (Vec::<u8>::new(), Vec::with_capacity(entries.capacity()));
+    for mut run in deliveries.chunk_by(|one, next| one.token.has_same_run(&next.token)) {
+        let signed = bind(run[0].token).signed_part();
+        while let Some(first) = run.first() {
+            let may_be_whole =
+                run.iter().take_while(|one| accepts_batches && (one.attempt, one.nacks) == (1, 0));
+            let whole = CachedMessage::whole_batch(may_be_whole.map(|one| &one.message));
+            let (received, count) = whole.unwrap_or_else(|| (first.message.received(), 1));
+            let start = tokens.len();
+            ack_token::write(&signed, first.token.selection.0..run[count - 1].token.selection.1, &mut tokens);
+            token_lengths.push(tokens.len() - start);
+            let (attempt, nacks, order) = (first.attempt, first.nacks, first.order);
+            entries.push(v1::Delivery {
+                message: Some(received),
+                attempt,
+                token: Bytes::new(),
+                nacks,
+                order,
+            });
+            run = &run[count..];
+        }
+    }
+    let mut tokens = Bytes::from(tokens);
+    for (entry, length) in entries.iter_mut().zip(token_lengths) {
+        entry.token = tokens.split_to(length);
+    }
+    entries
+}
+
+/// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
+///
+/// Notifies this server's dispatchers of the metadata changes that voters report.
+pub(crate) fn watch_changes(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
+    let (map, dispatched) = (ctx.map(), workers.clone());
+    let topics = Watcher::start(ctx, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
+        // A missed change needs no notification: new calls look the name up again, workers poll for deletions, and each Pop
+        // checks for added partitions.
+        if let Invalidated::One(change) = stale
+            && (change.topic_deleted || change.partitions > 1)
+        {
+            dispatched
+                .handles(|key| key.topic.0 == change.topic_id)
+                .iter()
+                .for_each(WorkerHandle::invalidate);
+        }
+    });
+    let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), workers.clone());
+    let subscriptions = Watcher::start(ctx, groups, move |stale| match stale {
+        Invalidated::One(change) => {
+            if let Ok(consumer) = ConsumerName::new(change.consumer.clone())
+                && let Some(Slot::Owned(handle)) =
+                    dispatched.find(&SubscriptionKey { topic: TopicId(change.topic_id), consumer })
+            {
+                handle.invalidate();
+            }
+        }
+        Invalidated::Group(group) => {
+            dispatched
+                .handles(|key| map.position_group(key.topic, key.consumer.as_str()) == group)
+                .iter()
+                .for_each(WorkerHandle::invalidate);
+        }
+    });
+    (topics, subscriptions)
 }

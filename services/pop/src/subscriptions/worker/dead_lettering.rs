@@ -22,10 +22,9 @@ use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
 
-use super::context::Dispatched;
-use super::in_flight::RetryDelay;
+use super::context::{Dispatched, RetryDelay};
 use crate::error::PopError;
-use crate::shared::positions::ownership::dead_letter_topic;
+use crate::shared::positions::dead_letter_topic;
 use crate::shared::stores::append::PushOutcome;
 use crate::shared::stores::memory::{CachedMessage, MemoryReservation};
 use crate::subscriptions::dead_letters::{

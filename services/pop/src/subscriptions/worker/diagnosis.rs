@@ -5,6 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+use tracing::warn;
 use trunkline_api::v1::{self, ClientState, StallReason};
 use trunkline_delivery::dispatcher::{
     Client, ClientOrigin, ClientReport, ClientStatus, Diagnosis, KeyShard, MessageAttempts, Pause,
@@ -17,6 +19,10 @@ use trunkline_wire::internal::{self, DispatchStatus, PausedStream};
 
 /// The maximum number of clients in a response.
 const CLIENTS_LISTED_MAX: usize = 100;
+/// The minimum interval between two checks for a stall.
+const CHECK_INTERVAL: Duration = Duration::from_millis(STALL_AFTER_MS / 2);
+/// The minimum interval between two warnings about one subscription.
+const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The parameters of a request for a dispatcher's status.
 #[derive(Clone, Debug)]
@@ -332,4 +338,36 @@ pub(crate) fn decode_pause(paused: PausedStream) -> (Client, ClientReport) {
     let shard = paused.key_shard.map(|v1::KeyShard { index, count }| KeyShard { index, count });
     let report = ClientReport { shard, pause: Some(pause), ..decode_report(paused.origin, paused.credit) };
     (Client::Stream(paused.name.into()), report)
+}
+
+/// Limits the rate of the checks and warnings of one subscription.
+///
+/// Logs a warning while a subscription is stalled although it has a consumer.
+///
+/// There is no timer for this. Such a subscription receives a call at least every 20 s, and the worker checks then.
+pub(super) struct StallWarning {
+    next_check: Instant,
+}
+
+impl StallWarning {
+    pub(super) fn new() -> Self {
+        Self { next_check: Instant::now() + CHECK_INTERVAL }
+    }
+
+    /// Returns whether the call that arrived at `last_call` should be followed by a check.
+    pub(super) fn is_due(&self, last_call: Instant) -> bool {
+        self.next_check <= last_call
+    }
+
+    /// Records the result of a check, and logs `stall`. A subscription without a consumer is not a fault.
+    pub(super) fn report(&mut self, topic: &TopicName, consumer: &ConsumerName, stall: Option<v1::Stall>) {
+        let stall = stall.filter(|stall| stall.reason() != StallReason::NoConsumer);
+        self.next_check = Instant::now() + if stall.is_some() { WARNING_INTERVAL } else { CHECK_INTERVAL };
+        if let Some(stall) = stall {
+            warn!(
+                %topic, %consumer, reason = stall.reason().label(),
+                "a subscription is stalled. {} {}", stall.cause, stall.advice
+            );
+        }
+    }
 }

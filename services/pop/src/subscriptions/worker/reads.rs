@@ -1,33 +1,47 @@
-//! Executes a dispatcher's reads at the stores.
+//! Executes a dispatcher's reads at the stores, and watches its topic.
 //!
-//! A read also shows which messages have expired, and that the topic still exists. While there are no reads, `expiry`
-//! and `deletion_check` request these facts. With several partitions, `new_reads` executes the reads of new messages.
+//! A read either names IDs, or asks for the next messages of any partition. A dispatcher of one partition always knows the next ID,
+//! so only one of several needs [`NewReads`].
+//!
+//! A read also shows which messages have expired, and that the topic still exists. While there are no reads, [`ExpiryCheck`] and
+//! [`DeletionCheck`] request these facts. [`GrowthCheck`] detects added partitions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::debug;
+use trunkline_api::Status;
 use trunkline_api::tombstones::TombstoneWatch;
-use trunkline_delivery::dispatcher::{Dispatcher, Event, StoreRead, pack, with_ids};
+use trunkline_cluster::topics::{Reach, TopicResolver};
+use trunkline_delivery::dispatcher::{Dispatcher, Event, NewMessages, StoreRead, pack, with_ids};
 use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
-use trunkline_types::limits::POP_MESSAGES_MAX;
-use trunkline_types::{MessageId, PartitionCount};
+use trunkline_types::limits::{EXPIRY_CHECK_INTERVAL, POP_MESSAGES_MAX};
+use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
+use trunkline_wire::internal::TopicQuery;
 
-use super::context::Dispatched;
-use super::deletion_check::DeletionCheck;
-use super::expiry::ExpiryCheck;
-use super::in_flight::{InFlight, RetryDelay};
-use super::new_reads::{Answer, NewReads};
+use super::context::{Dispatched, InFlight, RetryDelay};
 use crate::shared::stores::memory::CachedMessage;
+use crate::shared::stores::reader::{PartitionReader, Queued};
 use crate::shared::stores::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
 
+/// Timeout for a check for expired messages, a deleted topic or added partitions.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one long poll waits at a store.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 /// The size limit of a read while the memory for cached messages is full. A read still returns at least one message.
 const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
+/// The reader stops after this long without a read or a waiting Pop.
+const STOP_AFTER: Duration = Duration::from_secs(15);
+/// Maximum time for which a Pop waits for an expiry check, so that delivery from memory continues while stores are down.
+const EXPIRY_WAIT_MAX: Duration = Duration::from_millis(100);
+/// How long cached messages are delivered without evidence that the topic still exists.
+const DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time for which calls wait for the number of partitions. It is normally answered from the cache.
+const GROWTH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The number of a read, and its result.
 type ReadResult = (u64, Result<ReadBatch, ReadError>);
@@ -249,4 +263,351 @@ fn to_events(number: u64, mut batch: ReadBatch, watch: &mut TombstoneWatch) -> V
     let has_more = batch.next_id() <= batch.watermark;
     let messages = batch.into_entries(watch);
     vec![Event::Read { number, first_id, messages, has_more, earliest }]
+}
+
+/// The number of a read, and the event that reports its success.
+type Answer = (u64, Result<Event<CachedMessage>, ReadError>);
+
+/// The reads of new messages that the dispatcher of several partitions has in flight.
+///
+/// The [`PartitionReader`] outlasts each read, so that its long polls stay open. It stops when no client has used it for a
+/// while.
+struct NewReads {
+    reader: PartitionReader,
+    long_poll: Option<StoreRead>,
+    immediate: Option<StoreRead>,
+    /// Whether `immediate` has started a check. Only then can it confirm that there is no further message.
+    is_checked: bool,
+    /// When the reader stops, unless it is used before.
+    stop_at: Option<Instant>,
+    /// See [`Self::drain_taken`].
+    taken: Vec<(Partition, MessageId)>,
+}
+
+impl NewReads {
+    fn new(Dispatched { context, key, principal, .. }: &Dispatched) -> Self {
+        let reader =
+            PartitionReader::new(context.stores.clone(), context.topics.clone(), key.topic, *principal);
+        Self { reader, long_poll: None, immediate: None, is_checked: false, stop_at: None, taken: Vec::new() }
+    }
+
+    /// See [`PartitionReader::add_partition`].
+    fn add_partition(&mut self, from: MessageId, filters: Arc<Filters>) {
+        self.reader.add_partition(from, Some(filters));
+    }
+
+    /// Starts a read, and cancels the previous one of the same kind.
+    fn start(&mut self, read: StoreRead, is_memory_full: bool) {
+        self.stop_at = None;
+        self.reader.limit_bytes(if is_memory_full { 0 } else { u64::MAX });
+        if read.wait {
+            self.long_poll = Some(read);
+            return self.reader.start();
+        }
+        (self.immediate, self.is_checked) = (Some(read), self.reader.queue().is_empty());
+        if self.is_checked {
+            self.reader.check();
+        }
+    }
+
+    /// Cancels the long poll or the immediate read.
+    fn cancel(&mut self, wait: bool) {
+        *(if wait { &mut self.long_poll } else { &mut self.immediate }) = None;
+    }
+
+    /// Returns the memory in bytes of the messages that the dispatcher has not taken yet.
+    fn queued_bytes(&self) -> u64 {
+        self.reader.queued_bytes()
+    }
+
+    /// Returns the partitions of those messages.
+    fn queued_partitions(&self) -> impl Iterator<Item = Partition> + '_ {
+        self.reader.queue().iter().map(|queued| queued.batch.partition)
+    }
+
+    /// Returns the partition and the `compacted_below` of each result in the answers since the last call.
+    fn drain_taken(&mut self) -> impl Iterator<Item = (Partition, MessageId)> + '_ {
+        self.taken.drain(..)
+    }
+
+    /// Returns when [`Self::evict`] stops the reader.
+    fn stop_at(&self) -> Option<Instant> {
+        self.stop_at
+    }
+
+    /// Stops a reader that is not used, and shrinks its queue if the memory is full.
+    fn evict(&mut self, is_pop_waiting: bool, is_memory_full: bool) {
+        if is_memory_full {
+            // Only the next read raises the limit again. The queue would otherwise be filled and dropped in a loop.
+            self.reader.limit_bytes(0);
+        }
+        if is_pop_waiting || !self.reader.is_running() {
+            self.stop_at = None;
+        } else if *self.stop_at.get_or_insert_with(|| Instant::now() + STOP_AFTER) <= Instant::now() {
+            self.stop_at = None;
+            self.reader.stop();
+        }
+    }
+
+    /// Waits until the reader has advanced, and returns the answer to a read if there is one. Cancel safe.
+    async fn next(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
+        if let Some(answer) = self.answer(watch) {
+            return Some(answer);
+        }
+        match self.reader.advance().await {
+            Ok(()) => self.answer(watch),
+            // The deletion of the topic ends the worker, whatever the number is.
+            Err(deleted) => Some((0, Err(deleted))),
+        }
+    }
+
+    fn answer(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
+        if let Some(read) = self.immediate.filter(|_| self.can_answer_immediate()) {
+            self.immediate = None;
+            return Some(match self.reader.failure().filter(|_| self.reader.queue().is_empty()) {
+                Some(error) => (read.number, Err(error)),
+                None => self.take(read, !self.is_checked || self.reader.is_checking(), watch),
+            });
+        }
+        // A stopped reader ends the long poll, so that the next Pop starts another one.
+        let read =
+            self.long_poll.take_if(|_| !self.reader.queue().is_empty() || !self.reader.is_running())?;
+        Some(self.take(read, false, watch))
+    }
+
+    fn can_answer_immediate(&self) -> bool {
+        // Filtered messages wait for the check, because a steady flow of them would otherwise prevent every empty response.
+        let is_useful = |queued: &Queued| !self.reader.is_checking() || !queued.batch.messages.is_empty();
+        !self.is_checked || self.reader.queue().iter().any(is_useful) || self.reader.is_settled()
+    }
+
+    /// Answers `read` with the oldest results. `is_unconfirmed` makes the event report that there may be more.
+    fn take(&mut self, read: StoreRead, is_unconfirmed: bool, watch: &mut TombstoneWatch) -> Answer {
+        let (mut batches, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
+        while let Some(queued) = self.reader.take_if(|next| {
+            batches.is_empty()
+                || (count + next.batch.read_count() <= read.messages_max
+                    && bytes + next.bytes <= read.bytes_max)
+        }) {
+            count += queued.batch.read_count();
+            bytes += queued.bytes;
+            self.taken.push((queued.batch.partition, queued.batch.compacted_below));
+            batches.push(to_new_messages(queued, watch));
+        }
+        if !batches.is_empty() {
+            self.long_poll = None;
+        }
+        let has_more = is_unconfirmed || self.reader.has_more();
+        (read.number, Ok(Event::ReadNew { number: read.number, batches, has_more }))
+    }
+}
+
+fn to_new_messages(queued: Queued, watch: &mut TombstoneWatch) -> NewMessages<CachedMessage> {
+    // Report only the last ID of a lost range. The dispatcher reads the earlier ones again.
+    let first_id = if queued.batch.lost { queued.end() - 1 } else { queued.batch.first_id };
+    let batch = queued.batch;
+    NewMessages {
+        first_id: pack(batch.partition, first_id),
+        is_lost: batch.lost,
+        earliest: pack(batch.partition, batch.earliest),
+        messages: batch.into_entries(watch),
+    }
+}
+
+/// A rate-limited request for the earliest IDs of partitions.
+///
+/// Detects that messages have expired while the dispatcher is not reading, or were compacted after it has read them.
+///
+/// Every read reports its partition's earliest ID. A dispatcher does not read while its delivery window is full or while
+/// it delivers from memory, so it would go on delivering expired messages or waiting for them.
+struct ExpiryCheck {
+    due: Instant,
+    /// Returns each partition with its earliest ID and its `compacted_below`.
+    request: InFlight<Vec<(Partition, MessageId, MessageId)>>,
+    /// For each compacted partition, a `compacted_below` that no cached message predates.
+    compacted_below: BTreeMap<Partition, MessageId>,
+}
+
+impl ExpiryCheck {
+    fn new() -> Self {
+        Self {
+            due: Instant::now() + EXPIRY_CHECK_INTERVAL,
+            request: InFlight::idle(),
+            compacted_below: BTreeMap::new(),
+        }
+    }
+
+    /// Returns when the next request may start, or `None` while one is in flight.
+    fn due(&self) -> Option<Instant> {
+        self.request.is_idle().then_some(self.due)
+    }
+
+    /// Postpones the next request, because the stores have just reported the earliest IDs.
+    fn postpone(&mut self) {
+        self.due = Instant::now() + EXPIRY_CHECK_INTERVAL;
+    }
+
+    /// Records the `compacted_below` of a read whose messages the dispatcher receives. If the read predates a known
+    /// compaction, the next request reports that compaction again.
+    fn record_read(&mut self, partition: Partition, compacted_below: MessageId) {
+        if let Some(known) = self.compacted_below.get_mut(&partition) {
+            *known = compacted_below.min(*known);
+        }
+    }
+
+    /// Starts the request for a topic with one partition.
+    fn start(&mut self, Dispatched { context, key, .. }: &Dispatched) {
+        let (stores, topic, until) = (context.stores.clone(), key.topic, Instant::now() + CHECK_TIMEOUT);
+        self.request.start(async move {
+            let bounds = stores.bounds(topic, until).await.ok();
+            Vec::from_iter(bounds.map(|found| (Partition::FIRST, found.earliest, found.compacted_below)))
+        });
+    }
+
+    /// Starts the request for some partitions of a topic that has several.
+    fn start_for(&mut self, Dispatched { context, key, .. }: &Dispatched, partitions: BTreeSet<Partition>) {
+        let (topics, until) = (context.topics.clone(), Instant::now() + CHECK_TIMEOUT);
+        let layout = topics.client().layout();
+        let query = |partition: &Partition| TopicQuery {
+            topic_id: layout.partition_id(key.topic, *partition).0,
+            message_id: 0,
+        };
+        let queries = Vec::from_iter(partitions.iter().map(query));
+        self.request.start(async move {
+            let described = topics.client().describe(&queries, until).await;
+            let bounds = partitions.into_iter().zip(described).filter_map(|(partition, found)| {
+                found.map(|found| (partition, MessageId(found.earliest), MessageId(found.compacted_below)))
+            });
+            Vec::from_iter(bounds)
+        });
+    }
+
+    /// Like [`Self::events`], but waits only briefly. A slower request continues in the background.
+    async fn events_soon(&mut self) -> Vec<Event<CachedMessage>> {
+        tokio::time::timeout(EXPIRY_WAIT_MAX, self.events()).await.unwrap_or_default()
+    }
+
+    /// Resolves with the events for each partition for which a store has responded. Pending while no request is
+    /// in flight. Cancel safe.
+    async fn events(&mut self) -> Vec<Event<CachedMessage>> {
+        let mut events = Vec::new();
+        for (partition, earliest, below) in self.request.finished().await {
+            events.push(Event::Trimmed { earliest: pack(partition, earliest) });
+            if below > self.compacted_below.get(&partition).copied().unwrap_or_default() {
+                self.compacted_below.insert(partition, below);
+                events.push(Event::Compacted { below: pack(partition, below) });
+            }
+        }
+        self.postpone();
+        events
+    }
+}
+
+/// A rate-limited request that checks whether a topic is deleted.
+///
+/// Detects that the topic was deleted while the dispatcher delivers only from memory. Otherwise its reads do.
+struct DeletionCheck {
+    request: InFlight<bool>,
+    /// When a read last succeeded or a check last completed.
+    checked_at: Instant,
+}
+
+impl DeletionCheck {
+    fn new() -> Self {
+        Self { request: InFlight::idle(), checked_at: Instant::now() }
+    }
+
+    /// Postpones the next check, because the topic has just been seen.
+    fn postpone(&mut self) {
+        self.checked_at = Instant::now();
+    }
+
+    /// Starts a check if the last one is [`DELETION_CHECK_INTERVAL`] old, and the worker has served a call since.
+    fn start_if_due(&mut self, topics: &Arc<TopicResolver>, topic: TopicId, last_call: Instant) {
+        if last_call > self.checked_at
+            && self.request.is_idle()
+            && self.checked_at.elapsed() >= DELETION_CHECK_INTERVAL
+        {
+            let (topics, until) = (topics.clone(), Instant::now() + CHECK_TIMEOUT);
+            self.request.start(async move { topics.client().is_deleted(topic, Reach::Cluster, until).await });
+        }
+    }
+
+    /// Resolves with whether the topic is deleted. Pending while no check is in flight. Cancel safe.
+    async fn is_deleted(&mut self) -> bool {
+        let is_deleted = self.request.finished().await;
+        self.postpone();
+        is_deleted
+    }
+}
+
+/// The number of a topic's partitions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownPartitions {
+    pub(super) count: PartitionCount,
+    /// The count reflects the topic's changes up to this Raft index.
+    index: u64,
+}
+
+impl KnownPartitions {
+    /// Looks the number up. Returns `None` if the topic is deleted.
+    pub(crate) async fn find(
+        topics: &TopicResolver,
+        name: &TopicName,
+        topic: TopicId,
+        deadline: Instant,
+    ) -> Result<Option<Self>, Status> {
+        let index = last_change(topics, topic);
+        Ok(topics.partition_count(name, topic, deadline).await?.map(|count| Self { count, index }))
+    }
+}
+
+/// Looks up the number of partitions whenever the topic may have changed.
+///
+/// The change feed notifies the worker. Each Pop also compares the feed's state of the topic with that of the last lookup,
+/// which needs no call, so a missed notification or a failed lookup only delays the new partitions.
+pub(super) struct GrowthCheck {
+    /// The index of the last successful lookup.
+    index: u64,
+    lookup: InFlight<Option<KnownPartitions>>,
+}
+
+impl GrowthCheck {
+    pub(super) fn new(known: KnownPartitions) -> Self {
+        Self { index: known.index, lookup: InFlight::idle() }
+    }
+
+    /// Starts a lookup if the topic may have changed, and waits briefly for it. A slower lookup continues in the background.
+    pub(super) async fn refresh(&mut self, of: &Dispatched) -> Option<PartitionCount> {
+        if !self.start_if_changed(of) {
+            return None;
+        }
+        tokio::time::timeout(GROWTH_WAIT_MAX, self.count(of)).await.ok()?
+    }
+
+    /// Resolves with the number of partitions, or `None` if the lookup has failed. Pending while no lookup is in flight.
+    /// Cancel safe.
+    pub(super) async fn count(&mut self, of: &Dispatched) -> Option<PartitionCount> {
+        let known = self.lookup.finished().await?;
+        self.index = known.index;
+        self.start_if_changed(of);
+        Some(known.count)
+    }
+
+    /// Returns whether it has started a lookup.
+    fn start_if_changed(&mut self, Dispatched { context, key, topic, .. }: &Dispatched) -> bool {
+        let is_due = self.lookup.is_idle() && last_change(&context.topics, key.topic) != self.index;
+        if is_due {
+            let (topics, name, id) = (context.topics.clone(), topic.clone(), key.topic);
+            let until = Instant::now() + CHECK_TIMEOUT;
+            self.lookup
+                .start(async move { KnownPartitions::find(&topics, &name, id, until).await.ok().flatten() });
+        }
+        is_due
+    }
+}
+
+/// Returns the highest Raft index at which the topic may have changed, as far as the change feed has reported.
+fn last_change(topics: &TopicResolver, topic: TopicId) -> u64 {
+    topics.client().recent_changes(topic, |log| log.required_index(topic, ""))
 }

@@ -17,8 +17,7 @@ use trunkline_wire::internal::PausedStream;
 use crate::error::{PopError, invalid};
 use crate::log::following::TopicFollower;
 use crate::log::reading::ReadHandler;
-use crate::shared::calls::decoded::{AckOp, StreamEnd};
-use crate::shared::calls::validate;
+use crate::shared::calls::{AckOp, StreamEnd, validate};
 use crate::subscriptions::consuming::{DeliveryHandler, Subscriber};
 use crate::subscriptions::worker::diagnosis::{encode_credit, encode_origin, origin_of};
 

@@ -102,12 +102,12 @@ impl Destinations {
         })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rules.is_empty()
     }
 
     /// Returns the setting that excludes `url` whatever its host resolves to, if one does.
-    pub(super) fn excluded_by(&self, url: &WebhookUrl) -> Option<&'static str> {
+    pub(crate) fn excluded_by(&self, url: &WebhookUrl) -> Option<&'static str> {
         let is_named = |host: &String| match host.strip_prefix('*') {
             Some(suffix) => url.host.ends_with(suffix),
             None => url.host == *host,
@@ -123,7 +123,7 @@ impl Destinations {
     }
 
     /// Returns the address to connect to, if it is allowed. An IPv4-mapped address counts as the IPv4 address.
-    pub(super) fn admit(&self, address: IpAddr, port: u16) -> Option<SocketAddr> {
+    pub(crate) fn admit(&self, address: IpAddr, port: u16) -> Option<SocketAddr> {
         let address = address.to_canonical();
         let is_allowed =
             self.rules.iter().any(|rule| rule.has_port(port) && rule.addresses.contains(address));
