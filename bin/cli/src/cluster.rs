@@ -1,4 +1,4 @@
-//! The subcommands of `trunkline cluster` that change a running cluster, or control a running change.
+//! The commands that change a running cluster, or control a running change: `trunkline cluster`, `stores` and `nodes`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,17 +6,17 @@ use trunkline_json::{to_json, with_fields};
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
-    CancelChangeRequest, DesiredCluster, GetChangeResponse, RemoveDatacenter, SetChangeRateRequest,
-    admin_service,
+    AddStores, CancelChangeRequest, DesiredCluster, DrainStores, GetChangeResponse, NodeReference,
+    RebalanceStores, RemoveDatacenter, ReplaceNode, SetChangeRateRequest, admin_service,
 };
 
 use crate::args::AdminConnection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
+use crate::losses;
 use crate::resize::report::{Outcome, Report, describe_progress};
-use crate::resize::watch::{Goal, Timeout, watch};
-use crate::resize::{self, ChangeArgs, ChangeClient, rate};
+use crate::resize::{self, ChangeArgs, ChangeClient, Goal, Timeout, rate, watch};
 
 const ADD_EXAMPLES: &str = "Examples:
   trunkline cluster add --map map.toml --dry-run
@@ -210,4 +210,101 @@ async fn running_change(client: &ChangeClient) -> Result<GetChangeResponse, Fail
         return Err(Failure::Failed("no change is running".to_owned()));
     }
     Ok(status)
+}
+
+pub(crate) const REPLACE_EXAMPLES: &str = "Examples:
+  # the new node runs where the old one did
+  trunkline nodes replace nyc-store-1 nyc-store-1
+  # it runs elsewhere
+  trunkline nodes replace nyc-store-1 10.0.0.9:7106";
+
+/// The subcommands of `trunkline nodes`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum NodesCommand {
+    /// Replace a node with a new one that was started with an empty data directory, and wait until it has caught up.
+    /// Safe to repeat and to interrupt
+    #[command(after_help = resize::help(REPLACE_EXAMPLES))]
+    Replace(ReplaceArgs),
+}
+
+/// The arguments of `trunkline nodes replace`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ReplaceArgs {
+    /// The node to replace: its name, as shown by `trunkline status`, or its ID
+    old: String,
+    /// The new node's internal address, as HOST:PORT. If the new node reuses the address of a node in the
+    /// cluster map, you can give that node's name instead
+    new: String,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+pub(crate) async fn run_nodes(command: NodesCommand, context: &mut Context) -> Result<(), Failure> {
+    let NodesCommand::Replace(ReplaceArgs { old, new, change }) = command;
+    if change.asks() {
+        let consequences = losses::of_node(context, change.connection(), &old).await?;
+        context.note(&consequences);
+    }
+    let new = Some(NodeReference { address: new, ..NodeReference::default() });
+    resize::change(Operation::ReplaceNode(ReplaceNode { old, new }), &change, context).await
+}
+
+const ADD_STORES_EXAMPLES: &str = "Examples:
+  trunkline stores add 10.0.0.8:7106 10.0.0.9:7106 --dry-run
+  trunkline stores add 10.0.0.8:7106 10.0.0.9:7106 --rate-limit 200MB";
+
+const DRAIN_EXAMPLES: &str = "Examples:
+  trunkline stores drain nyc-store-3 --dry-run
+  trunkline stores drain nyc-store-3 nyc-store-4";
+
+const REBALANCE_EXAMPLES: &str = "Examples:
+  trunkline stores rebalance --dry-run
+  trunkline stores rebalance --dc nyc";
+
+/// The subcommands of `trunkline stores`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum StoresCommand {
+    /// Add stores that were started with empty data directories, and move their share of the buckets to them
+    #[command(after_help = resize::help(ADD_STORES_EXAMPLES))]
+    Add {
+        /// The internal address of each new store
+        #[arg(required = true, value_name = "HOST:PORT")]
+        addresses: Vec<String>,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Move all buckets of stores to the other stores of their datacenters, and then retire them
+    #[command(after_help = resize::help(DRAIN_EXAMPLES))]
+    Drain {
+        /// The name of each store, as shown by `trunkline status`, or its ID
+        #[arg(required = true, value_name = "STORE")]
+        stores: Vec<String>,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Move buckets so that the disks of each datacenter are equally full
+    #[command(after_help = resize::help(REBALANCE_EXAMPLES))]
+    Rebalance {
+        /// Rebalance only this datacenter
+        #[arg(long = "dc", value_name = "DATACENTER")]
+        datacenter: Option<String>,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+pub(crate) async fn run_stores(command: StoresCommand, context: &mut Context) -> Result<(), Failure> {
+    let (operation, change) = match command {
+        StoresCommand::Add { addresses, change } => {
+            let stores =
+                addresses.into_iter().map(|address| NodeReference { address, ..NodeReference::default() });
+            (Operation::AddStores(AddStores { stores: stores.collect() }), change)
+        }
+        StoresCommand::Drain { stores, change } => (Operation::DrainStores(DrainStores { stores }), change),
+        StoresCommand::Rebalance { datacenter, change } => (
+            Operation::RebalanceStores(RebalanceStores { datacenter: datacenter.unwrap_or_default() }),
+            change,
+        ),
+    };
+    resize::change(operation, &change, context).await
 }

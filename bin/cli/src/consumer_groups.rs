@@ -19,9 +19,9 @@ use crate::args::Connection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::listing::ProbeTopics;
 use crate::output::{self, cell, count, escape};
 use crate::printer::Listing;
-use crate::probe_topics::ProbeTopics;
 
 /// The subcommands of `trunkline consumer-groups`.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -10,9 +10,9 @@ use crate::args::Connection;
 use crate::consumer_groups;
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
+use crate::listing::ProbeTopics;
 use crate::output::{cell, lag_time, time_span};
 use crate::printer::Listing;
-use crate::probe_topics::ProbeTopics;
 use crate::subscriptions::Detail;
 
 pub(crate) const EXAMPLES: &str = "Examples:

@@ -8,7 +8,7 @@
 //! - [`complete`]: the names for shell completion.
 //! - [`bench`](mod@bench): the load generator, which the benchmark suite in `tools/bench` also uses.
 //!
-//! Each command has its own module.
+//! Each command, or family of commands, has its own module.
 
 mod acl;
 mod admin;
@@ -26,20 +26,17 @@ mod failure;
 mod fetch;
 mod files;
 mod get;
-mod input;
 mod lag;
 mod listing;
 mod losses;
 mod messages;
 mod names;
-mod nodes;
 mod oldest;
 mod operator;
 mod output;
 mod policy;
 mod pop;
 mod printer;
-mod probe_topics;
 mod push;
 mod quota;
 mod resize;
@@ -48,7 +45,6 @@ mod scrub;
 mod seek;
 mod slo;
 mod status;
-mod stores;
 mod subscribe;
 mod subscription_options;
 mod subscriptions;
@@ -153,10 +149,10 @@ pub enum Command {
     Scrub(scrub::Args),
     /// Add, drain and rebalance stores while the cluster is serving
     #[command(subcommand)]
-    Stores(stores::Command),
+    Stores(cluster::StoresCommand),
     /// Replace a node whose disk is lost
-    #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
-    Nodes(nodes::Command),
+    #[command(subcommand, after_help = cluster::REPLACE_EXAMPLES)]
+    Nodes(cluster::NodesCommand),
     /// Show the cluster's feature version, and finalize an upgrade
     #[command(subcommand, after_help = upgrade::EXAMPLES)]
     Upgrade(upgrade::Command),
@@ -212,8 +208,8 @@ pub fn run(command: Command, matches: &ArgMatches, mut context: Context) -> Loca
             Command::Status(args) => status::run(args, &mut context).await,
             Command::Slo(args) => slo::run(args, &mut context).await,
             Command::Scrub(args) => scrub::run(args, &mut context).await,
-            Command::Stores(command) => stores::run(command, &mut context).await,
-            Command::Nodes(command) => nodes::run(command, &mut context).await,
+            Command::Stores(command) => cluster::run_stores(command, &mut context).await,
+            Command::Nodes(command) => cluster::run_nodes(command, &mut context).await,
             Command::Upgrade(command) => upgrade::run(command, &mut context).await,
             Command::Cut(args) => admin::cut(args, &mut context).await,
             Command::Heal(args) => admin::heal(args, &mut context).await,

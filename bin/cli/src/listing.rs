@@ -1,7 +1,8 @@
-//! Reads all pages of a list call.
+//! Reads all pages of a list call, and selects the entries to show.
 
 use trunkline_client::Client;
 use trunkline_client::api::{ListSubscriptionsRequest, ListTopicsRequest, Subscription};
+use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::failure::Failure;
 
@@ -35,5 +36,23 @@ pub(crate) async fn topic_names(client: &Client, prefix: &str) -> Result<Vec<Str
         if request.page_token.is_empty() {
             return Ok(names);
         }
+    }
+}
+
+/// The `--all` flag of a listing. Without it, the topics of the SLO probes are hidden, because they would outnumber the user's own.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct ProbeTopics {
+    /// Include the topics of the SLO probes, whose names start with "trunkline-probe."
+    #[arg(long)]
+    all: bool,
+}
+
+impl ProbeTopics {
+    /// Returns whether a listing shows `topic`. `filter` is the name or prefix that the user gave, which can also ask
+    /// for the topics of the probes.
+    pub(crate) fn shows(self, topic: &str, filter: &str) -> bool {
+        self.all
+            || !topic.starts_with(PROBE_TOPIC_PREFIX)
+            || filter.starts_with(PROBE_TOPIC_PREFIX.trim_end_matches('.'))
     }
 }

@@ -1,7 +1,7 @@
 //! `trunkline push`: pushes one message, a file, standard input, or each line of standard input.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _, Write};
+use std::io::{self, BufRead, Read as _, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +25,7 @@ use crate::args::{
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
 use crate::files::FileSource;
-use crate::{input, output};
+use crate::output;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders 'hello'
@@ -210,7 +210,7 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
     }
     let line = str::from_utf8(&payload).ok().and_then(|text| text.strip_suffix('\n'));
     if line.is_some_and(|line| !line.contains('\n')) {
-        input::strip_line_ending(&mut payload);
+        strip_line_ending(&mut payload);
     }
     Ok(payload)
 }
@@ -275,7 +275,7 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
     let options = StreamOptions { level: args.acks.level(), reopen: true, ..StreamOptions::default() };
     let stream = client.push_stream(&args.topic, options);
     let (sent, mut pending) = mpsc::channel::<PendingPush>(options.window);
-    let mut lines = input::lines(input);
+    let mut lines = read_lines(input);
     let sending = async move {
         let mut numbers = 0..;
         while let Some(line) = lines.recv().await {
@@ -331,4 +331,58 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         return Err(Failure::AlreadyReported);
     }
     Ok(printed.and(summary)?)
+}
+
+/// Maximum number of lines to read ahead.
+const READ_AHEAD_LINES_MAX: usize = 256;
+
+/// Reads lines and strips their line endings. Uses a thread, because reading from a terminal or pipe blocks.
+#[allow(clippy::disallowed_methods, reason = "reading standard input blocks; this is its adapter")]
+fn read_lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
+    let (lines, receiver) = mpsc::channel(READ_AHEAD_LINES_MAX);
+    std::thread::spawn(move || {
+        loop {
+            let line = match read_line(&mut input) {
+                Ok(None) => return,
+                Ok(Some(line)) => Ok(line),
+                Err(error) => Err(error),
+            };
+            let failed = line.is_err();
+            if lines.blocking_send(line).is_err() || failed {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+fn read_line(input: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
+    let mut line = Vec::new();
+    if input.read_until(b'\n', &mut line)? == 0 {
+        return Ok(None);
+    }
+    strip_line_ending(&mut line);
+    Ok(Some(line))
+}
+
+/// Removes a final `\n` or `\r\n`.
+fn strip_line_ending(line: &mut Vec<u8>) {
+    if line.pop_if(|byte| *byte == b'\n').is_some() {
+        line.pop_if(|byte| *byte == b'\r');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn lf_and_crlf_end_a_line() {
+        let mut lines = read_lines(Box::new(io::Cursor::new(b"one\r\n\ntwo\r\xff\nlast\r".to_vec())));
+        let mut all = Vec::new();
+        while let Some(line) = lines.recv().await {
+            all.push(line.expect("read"));
+        }
+        assert_eq!(all, [&b"one"[..], b"", b"two\r\xff", b"last\r"]);
+    }
 }

@@ -10,10 +10,10 @@ use crate::args::Connection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::listing::{self, ProbeTopics};
+use crate::losses;
 use crate::printer::Listing;
-use crate::probe_topics::ProbeTopics;
 use crate::subscription_options::UpdateFlags;
-use crate::{listing, losses};
 pub(crate) use detail::Detail;
 
 const UPDATE_EXAMPLES: &str = "Examples:

@@ -15,8 +15,8 @@ use crate::args::{Connection, LabelChanges, pair};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::listing::ProbeTopics;
 use crate::printer::Listing;
-use crate::probe_topics::ProbeTopics;
 use crate::{losses, output};
 
 /// The subcommands of `trunkline topics`.

@@ -4,42 +4,53 @@ mod access;
 mod change;
 mod console;
 mod fan_out;
-mod operator;
 mod pages;
 mod state;
 mod stopped;
-mod upgrade;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
-use trunkline_api::Status;
+use futures::future::join_all;
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Status};
 use trunkline_ports::services::{AccessService, AdminService};
 use trunkline_rpc::declaration::all_fields;
-use trunkline_rpc::{Audit, CallContext, Declaration, Handler, Router};
-use trunkline_runtime::OsProcess;
+use trunkline_rpc::{Audit, CallContext, CallOptions, Declaration, Handler, Peer, Router, TrafficClass};
 use trunkline_runtime::map_sync::MapPoller;
+use trunkline_runtime::{OsProcess, respond_by};
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::{DatacenterName, Role};
+use trunkline_types::{DatacenterName, FeatureVersion, Incarnation, NodeId, Role};
+use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
+use trunkline_wire::internal::store_service::START_SCRUB;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CancelChangeRequest, CancelChangeResponse,
-    ChangeClusterRequest, ChangeClusterResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
-    DeclareDatacenterResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetChangeRequest,
-    GetChangeResponse, GetSlosRequest, GetSlosResponse, HealRequest, HealResponse, ScrubRequest,
-    ScrubResponse, SetChangeRateRequest, SetChangeRateResponse, StartNodeRequest, StartNodeResponse,
-    StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, access_service, admin_service,
+    ChangeClusterRequest, ChangeClusterResponse, ConfirmCommitTimeRequest, CutRequest, CutResponse,
+    DeclareDatacenterRequest, DeclareDatacenterResponse, Envelope, FinalizeUpgradeRequest,
+    FinalizeUpgradeResponse, GetChangeRequest, GetChangeResponse, GetSlosRequest, GetSlosResponse,
+    HealRequest, HealResponse, MapCancelChangeRequest, MapFinalizeUpgradeRequest, MapSetChangeRateRequest,
+    OrderDeclareDatacenterRequest, ScrubRequest, ScrubResponse, ScrubStart, SetChangeRateRequest,
+    SetChangeRateResponse, StartNodeRequest, StartNodeResponse, StartScrubRequest, StatusRequest,
+    StatusResponse, StopNodeRequest, StopNodeResponse, access_service, admin_service, map_service,
 };
 
+use self::change::{cluster_id, forward};
+use self::fan_out::query_nodes;
 use self::state::{monitoring, operating, rejected};
 use crate::environment::Environment;
 use crate::features::SUPPORTED;
 use crate::map_cache::MapCache;
+use crate::map_voters;
 use crate::node::NodeMap;
 use crate::node_query::NodeInfo;
 use crate::startup_error::StartupError;
-
 pub(crate) use state::{AdminState, NodeControls};
+
+/// How long `FinalizeUpgrade` waits for this process to receive the new map, so that a following `Status` call shows it.
+const MAP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of the request to one node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running admin listener.
 #[derive(Debug)]
@@ -209,20 +220,45 @@ impl AdminService for AdminState {
         controls(self)?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected)
     }
 
+    /// Sends the confirmation to every message-id node. Leaders of groups with a stalled commit clock then resume
+    /// it.
     async fn confirm_commit_time(
         &self,
         _: CallContext,
         _: AdminConfirmCommitTimeRequest,
     ) -> Result<AdminConfirmCommitTimeResponse, Status> {
-        Ok(operator::confirm_commit_time(self).await)
+        let (map, request) =
+            (self.map.borrow().clone(), ConfirmCommitTimeRequest { envelope: Some(envelope(self)) });
+        let calls = map.members_of(Role::MessageId).map(|node| {
+            let (request, peer) = (&request, Peer::new(node.address.as_str(), TrafficClass::Calls));
+            async move {
+                let options = CallOptions::until(Instant::now() + NODE_TIMEOUT);
+                (node, self.network.call(&peer, CONFIRM_COMMIT_TIME, request, options).await)
+            }
+        });
+        let mut response = AdminConfirmCommitTimeResponse::default();
+        for (node, result) in join_all(calls).await {
+            match result {
+                Ok(result) => response.groups += result.groups,
+                Err(_) => response.unreachable.push(node.name.clone()),
+            }
+        }
+        Ok(response)
     }
 
+    /// Declares a datacenter lost or recovered, through any voter of group 0.
     async fn declare_datacenter(
         &self,
         _: CallContext,
         request: DeclareDatacenterRequest,
     ) -> Result<DeclareDatacenterResponse, Status> {
-        operator::declare_datacenter(self, request).await
+        let map = self.map.borrow().clone();
+        let DeclareDatacenterRequest { datacenter, lost } = request;
+        let request = OrderDeclareDatacenterRequest { envelope: Some(envelope(self)), datacenter, lost };
+        let options = || CallOptions::until(Instant::now() + NODE_TIMEOUT);
+        let is_final = |error: &Status| error.code() == Code::InvalidArgument;
+        map_voters::call_any(&self.network, &map, DECLARE_DATACENTER, &request, options, is_final).await?;
+        Ok(DeclareDatacenterResponse {})
     }
 
     async fn change_cluster(
@@ -246,27 +282,74 @@ impl AdminService for AdminState {
         context: CallContext,
         request: CancelChangeRequest,
     ) -> Result<CancelChangeResponse, Status> {
-        change::cancel(self, request, context.deadline).await
+        let request = MapCancelChangeRequest { cluster: cluster_id(self)?, change_id: request.change_id };
+        forward(self, map_service::CANCEL_CHANGE, &request, context.deadline).await
     }
 
     async fn set_change_rate(
         &self,
         context: CallContext,
-        request: SetChangeRateRequest,
+        SetChangeRateRequest { change_id, rate_limit }: SetChangeRateRequest,
     ) -> Result<SetChangeRateResponse, Status> {
-        change::set_rate(self, request, context.deadline).await
+        let request = MapSetChangeRateRequest { cluster: cluster_id(self)?, change_id, rate_limit };
+        forward(self, map_service::SET_CHANGE_RATE, &request, context.deadline).await
     }
 
+    /// Starts a scrubbing pass on the requested stores.
     async fn scrub(&self, _: CallContext, request: ScrubRequest) -> Result<ScrubResponse, Status> {
-        operator::scrub(self, &request).await
+        let map = self.map.borrow().clone();
+        let start =
+            StartScrubRequest { envelope: Some(envelope(self)), bytes_per_second: request.bytes_per_second };
+        let stores = map
+            .nodes_of(Role::MessageStore)
+            .filter(|node| request.store.is_empty() || node.name == request.store);
+        let calls = stores.map(|node| {
+            let (start, peer) = (&start, Peer::new(node.address.as_str(), TrafficClass::Calls));
+            async move {
+                let options = CallOptions::until(Instant::now() + NODE_TIMEOUT);
+                let (pass, error) = match self.network.call(&peer, START_SCRUB, start, options).await {
+                    Ok(response) => (response.pass, String::new()),
+                    Err(error) => (0, format!("{}: {}", error.code().description(), error.message())),
+                };
+                ScrubStart { store: node.name.clone(), pass, error }
+            }
+        });
+        let stores = join_all(calls).await;
+        if stores.is_empty() {
+            return Err(rejected(format!(
+                "no store is named {:?}; `trunkline status` lists the stores",
+                request.store
+            )));
+        }
+        Ok(ScrubResponse { stores })
     }
 
+    /// Checks all nodes, including those that are not in the cluster map, and forwards the request to a voter of group 0.
     async fn finalize_upgrade(
         &self,
         context: CallContext,
         request: FinalizeUpgradeRequest,
     ) -> Result<FinalizeUpgradeResponse, Status> {
-        upgrade::finalize(self, request, context.deadline).await
+        let (feature_version, deadline) = (request.feature_version, context.deadline);
+        let (cluster, target) = (cluster_id(self)?, FeatureVersion(feature_version));
+        if target < FeatureVersion::FIRST {
+            return Err(status::invalid("feature_version", "must be at least 1"));
+        }
+        let map = self.map.borrow().clone();
+        if target > map.features.active {
+            let (nodes, _) = query_nodes(self, &map, |_| true, deadline).await;
+            let obstacles = trunkline_health::upgrade_obstacles(&nodes, map.features.required, target);
+            if let Some(obstacle) = obstacles.first() {
+                return Err(rejected(format!(
+                    "feature version {target} is not finalized: {obstacle}; `trunkline upgrade status` lists all obstacles"
+                )));
+            }
+        }
+        let request = MapFinalizeUpgradeRequest { cluster, feature_version };
+        let response = forward(self, map_service::FINALIZE_UPGRADE, &request, deadline).await?;
+        let (mut maps, until) = (self.map.clone(), respond_by(deadline).min(Instant::now() + MAP_TIMEOUT));
+        let _ = timeout_at(until, maps.wait_for(|map| map.features.active >= target)).await;
+        Ok(response)
     }
 }
 
@@ -293,4 +376,10 @@ fn not_dev() -> Status {
     rejected(
         "only `trunkline dev` supports this command; in a real cluster, stop the process or block its network",
     )
+}
+
+fn envelope(state: &AdminState) -> Envelope {
+    let map = state.map.borrow();
+    // The sender is not a node, so its node ID is 0.
+    Envelope::new(map.cluster, map.version, NodeId(0), Incarnation::default(), SUPPORTED.max)
 }

@@ -3,7 +3,6 @@
 
 mod embedded;
 mod layout;
-mod secure;
 mod welcome;
 
 use std::io::IsTerminal as _;
@@ -15,6 +14,7 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
+use trunkline_auth::issue::Directory;
 use trunkline_auth::{IssuerOptions, WebhookKeys};
 use trunkline_cli::Printer;
 use trunkline_rpc::DataAccessLog;
@@ -27,7 +27,6 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use self::embedded::{EmbeddedControls, EmbeddedNodes};
 use self::layout::{CLUSTER, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free};
-use self::secure::DevCerts;
 use self::welcome::Welcome;
 use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
@@ -38,6 +37,7 @@ use crate::metrics::Metrics;
 use crate::node_credentials::node_network;
 use crate::node_query::NodeInfo;
 use crate::options::Options;
+use crate::security::{ProcessSecurity, Tls, TlsMode};
 use crate::signals::{Signals, hangups};
 use crate::startup_error::StartupError;
 use crate::webhooks::WebhookFiles;
@@ -108,7 +108,7 @@ pub struct Dev {
     /// Also accept the tokens of the OpenID Connect provider at URL, if they have the audience `trunkline`. Its subject
     /// `alice` is the principal `NAME:alice`, and the value `ops` in its claim `groups` or `realm_access.roles` is the
     /// identity group `group:NAME:ops`. Can be repeated.
-    #[arg(long, value_name = "NAME=URL", requires = "secure", value_parser = secure::parse_issuer)]
+    #[arg(long, value_name = "NAME=URL", requires = "secure", value_parser = parse_issuer)]
     issuer: Vec<IssuerOptions>,
     /// Let users sign in to the web console at the first issuer. ID is a public client of that provider, with the redirect
     /// URI `https://127.0.0.1:7120/session/callback`.
@@ -351,4 +351,53 @@ async fn open_admin(
         console: trunkline_console::Options { ca: env.options.probe.ca.clone(), ..layout.console() },
     };
     AdminListener::open(spec, env).await
+}
+
+/// The audience that the tokens of an identity provider must have.
+const AUDIENCE: &str = "trunkline";
+/// The usual claim for groups, and Keycloak's for realm roles.
+const GROUPS_CLAIMS: [&str; 2] = ["groups", "realm_access.roles"];
+
+/// Parses the value of `--issuer`.
+fn parse_issuer(text: &str) -> Result<IssuerOptions, &'static str> {
+    let (name, url) = text.split_once('=').ok_or("must have the form NAME=URL")?;
+    let groups_claims = GROUPS_CLAIMS.map(str::to_owned).to_vec();
+    Ok(IssuerOptions { groups_claims, ..IssuerOptions::new(name, url, AUDIENCE) })
+}
+
+/// The credentials that the development cluster presents and trusts.
+#[derive(Clone, Debug)]
+struct DevCerts {
+    /// The directory `certs` in the data directory, which has the layout of `trunkline certs init`.
+    path: PathBuf,
+    issuers: Vec<IssuerOptions>,
+}
+
+impl DevCerts {
+    /// Creates the directory and the links `ca.pem` and `admin.token`, or reuses those of an earlier run.
+    fn prepare(layout: &Layout, issuers: Vec<IssuerOptions>) -> Result<Self, StartupError> {
+        let directory = Directory::prepare_dev(&layout.data, CLUSTER, &[]).map_err(StartupError::new)?;
+        Ok(Self { path: directory.path().to_owned(), issuers })
+    }
+
+    /// Loads a separate certificate for each role.
+    fn load(&self, layout: &Layout) -> Result<ProcessSecurity, StartupError> {
+        let mut certificates = Vec::new();
+        for role in Role::ALL {
+            let tls = Tls::in_directory(&self.path.join(role.as_str())).load(CLUSTER, &[role.into()])?;
+            certificates.extend(tls.map(|tls| (vec![role], tls)));
+        }
+        let (jwks_file, issuers) = (Some(self.path.join("jwks.json")), self.issuers.clone());
+        let auth = trunkline_auth::Options { jwks_file, issuers, ..Default::default() };
+        ProcessSecurity::new(certificates, TlsMode::Require, &auth, &layout.console(), CLUSTER, None)
+    }
+
+    fn operator(&self) -> Tls {
+        Tls::in_directory(&self.path.join("operator"))
+    }
+
+    /// Returns the path of a file in the probe's directory.
+    fn probe_file(&self, name: &str) -> PathBuf {
+        self.path.join(Role::Probe.as_str()).join(name)
+    }
 }

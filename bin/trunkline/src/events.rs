@@ -7,10 +7,10 @@ mod disk;
 mod leaders;
 mod outages;
 mod peers;
-mod text;
 mod waiting;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -117,4 +117,14 @@ pub(crate) fn log_retirement(name: &str, why: &str) {
 
 async fn next_sample() {
     sleep_until(align_timer(Instant::now() + SAMPLE_INTERVAL)).await;
+}
+
+/// Formats a duration in whole seconds, such as `1m12s`.
+fn seconds(duration: Duration) -> String {
+    humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string().replace(' ', "")
+}
+
+/// Joins `items` with commas.
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -11,7 +11,7 @@
 //! - `features`: the feature versions that this binary supports.
 //! - `cpu_load`: the load of the machine, which the batching of all nodes follows.
 //! - `events`: the log lines about lost peers, waits, leader changes and disks.
-//! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
+//! - `map_cache`, `node_service`: how a node obtains the cluster map.
 //! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics`.
@@ -24,7 +24,6 @@
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
-mod bootstrap;
 mod certs;
 mod client_listener;
 pub mod cluster_init;

@@ -2,7 +2,6 @@
 //! has a cluster map.
 
 mod hooks;
-mod open;
 mod saved_map;
 mod services;
 mod starting;
@@ -14,7 +13,8 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{Identity, NodeContext};
+use trunkline_ports::{ColumnFamily, Identity, NodeContext};
+use trunkline_rpc::Process;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
@@ -28,11 +28,10 @@ use self::starting::{
 use crate::client_listener::{ClientListener, ClientRoutes};
 use crate::environment::{Environment, NodeSpec};
 use crate::events::{Events, log_retirement};
-use crate::map_cache::MapCache;
+use crate::map_cache::{self, MapCache};
 use crate::metrics::Metrics;
-use crate::node_service;
 use crate::startup_error::{Kind, StartupError};
-use crate::stateless_nodes;
+use crate::{node_service, stateless_nodes};
 
 /// How long peer streams have to close after the service has stopped.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -217,7 +216,7 @@ async fn launch(
     let bound = BoundSocket::bind(&spec.listen).await?;
     let retired = CancellationToken::new();
     let process = os_process(&spec, env, retired.clone());
-    let (directory, storage) = open::open(&spec, env, process.process()).await?.unzip();
+    let (directory, storage) = open(&spec, env, process.process()).await?.unzip();
     let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
     if let Some(security) = &env.security {
         security.follow_revocations(spec.role, cache.watch(), &process.process());
@@ -329,7 +328,7 @@ async fn tear_down(
     process.kill().await;
     metrics.remove(name);
     if let Some(storage) = storage {
-        open::run_blocking(move || storage.close()).await;
+        run_blocking(move || storage.close()).await;
     }
     drop(directory);
 }
@@ -360,4 +359,41 @@ pub(crate) async fn stop_all(mut listeners: Vec<ClientListener>, nodes: Vec<Node
         remaining = later;
         join_all(now.into_iter().map(|node| node.stop(deadline))).await;
     }
+}
+
+/// A locked data directory and the database in it.
+type OpenedStorage = (Directory, Arc<RocksStorage>);
+
+/// Opens the data directory of a stateful node, which begins a new incarnation. Returns `None` for stateless
+/// roles.
+async fn open(
+    spec: &NodeSpec,
+    env: &Environment,
+    process: Process,
+) -> Result<Option<OpenedStorage>, StartupError> {
+    let Some(path) = spec.data.clone() else { return Ok(None) };
+    let (role, options, memory) = (spec.role, env.options.clone(), env.memory.clone());
+    run_blocking(move || {
+        map_cache::check_saved(&path)?;
+        let directory = Directory::open(path, role)?;
+        let store =
+            RocksStorage::open_in(&directory, &column_families(role), &options.storage, &memory, process)?;
+        Ok(Some((directory, store)))
+    })
+    .await
+}
+
+/// Returns the column families of a role. All of them are created when the database is first opened.
+fn column_families(role: Role) -> Vec<ColumnFamily> {
+    match role {
+        Role::Push | Role::Pop | Role::Probe => Vec::new(),
+        Role::MessageId | Role::SubscriptionPosition => trunkline_consensus::COLUMN_FAMILIES.to_vec(),
+        Role::MessageStore => trunkline_message_store::COLUMN_FAMILIES.to_vec(),
+    }
+}
+
+/// Runs blocking work, such as opening or closing a database, on the blocking thread pool.
+#[allow(clippy::disallowed_methods, reason = "opening and closing happen once per start, not in any service")]
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("opening or closing the database panicked")
 }

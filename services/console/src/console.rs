@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::DefaultBodyLimit;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use axum::http::{HeaderValue, Method, Request};
+use axum::http::header::{self, CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{BoxError, Router};
@@ -23,10 +25,10 @@ use trunkline_rpc::{Budget, Process, Reservation};
 use crate::backend::{Backend, IdentityProvider};
 use crate::layout::{self, Page};
 use crate::options::Options;
+use crate::pages;
 use crate::session::Shared;
 use crate::sign_in::{self, Browser};
 use crate::sso::SingleSignOn;
-use crate::{guard, pages};
 
 /// Requests of signed-in users that are in flight, or whose responses are not sent yet. One principal may have three
 /// quarters of what the others leave.
@@ -99,7 +101,7 @@ impl Console {
 
     async fn respond(self, backend: Arc<dyn Backend>, request: Request<Body>) -> Response<Bytes> {
         let (mut head, body) = request.into_parts();
-        if let Err(error) = guard::check(&head, backend.needs_token()) {
+        if let Err(error) = check_origin(&head, backend.needs_token()) {
             return finish(Page::from(error).into_response(), None, None).await;
         }
         let browser = Browser { backend, shared: self.shared };
@@ -149,6 +151,45 @@ async fn finish(response: Response, principal: Option<&str>, permit: Option<Rese
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
     head.headers.remove(CONTENT_LENGTH);
-    guard::add_headers(&mut head.headers);
+    add_headers(&mut head.headers);
     Response::from_parts(head, counted(body, permit))
+}
+
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                                       connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+/// Rejects a request that another site in the same browser may have caused. `is_secured` is true if it has come over TLS and needs a token.
+/// The listener has already checked the host name.
+fn check_origin(head: &Parts, is_secured: bool) -> Result<(), Status> {
+    let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let authority = head.uri.authority().cloned().or_else(|| header("host")?.parse::<Authority>().ok());
+    let Some(authority) = authority else {
+        return Err(Status::invalid_argument("the request has no valid Host header"));
+    };
+    // Scripts cannot set either header. Browsers send the first only to localhost and over TLS, and the second always.
+    let is_same_origin = match header("sec-fetch-site") {
+        Some(site) => site == "same-origin",
+        None => {
+            let scheme = if is_secured { "https" } else { "http" };
+            header("origin").is_some_and(|origin| origin == format!("{scheme}://{authority}"))
+        }
+    };
+    if !head.method.is_safe() && !is_same_origin {
+        return Err(Status::permission_denied("the form was not sent from a page of this console"));
+    }
+    Ok(())
+}
+
+/// Adds the headers that every response has.
+fn add_headers(headers: &mut HeaderMap) {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        // With `no-referrer`, browsers would send `Origin: null` with the console's own forms.
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::CACHE_CONTROL, "no-store"),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
 }

@@ -3,7 +3,7 @@
 //! The console is a client of the public and admin APIs. It has no identity of its own, and makes each call with the
 //! token of its user. It stores nothing between requests.
 //!
-//! - [`Console`] answers a request. `guard` has its checks against other web sites.
+//! - [`Console`] answers a request. It rejects those that other web sites cause.
 //! - `sign_in` starts, renews and ends sessions, which `cookies` keeps in the browser. `sso` is the identity provider's
 //!   client, and `session` makes the calls of a signed-in user.
 //! - `pages` has one module per page. Pages are rendered on the server with maud, which escapes all text.
@@ -16,7 +16,6 @@ mod chart;
 mod console;
 mod cookies;
 mod format;
-mod guard;
 mod layout;
 mod option_form;
 mod options;

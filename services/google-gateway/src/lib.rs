@@ -11,7 +11,6 @@
 
 mod acks;
 mod cache;
-mod metrics;
 mod names;
 mod native;
 mod permissions;
@@ -24,19 +23,20 @@ mod topics;
 
 use std::sync::{Arc, LazyLock};
 
+use futures::FutureExt as _;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use trunkline_api::entries::Schema;
+pub use trunkline_api::pubsub::DESCRIPTORS;
 use trunkline_api::pubsub::iam::iam_policy;
 use trunkline_api::pubsub::{Empty, publisher, schema_service, subscriber};
-use trunkline_api::status::{self, reason};
+use trunkline_api::status::{self, code_name, reason};
+use trunkline_api::{Code, Status};
 use trunkline_rpc::declaration::target;
-use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
+use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Handler, Limits, Needs, Process, Router};
 use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
-
-pub use push::PushFramer;
-pub use rest::Rest;
-pub use trunkline_api::pubsub::DESCRIPTORS;
 
 use acks::Acks;
 use names::Names;
@@ -46,6 +46,9 @@ use publish::Publisher;
 use pull::Puller;
 use subscriptions::Subscriptions;
 use topics::Topics;
+
+pub use push::PushFramer;
+pub use rest::Rest;
 
 /// The project whose topics have the same names in both APIs, unless [`Options::project`] names another.
 pub const DEFAULT_PROJECT: &str = "trunkline";
@@ -131,7 +134,7 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
             declare(Limits::SHORT, Needs::Handler, Audit::Denials),
             async |_, _| Ok(Empty {}),
         );
-    metrics::count_calls(router, registry)
+    count_calls(router, registry)
 }
 
 /// Like [`push_methods`], for a pop server.
@@ -176,5 +179,42 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
             declare(Limits::SHORT, Needs::Handler, Audit::Denials),
             async |_, _| Ok(Empty {}),
         );
-    metrics::count_calls(router, registry)
+    count_calls(router, registry)
+}
+
+/// Counts the calls of one method.
+#[derive(Clone)]
+struct MethodCalls {
+    calls: Family<[(&'static str, &'static str); 2], Counter>,
+    method: &'static str,
+}
+
+impl MethodCalls {
+    fn add(&self, code: Code, count: u64) {
+        self.calls.get_or_create(&[("method", self.method), ("code", code_name(code))]).inc_by(count);
+    }
+
+    fn record<T>(self) -> impl FnOnce(&Result<T, Status>) {
+        move |result| self.add(result.as_ref().map_or_else(Status::code, |_| Code::Ok), 1)
+    }
+}
+
+/// Makes every method of `router` count its results. The push and pop services count their messages.
+fn count_calls(router: Router, registry: &mut Registry) -> Router {
+    let calls = Family::default();
+    let help =
+        "Calls of the Google Cloud Pub/Sub API, in gRPC or REST, that this server has answered or ended";
+    registry.register("pubsub_calls", help, calls.clone());
+    router.map(|path, handler| {
+        let calls = MethodCalls { calls: calls.clone(), method: path.rsplit('/').next().unwrap_or(path) };
+        calls.add(Code::Ok, 0);
+        match handler {
+            Handler::Unary(inner) => Handler::Unary(Arc::new(move |context, request| {
+                inner(context, request).inspect(calls.clone().record()).boxed()
+            })),
+            Handler::Streaming(inner) => Handler::Streaming(Arc::new(move |context, requests, responses| {
+                inner(context, requests, responses).inspect(calls.clone().record()).boxed()
+            })),
+        }
+    })
 }

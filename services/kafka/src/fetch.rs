@@ -2,7 +2,6 @@
 //!
 //! The gateway creates no fetch sessions (KIP-227), so every request names all its partitions.
 
-mod large;
 #[cfg(test)]
 mod tests;
 
@@ -10,13 +9,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use trunkline_api::batch::{Summary, empty_batch};
-use trunkline_api::v1::{self, log_service};
+use tokio::time::{Instant, timeout_at};
+use trunkline_api::batch::{BatchError, RecordBatch, Summary, empty_batch, header_timestamp_ms};
+use trunkline_api::v1::{self, log_service, pop_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
 use trunkline_kafka_wire::{ErrorCode, Records, Topic};
-use trunkline_rpc::Reservation;
-use trunkline_types::limits::{DEADLINE_DEFAULT, LOG_PARTITIONS_MAX, NAME_BYTES_MAX};
+use trunkline_rpc::{CallContext, Reservation};
+use trunkline_types::limits::{DEADLINE_DEFAULT, LOG_PARTITIONS_MAX, NAME_BYTES_MAX, OVERLOAD_RETRY};
 
 use crate::call::{Call, millis};
 use crate::error::Operation;
@@ -181,7 +181,7 @@ impl Reader<'_> {
                     message_id: id,
                     ..Default::default()
                 };
-                let completed = large::complete(call, request, records, large.bytes, &mut self.held).await;
+                let completed = with_large_payload(call, request, records, large.bytes, &mut self.held).await;
                 records = completed.map_err(|error| call.fail(&error, Operation::Read).code)?;
             } else if call.version < ZSTD_VERSION && is_zstd(&records) {
                 if chunks.is_empty() {
@@ -215,4 +215,61 @@ fn prefix(id: u64, records: &[u8]) -> Bytes {
     prefix.put_slice(&records[8..12]);
     prefix.put_i32(-1);
     prefix.into()
+}
+
+/// The largest payload that is returned. It is the default of `fetch.max.bytes`, and clients reject much larger responses.
+const PAYLOAD_BYTES_MAX: usize = 50 << 20;
+/// The header that has the size of a payload which is left out, in decimal.
+const SIZE_HEADER: &str = "trunkline-large-payload-bytes";
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns the batch `records` with the payload of `bytes` that `request` names, or with [`SIZE_HEADER`] if that is too
+/// large. Adds the memory for the payload to `held`.
+///
+/// A large payload is stored outside its batch, and Kafka's clients need it inside.
+async fn with_large_payload(
+    call: &Call,
+    request: v1::FetchRequest,
+    records: Bytes,
+    bytes: u64,
+    held: &mut Vec<Reservation>,
+) -> Result<Bytes, Status> {
+    let corrupt = |error: BatchError| Status::data_loss(format!("the batch of a large message {error}"));
+    let push_time_ms = header_timestamp_ms(&records).unwrap_or(0);
+    let mut message = RecordBatch::parse(records).and_then(|batch| batch.open()).map_err(corrupt)?.message(0);
+    match usize::try_from(bytes).ok().filter(|bytes| *bytes <= PAYLOAD_BYTES_MAX) {
+        Some(bytes) => {
+            if let Some(meter) = &call.context.meter {
+                if meter.headroom() == 0 {
+                    return Err(status::overloaded("too many responses are unread", OVERLOAD_RETRY));
+                }
+                held.extend(meter.reserve(bytes));
+            }
+            message.payload = download(call, request, bytes).await?;
+        }
+        None => {
+            message.attributes.insert(SIZE_HEADER.to_owned(), bytes.to_string());
+        }
+    }
+    Ok(RecordBatch::encode([&message], push_time_ms).into_bytes())
+}
+
+async fn download(call: &Call, request: v1::FetchRequest, bytes: usize) -> Result<Bytes, Status> {
+    let mut context = CallContext { deadline: Instant::now() + DOWNLOAD_TIMEOUT, ..call.context.clone() };
+    // The payload counts toward the rate quota, which throttles the next request instead of this one.
+    context.caller.is_admitted = true;
+    let (requests, mut responses) =
+        call.backend.router.open(pop_service::FETCH, &context, &call.backend.process);
+    // If this fails, the receiver reports the reason.
+    let _ = requests.send(request).await;
+    let mut payload = Vec::with_capacity(bytes);
+    while let Some(response) =
+        timeout_at(context.deadline, responses.next()).await.map_err(|_| status::deadline_exceeded())??
+    {
+        payload.extend_from_slice(&response.data);
+    }
+    if payload.len() != bytes {
+        return Err(Status::unavailable("the download of a large message has ended early"));
+    }
+    Ok(payload.into())
 }

@@ -3,12 +3,10 @@
 //! Every gateway reports to a message-id node of each datacenter whether it can serve, and receives the reports of the
 //! others. [`leader`] derives the choice from them. Gateways may disagree for a few seconds, which only makes clients retry.
 
-mod fallback;
 mod leader;
-mod stray;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -17,7 +15,8 @@ use futures::future::{join, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_cluster::metadata::Watcher;
-use trunkline_kafka_wire::messages::Broker;
+use trunkline_kafka_wire::ErrorCode;
+use trunkline_kafka_wire::messages::{Broker, MetadataResponse};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::process::{TaskGuard, align_timer};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
@@ -26,9 +25,7 @@ use trunkline_types::{ClusterMap, DatacenterName, GroupId, Role};
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
-pub(crate) use self::fallback::Fallback;
 use self::leader::{BrokerState, choose, out_of_sync, unavailable};
-pub(crate) use self::stray::StrayRequests;
 use crate::call::ClusterView;
 use crate::options::Brokers;
 use crate::produce::SlowProducers;
@@ -240,11 +237,84 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
     }
 }
 
+/// A client that asks again between these two times has probably failed to reach the leader.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// Lets a producer that reaches only a cut-off datacenter write there at LOCAL (I7).
+///
+/// Such a broker names another one as the leader, but cannot know whether a client reaches it. A client that does not keeps
+/// asking for metadata, while one that has moved asks only every few minutes. Some clients, such as kafka-go, always
+/// keep asking, so by default only topics with local acks use the fallback.
+///
+/// Holds the time at which the client of one connection was sent to another broker.
+#[derive(Debug, Default)]
+pub(crate) struct Fallback(Mutex<Option<Instant>>);
+
+impl Fallback {
+    /// Records a request for metadata. Returns `fallback_id` if the client seems to reach no other broker. The next
+    /// response names the other broker again, so that a wrong guess costs the client only one retry.
+    pub(crate) fn offer(&self, fallback_id: Option<i32>) -> Option<i32> {
+        let mut sent_away = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match (fallback_id, sent_away.map(|at| at.elapsed())) {
+            (None, _) => *sent_away = None,
+            (Some(_), Some(elapsed)) if elapsed < RETRY_MIN => {}
+            (Some(id), Some(elapsed)) if elapsed < RETRY_MAX => {
+                *sent_away = None;
+                return Some(id);
+            }
+            (Some(_), _) => *sent_away = Some(Instant::now()),
+        }
+        None
+    }
+}
+
+/// A client that follows the metadata has left within this time.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// Frees a client that keeps writing or reading at a broker that is not its leader.
+///
+/// librdkafka can leave a partition at a former leader, and then ignores all metadata that names the same new one
+/// (confluentinc/librdkafka#4976, seen in 2.16). After one response without a leader, it follows the next.
+///
+/// Holds the times of the first and the last request that one connection has sent to the wrong broker.
+#[derive(Debug, Default)]
+pub(crate) struct StrayRequests(Mutex<Option<(Instant, Instant)>>);
+
+impl StrayRequests {
+    /// Records a request that needs the leader of a partition.
+    pub(crate) fn record(&self, view: &ClusterView) {
+        let mut times = self.times();
+        *times = (!view.accepts_writes()).then(|| {
+            let now = Instant::now();
+            (times.map_or(now, |(first, _)| first), now)
+        });
+    }
+
+    /// Removes the leaders from `response`, as during an election in Kafka, if the client is stuck.
+    pub(crate) fn apply(&self, view: &ClusterView, mut response: MetadataResponse) -> MetadataResponse {
+        let is_stuck = self.times().take_if(|(first, last)| *last - *first >= STUCK_AFTER).is_some();
+        if is_stuck && !view.accepts_writes() {
+            for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+                (partition.error_code, partition.leader_id) = (ErrorCode::LEADER_NOT_AVAILABLE, -1);
+            }
+        }
+        response
+    }
+
+    fn times(&self) -> MutexGuard<'_, Option<(Instant, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use trunkline_kafka_wire::messages::{PartitionMetadata, TopicMetadata};
+    use trunkline_rpc::Router;
     use trunkline_testkit::MapBuilder;
 
     use super::*;
+    use crate::call::Call;
 
     #[test]
     fn view_lists_the_datacenters_of_the_cluster() {
@@ -255,5 +325,45 @@ mod tests {
         assert_eq!(listed, [(0, 9095), (2, 9092)]);
         assert_eq!((view.replicas.clone(), view.default_replication_factor), (vec![2, 0], 3));
         assert_eq!((&view.leader, view.is_leader, view.cluster_id.len()), (&view.brokers[0], false, 22));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_keeps_asking_gets_the_broker_that_is_cut_off() {
+        let fallback = Fallback::default();
+        for (case, seconds, fallback_id, leader) in [
+            ("first request", 0, Some(2), 0),
+            ("burst at the start", 1, Some(2), 0),
+            ("periodic refresh", 300, Some(2), 0),
+            ("retry", 10, Some(2), 2),
+            ("after the offer", 10, Some(2), 0),
+            ("connected again", 10, None, 0),
+        ] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            assert_eq!(fallback.offer(fallback_id).unwrap_or(0), leader, "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_stays_at_the_wrong_broker_gets_no_leader() {
+        let (stray, leader) = (StrayRequests::default(), Call::for_test(Router::new(), 0).view);
+        let other = ClusterView { is_leader: false, ..ClusterView::clone(&leader) };
+        let cut_off = ClusterView { fallback_id: Some(2), ..other.clone() };
+        let topic = TopicMetadata { partitions: vec![PartitionMetadata::default()], ..Default::default() };
+        for (case, view, requests_after_seconds, leader_id) in [
+            ("pipelined requests", &other, vec![0, 0, 1], 0),
+            ("the client has left", &other, vec![], 0),
+            ("this broker leads again", &*leader, vec![9, 9], 0),
+            ("this broker is the fallback", &cut_off, vec![9, 9], 0),
+            ("first retries", &other, vec![9, 1, 1], 0),
+            ("stuck", &other, vec![1], -1),
+            ("next response", &other, vec![1], 0),
+        ] {
+            for seconds in requests_after_seconds {
+                tokio::time::advance(Duration::from_secs(seconds)).await;
+                stray.record(view);
+            }
+            let response = MetadataResponse { topics: vec![topic.clone()], ..Default::default() };
+            assert_eq!(stray.apply(view, response).topics[0].partitions[0].leader_id, leader_id, "{case}");
+        }
     }
 }

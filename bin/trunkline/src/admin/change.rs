@@ -15,10 +15,8 @@ use trunkline_runtime::respond_by;
 use trunkline_types::{ClusterId, ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
-    CancelChangeRequest, CancelChangeResponse, ChangeClusterRequest, ChangeClusterResponse,
-    GetChangeResponse, IdentifyRequest, IdentifyResponse, MapCancelChangeRequest, MapChangeClusterRequest,
-    MapGetChangeRequest, MapSetChangeRateRequest, NodeReference, SetChangeRateRequest, SetChangeRateResponse,
-    map_service, node_service,
+    ChangeClusterRequest, ChangeClusterResponse, GetChangeResponse, IdentifyRequest, IdentifyResponse,
+    MapChangeClusterRequest, MapGetChangeRequest, NodeReference, map_service, node_service,
 };
 
 use super::state::{AdminState, rejected};
@@ -78,26 +76,6 @@ pub(super) async fn change_cluster(
 pub(super) async fn get(state: &AdminState, deadline: Instant) -> Result<GetChangeResponse, Status> {
     let request = MapGetChangeRequest { cluster: cluster_id(state)? };
     forward(state, map_service::GET_CHANGE, &request, deadline).await
-}
-
-/// Cancels the running change.
-pub(super) async fn cancel(
-    state: &AdminState,
-    CancelChangeRequest { change_id }: CancelChangeRequest,
-    deadline: Instant,
-) -> Result<CancelChangeResponse, Status> {
-    let request = MapCancelChangeRequest { cluster: cluster_id(state)?, change_id };
-    forward(state, map_service::CANCEL_CHANGE, &request, deadline).await
-}
-
-/// Sets the rate limit of the running change.
-pub(super) async fn set_rate(
-    state: &AdminState,
-    SetChangeRateRequest { change_id, rate_limit }: SetChangeRateRequest,
-    deadline: Instant,
-) -> Result<SetChangeRateResponse, Status> {
-    let request = MapSetChangeRateRequest { cluster: cluster_id(state)?, change_id, rate_limit };
-    forward(state, map_service::SET_CHANGE_RATE, &request, deadline).await
 }
 
 pub(super) fn cluster_id(state: &AdminState) -> Result<u64, Status> {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use trunkline_health::DISK_TIME_LEFT_MIN;
 use trunkline_storage::DiskStatus;
 
-use super::text::seconds;
+use super::seconds;
 
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15 * 60);
 

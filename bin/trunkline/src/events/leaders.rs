@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trunkline_types::{ClusterMap, GroupId, NodeId};
 use trunkline_wire::internal::GroupStatus;
 
-use super::text::list;
+use super::list;
 
 /// The latest term and leader of each group that any node of this process has seen.
 #[derive(Debug, Default)]

@@ -22,7 +22,7 @@ use trunkline_types::{ClusterMap, DatacenterName, Node};
 use trunkline_wire::internal::{GetStatusRequest, node_service};
 
 use super::outages::{Change, Check, Outages};
-use super::text::{list, seconds};
+use super::{list, seconds};
 use crate::node_query::check_identity;
 
 /// The pause between two rounds of checks.

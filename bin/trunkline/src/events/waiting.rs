@@ -7,7 +7,7 @@ use trunkline_ports::Identity;
 use trunkline_types::{ClusterMap, GroupId, Role};
 use trunkline_wire::internal::GetStatusResponse;
 
-use super::text::{list, seconds};
+use super::{list, seconds};
 
 /// Shorter waits are part of a normal start or election, and are not logged.
 const DELAY: Duration = Duration::from_secs(5);

@@ -113,7 +113,7 @@ impl ServiceDeps<'_> {
             let (quarantine, name) = (node.quarantine(), self.ctx.identity.name.clone());
             self.ctx.process.spawn("quarantine", async move {
                 quarantine.await;
-                match super::open::run_blocking(move || directory.accept_copy()).await {
+                match super::run_blocking(move || directory.accept_copy()).await {
                     Ok(()) => {
                         tracing::info!(node = name, "the copied data directory is current; voting again")
                     }
