@@ -2,7 +2,7 @@
 //! address.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use trunkline_runtime::OsProcess;
 use trunkline_transport::{
     Audience, BoundSocket, ClientLimits, Listener, ListenerKind, Policies, Routes, in_process,
 };
-use trunkline_types::Role;
+use trunkline_types::{MutexExt as _, Role};
 
 use crate::environment::Environment;
 use crate::kafka_listener::{KafkaListener, KafkaNodes, ReadyCheck};
@@ -136,8 +136,8 @@ impl ClientRoutes {
             kafka.register(node, public.clone(), ready.clone())?;
         }
         let public = trace_public(public, &node.traces, &node.identity.name);
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
-        let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ready.locked().insert(role, ready);
+        let mut routers = self.routers.locked();
         routers.insert(role, public.map(|_, handler| in_process(handler, process.clone())));
         let merged = routers.values().cloned().fold(Router::new(), Router::merge);
         if self.roles.iter().all(|role| routers.contains_key(role)) {
@@ -149,7 +149,7 @@ impl ClientRoutes {
     }
 
     fn is_ready(&self) -> bool {
-        let ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let ready = self.ready.locked().clone();
         self.roles.iter().all(|role| ready.get(role).is_some_and(|ready| (ready.0)()))
     }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::process::align_timer;
 use trunkline_storage::RocksStorage;
-use trunkline_types::DatacenterName;
+use trunkline_types::{DatacenterName, MutexExt as _};
 use trunkline_wire::internal::GetStatusResponse;
 
 use self::disk::DiskLog;
@@ -50,7 +50,7 @@ pub(crate) struct Events {
 impl Events {
     /// Returns the monitor of the peers that this process calls from `datacenter`.
     pub(crate) fn peers(&self, datacenter: &DatacenterName) -> Arc<PeerMonitor> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.locked();
         peers.entry(datacenter.clone()).or_default().clone()
     }
 
@@ -71,7 +71,7 @@ impl Events {
                 next_sample().await;
                 let (status, map) = (status(), node.map());
                 waits.update(Instant::now(), &node.identity, &map, &status);
-                events.leaders.lock().unwrap_or_else(PoisonError::into_inner).update(&map, &status.groups);
+                events.leaders.locked().update(&map, &status.groups);
             }
         });
     }
@@ -79,8 +79,7 @@ impl Events {
     /// Starts the task that logs the state of the disk on which `storage` keeps its files at `path`.
     pub(crate) fn watch_disk(&self, ctx: &NodeContext, path: &Path, storage: Arc<RocksStorage>) {
         let device = path.metadata().map_or(0, |metadata| metadata.dev());
-        let log =
-            self.disks.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_default().clone();
+        let log = self.disks.locked().entry(device).or_default().clone();
         let path = path.to_owned();
         self.spawn(ctx, "disk log", async move {
             let mut log = log.lock().await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::admission::Connection;
 use trunkline_transport::{BoundSocket, BoundSockets, ClientLimits, Listener, Protection, Socket};
-use trunkline_types::Role;
+use trunkline_types::{MutexExt as _, Role};
 
 use crate::environment::Environment;
 use crate::metrics::Metrics;
@@ -92,7 +92,7 @@ impl KafkaListener {
         let (limits, served) = (Some(nodes.limits.clone()), nodes.clone());
         let bound = BoundSockets::new(sockets);
         let serve = move |connection: Arc<Connection>, socket: Box<dyn Socket>, closing| {
-            let running = served.state().running.clone();
+            let running = served.state.locked().running.clone();
             let home = ports.home(connection.local_port());
             async move {
                 let Some(Running { gateway, stopped: [push, pop] }) = running else { return };
@@ -119,7 +119,7 @@ impl KafkaListener {
     /// Stops reading requests, and waits until `deadline` for those in flight.
     pub(crate) async fn close(self, deadline: Instant) {
         self.listener.drain(deadline).await;
-        self.nodes.state().running = None;
+        self.nodes.state.locked().running = None;
     }
 }
 
@@ -169,7 +169,7 @@ impl KafkaNodes {
             let _guard = guard;
             pending::<()>().await;
         });
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.running = None;
         state.nodes.retain(|_, node| !node.stopped.is_cancelled());
         state.nodes.insert(ctx.identity.role, Registered { ctx: ctx.clone(), public, ready, stopped });
@@ -194,10 +194,6 @@ impl KafkaNodes {
             .map_err(StartupError::new)?;
         self.metrics.put(format!("kafka of {datacenter}"), registry);
         Ok(Running { gateway, stopped: [push.stopped.clone(), pop.stopped.clone()] })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
+use trunkline_types::MutexExt as _;
 
 /// One Prometheus registry per node. A node's registry is removed when it stops.
 #[derive(Debug, Default)]
@@ -15,23 +16,23 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn put(&self, node: String, registry: Registry) {
-        self.registries.lock().unwrap_or_else(PoisonError::into_inner).insert(node, registry);
+        self.registries.locked().insert(node, registry);
     }
 
     pub(crate) fn remove(&self, node: &str) {
-        self.registries.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
+        self.registries.locked().remove(node);
     }
 
     /// Returns the current values of the metrics of `node`, for its status. Empty until its service has
     /// started.
     pub(crate) fn values(&self, node: &str) -> BTreeMap<String, f64> {
-        let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
+        let registries = self.registries.locked();
         registries.get(node).map(trunkline_runtime::metrics::values).unwrap_or_default()
     }
 
     /// Encodes all registries, plus the process-wide metrics in `extra`, as OpenMetrics text.
     pub(crate) fn text(&self, extra: Registry) -> String {
-        let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
+        let registries = self.registries.locked();
         let texts = registries.values().chain([&extra]).filter_map(|registry| {
             let mut text = String::new();
             encode(&mut text, registry).ok().map(|()| text)

@@ -5,14 +5,14 @@
 //! remembers it for a while, unless it is in the map. This needs no extra traffic and no service discovery.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::Identity;
 use trunkline_rpc::Network;
-use trunkline_types::{ClusterMap, NodeId, Role};
+use trunkline_types::{ClusterMap, MutexExt as _, NodeId, Role};
 use trunkline_wire::internal::{NodeStatus, StatelessNode};
 
 use crate::node_query::{NodeInfo, query_node};
@@ -68,7 +68,7 @@ impl StatelessNodes {
     }
 
     fn recent(&self) -> MutexGuard<'_, BTreeMap<String, (NodeInfo, Instant)>> {
-        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.0.locked();
         nodes.retain(|_, (_, polled_at)| polled_at.elapsed() < RETENTION);
         nodes
     }

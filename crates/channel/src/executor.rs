@@ -3,10 +3,11 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use hyper::rt::Executor;
 use trunkline_rpc::Process;
+use trunkline_types::MutexExt as _;
 
 use crate::coalescer::WriteCoalescer;
 use crate::socket::Socket;
@@ -51,7 +52,7 @@ where
     F: Future<Output: Send> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        let Some(coalescer) = self.coalescer.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+        let Some(coalescer) = self.coalescer.locked().take() else {
             self.has_new_request.store(true, Ordering::Relaxed);
             return self.tasks.execute(task);
         };

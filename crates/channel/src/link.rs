@@ -9,7 +9,7 @@
 //! A connection without pings may be dead although it is open. If it has been silent for the failure timeout, the next
 //! call opens a new one. The streams on the old connection continue.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Uri;
@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use trunkline_api::status;
 use trunkline_rpc::Backoff;
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::{
     OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
 };
@@ -108,12 +109,8 @@ impl Link {
         unreachable(&self.address, "no connection before the deadline")
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn availability(self: &Arc<Self>) -> Availability {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let failures = match &mut *state {
             State::Up(connection) if self.is_usable(connection) => {
                 return Availability::Up(connection.clone());
@@ -152,7 +149,7 @@ impl Link {
         let link = self.clone();
         self.dialer.process.spawn("dial", async move {
             let result = link.dialer.connect(&link.address, false).await;
-            let mut state = link.state();
+            let mut state = link.state.locked();
             let (next, outcome) = match result {
                 Ok(connection) => (State::Up(connection.clone()), Ok(connection)),
                 Err(DialError::TimedOut) => (link.probe(), Err(link.unresponsive())),
@@ -179,13 +176,13 @@ impl Link {
                     Err(DialError::TimedOut) => return,
                 }
             };
-            *link.state() = next;
+            *link.state.locked() = next;
         });
         State::Probing { task, last_call: Instant::now() }
     }
 
     fn is_in_use(&self) -> bool {
-        matches!(*self.state(), State::Probing { last_call, .. } if is_remembered(last_call))
+        matches!(*self.state.locked(), State::Probing { last_call, .. } if is_remembered(last_call))
     }
 
     fn down(&self, failures: u32, error: Status) -> State {

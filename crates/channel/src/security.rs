@@ -1,7 +1,7 @@
 //! TLS on a dialed socket: the handshake, and the checks of the server's certificate that follow it.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tonic::Status;
 use trunkline_tls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -9,6 +9,7 @@ use trunkline_tls::{
     ClientTls, Connector, Identity, NodeIdentity, NodeRole, NodeTls, PeerCertificate, explain,
     node_server_name,
 };
+use trunkline_types::MutexExt as _;
 use trunkline_types::access::CredentialId;
 
 use crate::error::{tls_failure, unreachable};
@@ -119,7 +120,7 @@ impl ServerNode {
             .check_revocation(self.id)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let current = self.tls.connector();
-        let mut verified_by = self.verified_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verified_by = self.verified_by.locked();
         if !Arc::ptr_eq(&current, &verified_by) || UnixTime::now().as_secs() > self.not_after {
             current.verify_server(&node_server_name(self.tls.cluster()), &self.chain)?;
             *verified_by = current;

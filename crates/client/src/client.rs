@@ -1,6 +1,6 @@
 //! The [`Client`] handle, and the endpoint selection and retry loop that its calls share.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,8 +12,8 @@ use trunkline_api::trace::TraceContext;
 use trunkline_api::v1::{Compression, consumer_group_service, pop_service, topic_service};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
-use trunkline_types::Partition;
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
+use trunkline_types::{MutexExt as _, Partition};
 
 use crate::endpoints::Endpoints;
 use crate::inner::Inner;
@@ -270,7 +270,7 @@ impl Client {
     }
 
     pub(crate) fn producer(&self) -> MutexGuard<'_, Producer> {
-        self.producer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.producer.locked()
     }
 
     /// Returns the rules for the next messages to `topic`.

@@ -1,12 +1,13 @@
 //! The state that all clones of a client share: the endpoints, their ranking, the retry budget and the topics' numbers
 //! of partitions.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_rpc::{Backoff, Network, Peer, Process, TrafficClass};
+use trunkline_types::MutexExt as _;
 
 use crate::endpoints::{Endpoint, Endpoints};
 use crate::options::Options;
@@ -81,7 +82,7 @@ impl Inner {
     /// Records the round-trip time of a successful ping.
     pub(crate) fn record_ping(&self, endpoint: usize, round_trip: Duration) {
         let round_trip = if self.options.prefer_configured_order { Duration::ZERO } else { round_trip };
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.ranking.record_ping(endpoint, round_trip);
         state.has_responded[endpoint] = true;
     }
@@ -90,29 +91,29 @@ impl Inner {
     /// not part of the cluster.
     pub(crate) fn record_failed_ping(&self, endpoint: usize, is_refused: bool) {
         self.record_failure(endpoint);
-        self.state().refuses[endpoint] = is_refused;
+        self.state.locked().refuses[endpoint] = is_refused;
     }
 
     /// Returns whether retries should stop because of [`Options::fail_without_server`].
     pub(crate) fn has_no_server(&self) -> bool {
-        let state = self.state();
+        let state = self.state.locked();
         self.options.fail_without_server
             && !state.refuses.contains(&false)
             && !state.has_responded.contains(&true)
     }
 
     pub(crate) fn has_responded(&self, endpoint: usize) -> bool {
-        self.state().has_responded[endpoint]
+        self.state.locked().has_responded[endpoint]
     }
 
     /// Records a failure, which moves the endpoint to the end of the ranking for a while.
     pub(crate) fn record_failure(&self, endpoint: usize) {
-        self.state().ranking.record_failure(endpoint, Instant::now());
+        self.state.locked().ranking.record_failure(endpoint, Instant::now());
     }
 
     /// Records that the datacenter of `endpoint` is cut off, so that calls prefer the other endpoints for a while.
     pub(crate) fn record_cut_off(&self, endpoint: usize) {
-        let is_new = self.state().ranking.record_cut_off(endpoint, Instant::now());
+        let is_new = self.state.locked().ranking.record_cut_off(endpoint, Instant::now());
         if is_new {
             let datacenter = self.datacenter(endpoint);
             tracing::warn!(
@@ -126,7 +127,7 @@ impl Inner {
     /// Records a successful call. A call that `could_fail_over` counts as a failover if the previous such call was
     /// served by another endpoint.
     pub(crate) fn record_success(&self, endpoint: usize, could_fail_over: bool) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.ranking.record_success(endpoint);
         state.has_responded[endpoint] = true;
         if could_fail_over && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
@@ -136,30 +137,26 @@ impl Inner {
 
     /// Returns the endpoint that served the last call that could have gone to any of them.
     pub(crate) fn serving(&self) -> Option<usize> {
-        self.state().serving
+        self.state.locked().serving
     }
 
     pub(crate) fn failovers(&self) -> u64 {
-        self.state().failovers
+        self.state.locked().failovers
     }
 
     /// Returns the endpoints, best first.
     pub(crate) fn ranked_endpoints(&self) -> Vec<usize> {
-        self.state().ranking.order(Instant::now())
+        self.state.locked().ranking.order(Instant::now())
     }
 
     /// Takes one retry from the retry budget. Returns false if the budget is used up.
     pub(crate) fn withdraw(&self) -> bool {
-        self.state().budget.withdraw(Instant::now())
+        self.state.locked().budget.withdraw(Instant::now())
     }
 
     /// Credits the retry budget for a new call.
     pub(crate) fn deposit(&self) {
-        self.state().budget.deposit();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked().budget.deposit();
     }
 
     /// Returns the jittered backoff after `failures` failed attempts, or zero if there were none.

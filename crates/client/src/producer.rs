@@ -5,12 +5,12 @@
 //! and its key.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use trunkline_api::v1::Message;
 use trunkline_rpc::Process;
-use trunkline_types::{Partition, PartitionCount, Partitioner, ProducerId, hash64};
+use trunkline_types::{MutexExt as _, Partition, PartitionCount, Partitioner, ProducerId, hash64};
 
 /// The number of topics beyond which a new producer ID is generated, and the numbers of partitions are forgotten.
 const TOPICS_MAX: usize = 1 << 16;
@@ -185,11 +185,11 @@ pub(crate) struct PartitionCounts(Mutex<BTreeMap<String, PartitionCount>>);
 
 impl PartitionCounts {
     pub(crate) fn get(&self, topic: &str) -> PartitionCount {
-        self.lock().get(topic).copied().unwrap_or_default()
+        self.0.locked().get(topic).copied().unwrap_or_default()
     }
 
     pub(crate) fn set(&self, topic: &str, count: PartitionCount) {
-        let mut counts = self.lock();
+        let mut counts = self.0.locked();
         if counts.len() >= TOPICS_MAX {
             counts.clear();
         }
@@ -206,10 +206,6 @@ impl PartitionCounts {
         {
             self.set(topic, count);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, PartitionCount>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

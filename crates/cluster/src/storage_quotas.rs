@@ -5,7 +5,7 @@
 //! measurement. Until the first one, it counts only its own messages.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::BATCH_BYTES_MAX;
-use trunkline_types::{Bucket, ClusterMap, DatacenterName, Node, NodeId, TopicId, TopicName};
+use trunkline_types::{Bucket, ClusterMap, DatacenterName, MutexExt as _, Node, NodeId, TopicId, TopicName};
 use trunkline_wire::internal::store_service::MEASURE_STORAGE;
 use trunkline_wire::internal::{MeasureStorageRequest, MeasureStorageResponse};
 
@@ -175,7 +175,7 @@ impl StorageQuotas {
             total += message.bytes + ENCODING_BYTES;
             delayed += if message.is_delayed { message.bytes + ENCODING_BYTES } else { 0 };
         }
-        let (mut state, mut new) = (self.state(), MeasureStorageResponse::default());
+        let (mut state, mut new) = (self.state.locked(), MeasureStorageResponse::default());
         for (prefix, quota) in quotas() {
             if let Some(limit) = quota.stored_bytes.filter(|_| total > 0) {
                 let used = state.used.prefixes.get(prefix.as_str()).copied().unwrap_or(0);
@@ -207,7 +207,7 @@ impl StorageQuotas {
 
     /// Returns each prefix whose stored bytes are limited, with the bytes that it stores and its limit.
     pub fn usage(&self) -> Vec<(TopicPrefix, u64, u64)> {
-        let (map, state) = (self.map.borrow(), self.state());
+        let (map, state) = (self.map.borrow(), self.state.locked());
         let mut usage = Vec::new();
         for (prefix, quota) in &map.policy.prefix_quotas {
             let used = state.used.prefixes.get(prefix.as_str()).copied().unwrap_or(0);
@@ -221,25 +221,21 @@ impl StorageQuotas {
         loop {
             let map = ctx.map();
             if !map.policy.limits_storage() {
-                *self.state() = State::default();
+                *self.state.locked() = State::default();
                 if changes.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            let earlier = std::mem::take(&mut self.state().admitted);
+            let earlier = std::mem::take(&mut self.state.locked().admitted);
             if let Some(measured) = measure(&ctx.network, &map, &ctx.identity.datacenter).await {
-                self.state().adopt(measured, earlier);
+                self.state.locked().adopt(measured, earlier);
                 let full = self.usage().into_iter().filter(|(_, used, limit)| used >= limit);
                 let full = BTreeSet::from_iter(full.map(|(prefix, ..)| prefix));
-                self.state().tombstone_bases.retain(|prefix, _| full.contains(prefix));
+                self.state.locked().tombstone_bases.retain(|prefix, _| full.contains(prefix));
             }
             sleep(MEASURE_INTERVAL).await;
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

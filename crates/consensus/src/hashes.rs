@@ -2,11 +2,11 @@
 //! diverged.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 use trunkline_rpc::process::failure_timeout;
-use trunkline_types::hash64;
+use trunkline_types::{MutexExt as _, hash64};
 use trunkline_wire::internal::AppliedHash;
 
 /// Number of hashes kept per group: 2 MiB, or about 35 minutes of a busy ordering group.
@@ -32,13 +32,9 @@ impl Inner {
 }
 
 impl AppliedHashes {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Extends the hash by the next entry.
     pub(crate) fn push(&self, index: u64, entry: &[u8]) {
-        let mut inner = self.inner();
+        let mut inner = self.0.locked();
         let previous = inner.recent.back().map_or(0, |last| last.hash);
         let hash = hash64([previous, index, hash64(entry)].map(u64::to_be_bytes).as_flattened());
         if inner.recent.len() == HASHES_MAX {
@@ -49,24 +45,24 @@ impl AppliedHashes {
 
     /// Continues from the hash in a snapshot.
     pub(crate) fn restore(&self, snapshot: AppliedHash) {
-        self.inner().recent = VecDeque::from([snapshot]);
+        self.0.locked().recent = VecDeque::from([snapshot]);
     }
 
     /// Returns the hash at the last applied index.
     pub(crate) fn last(&self) -> Option<AppliedHash> {
-        self.inner().recent.back().copied()
+        self.0.locked().recent.back().copied()
     }
 
     /// Returns the hash at `index`, or `None` if that entry is not applied yet or its hash was evicted.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        self.inner().at(index)
+        self.0.locked().at(index)
     }
 
     /// Compares a leader's hash with this voter's, and returns the index of a mismatch.
     ///
     /// A follower is usually behind its leader, so a hash from the future is kept and compared in a later call.
     pub(crate) fn mismatch(&self, leader: AppliedHash) -> Option<u64> {
-        let mut inner = self.inner();
+        let mut inner = self.0.locked();
         let last = inner.recent.back().map(|last| last.index);
         let candidates = [inner.pending, Some((leader, Instant::now()))].into_iter().flatten();
         inner.pending = candidates.clone().find(|(other, _)| Some(other.index) > last);
@@ -77,7 +73,7 @@ impl AppliedHashes {
 
     /// Returns whether a leader's hash has waited for a failure timeout for this voter to reach its index.
     pub(crate) fn is_behind(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.0.locked();
         let last = inner.recent.back().map(|last| last.index);
         inner
             .pending

@@ -7,13 +7,13 @@ mod read;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::watch;
 use trunkline_ports::{Batch, ConsensusError, ScanLimit, Storage, StorageError};
-use trunkline_types::GroupId;
+use trunkline_types::{GroupId, MutexExt as _};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal as wire;
 
@@ -152,7 +152,7 @@ impl RaftLog {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.locked()
     }
 
     /// Adds `entries` to the in-memory tail. Returns the batch that persists them, and its write number.

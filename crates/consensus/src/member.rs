@@ -6,7 +6,7 @@ mod leadership;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use trunkline_placement::required_voters;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{ConsensusError, Leadership, NodeContext, StateMachine, Storage};
-use trunkline_types::{ByteSizeExt as _, DatacenterName, GroupId, NodeId};
+use trunkline_types::{ByteSizeExt as _, DatacenterName, GroupId, MutexExt as _, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
@@ -259,7 +259,7 @@ impl Member {
     /// within two heartbeats.
     pub(crate) fn is_current(&self) -> bool {
         let (is_leader, applied) = (self.has_prompt_quorum.load(Ordering::Relaxed), *self.applied.borrow());
-        is_leader || self.freshness().is_within(2 * self.timing.heartbeat, applied, Instant::now())
+        is_leader || self.freshness.locked().is_within(2 * self.timing.heartbeat, applied, Instant::now())
     }
 
     /// Checks that the state machine can decode `entry`. The error describes the fault.
@@ -278,12 +278,12 @@ impl Member {
         let (now, applied) = (Instant::now(), *self.applied.borrow());
         self.leader_contact.send_replace(now);
         if let Some(committed) = committed {
-            self.freshness().record(committed, applied, now);
+            self.freshness.locked().record(committed, applied, now);
         }
     }
 
     pub(crate) fn election(&self) -> MutexGuard<'_, ElectionTimer> {
-        self.election.lock().unwrap_or_else(PoisonError::into_inner)
+        self.election.locked()
     }
 
     /// Sends the heartbeats if this voter leads. Must be called once per heartbeat interval.
@@ -312,10 +312,6 @@ impl Member {
 
     fn has_transferred(&self, term: u64) -> bool {
         self.transferred_in_term.load(Ordering::Relaxed) == term
-    }
-
-    fn freshness(&self) -> MutexGuard<'_, Freshness> {
-        self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Leaves the group if this voter has applied different entries than `leader`. The node's other groups
@@ -398,7 +394,7 @@ impl Member {
 
     /// Sets the datacenter whose voter [`Member::leader_placement`] ranks first.
     pub(crate) fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
-        *self.preferred_datacenter.lock().unwrap_or_else(PoisonError::into_inner) = datacenter;
+        *self.preferred_datacenter.locked() = datacenter;
     }
 
     /// Checks whether this voter leads the group although another voter is preferred.
@@ -408,7 +404,7 @@ impl Member {
         }
         let map = self.ctx.map();
         let voters = self.voters();
-        let preferred = self.preferred_datacenter.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let preferred = self.preferred_datacenter.locked().clone();
         let mut ranked = required_voters(&map, self.id);
         ranked.sort_by_key(|node| Some(&node.datacenter) != preferred.as_ref());
         match ranked.into_iter().map(|node| node.id).find(|node| voters.contains(node)) {

@@ -6,7 +6,7 @@ mod send_snapshot;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::Stream;
@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::oneshot;
 use trunkline_ports::NodeContext;
-use trunkline_types::{GroupId, NodeId};
+use trunkline_types::{GroupId, MutexExt as _, NodeId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::RaftLogId;
 use trunkline_wire::internal::raft_frame::Body;
@@ -261,7 +261,7 @@ impl FollowerPositions {
         else {
             return;
         };
-        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.0.locked();
         if positions.get(&follower).is_none_or(|position| position.leader != leader) {
             positions.insert(follower, ReportedPosition { leader, last_durable, resolved_index: 0 });
         }
@@ -271,7 +271,7 @@ impl FollowerPositions {
     /// `log` beyond the request's `prev_log_id`. Marks that index as resolved.
     fn resolve_probe(&self, follower: NodeId, request: &AppendRequest, log: &RaftLog) -> bool {
         let Some(previous) = &request.prev_log_id else { return false };
-        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.0.locked();
         let Some(position) = positions.get_mut(&follower) else { return false };
         let is_before =
             previous.index() > position.resolved_index && previous.index() < position.last_durable.index();

@@ -1,9 +1,9 @@
 //! The durability notices on which early commits rest. ADR 42 has the numbered conditions.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use tokio::sync::watch;
-use trunkline_types::NodeId;
+use trunkline_types::{MutexExt as _, NodeId};
 
 use crate::raft::LogId;
 
@@ -30,7 +30,7 @@ impl DurabilityNotices {
 
     /// Records the notice that this voter is about to send.
     pub(crate) fn record_sent(&self, last: LogId, recipients: Vec<NodeId>) {
-        *self.sent() = SentNotice { last: Some(last), recipients };
+        *self.sent.locked() = SentNotice { last: Some(last), recipients };
     }
 
     /// Watches the notice that arrived last.
@@ -40,18 +40,14 @@ impl DurabilityNotices {
 
     /// Returns the highest entry that this voter has announced as leader. A follower may have applied it.
     pub(crate) fn announced(&self) -> Option<LogId> {
-        self.sent().last
+        self.sent.locked().last
     }
 
     /// Returns whether the latest notice went to `follower`, and covers `entry` in the term of that entry.
     pub(crate) fn has_announced(&self, follower: NodeId, entry: LogId) -> bool {
-        let sent = self.sent();
+        let sent = self.sent.locked();
         sent.recipients.contains(&follower)
             && sent.last.and_then(|last| durable_on_both(last, entry)) == Some(entry)
-    }
-
-    fn sent(&self) -> MutexGuard<'_, SentNotice> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

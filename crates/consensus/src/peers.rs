@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{ClusterMap, NodeId};
+use trunkline_types::{ClusterMap, MutexExt as _, NodeId};
 
 use crate::link::Link;
 use crate::rollback::RollbackGuard;
@@ -33,7 +33,7 @@ impl PeerLinks {
 
     /// Returns the link to `peer`, and starts it if necessary.
     pub(crate) fn link(&self, peer: NodeId) -> Arc<Link> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.locked();
         links
             .entry(peer)
             .or_insert_with(|| Arc::new(Link::start(&self.ctx, peer, self.guard.clone())))
@@ -47,21 +47,21 @@ impl PeerLinks {
 
     /// Checks that each link still works, at most once per [`HEARTBEAT_INTERVAL`]. See [`Link::probe`].
     pub(crate) fn probe_all(&self) {
-        let mut probed_at = self.probed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probed_at = self.probed_at.locked();
         if probed_at.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL) {
             return;
         }
         *probed_at = Some(Instant::now());
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).values().for_each(|link| link.probe());
+        self.links.locked().values().for_each(|link| link.probe());
     }
 
     /// Drops the links to nodes that are no longer members of the cluster.
     pub(crate) fn retain_members(&self, map: &ClusterMap) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.locked();
         links.retain(|peer, _| map.member(*peer).is_some());
     }
 
     pub(crate) fn close(&self) {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.links.locked().clear();
     }
 }

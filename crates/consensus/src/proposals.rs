@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use trunkline_ports::Committed;
+use trunkline_types::MutexExt as _;
 
 use crate::entry;
 use crate::raft::Command;
@@ -25,21 +26,17 @@ struct Waiting {
 }
 
 impl ForwardedProposals {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<NonZeroU64, Waiting>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a proposal under the random number `id`. Call it before the proposal is sent.
     pub(crate) fn register(&self, id: NonZeroU64, content: Bytes) -> Registration<'_> {
         let (sender, result) = oneshot::channel();
-        self.waiting().insert(id, Waiting { content, result: sender });
+        self.0.locked().insert(id, Waiting { content, result: sender });
         Registration { proposals: self, id, result }
     }
 
     /// Removes the proposal that has both the ID and the content of `command`, and returns the channel for its result.
     pub(crate) fn take(&self, command: &Command) -> Option<oneshot::Sender<Committed>> {
         let id = entry::proposal_id(command)?;
-        let mut waiting = self.waiting();
+        let mut waiting = self.0.locked();
         if waiting.get(&id)?.content[..] != *entry::content(command) {
             return None;
         }
@@ -68,7 +65,7 @@ impl Registration<'_> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.proposals.waiting().remove(&self.id);
+        self.proposals.0.locked().remove(&self.id);
     }
 }
 
@@ -96,6 +93,6 @@ mod tests {
     fn cancelled_proposal_is_removed() {
         let proposals = ForwardedProposals::default();
         assert_eq!(proposals.register(ID, "a".into()).applied().now_or_never(), None);
-        assert!(proposals.waiting().is_empty());
+        assert!(proposals.0.locked().is_empty());
     }
 }

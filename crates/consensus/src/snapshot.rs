@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use trunkline_ports::{Batch, ScanLimit, Storage, StorageError};
-use trunkline_types::{GroupId, hash64};
+use trunkline_types::{GroupId, MutexExt as _, hash64};
 use trunkline_wire::internal as wire;
 
 use crate::convert;
@@ -105,17 +105,13 @@ impl SnapshotStore {
         if batch.is_empty() { Ok(()) } else { self.0.storage.write(batch).await }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn current(&self) -> Option<(StoredSnapshot, SnapshotMeta)> {
-        self.inner().current.clone()
+        self.0.inner.locked().current.clone()
     }
 
     /// Starts writing a new snapshot. It has no effect until [`SnapshotStore::make_current`] is called.
     pub(crate) fn begin(&self) -> SnapshotWriter {
-        let mut inner = self.inner();
+        let mut inner = self.0.inner.locked();
         let (number, pin) = (inner.next, Arc::new(()));
         inner.next += 1;
         inner.stored.insert(number, Arc::downgrade(&pin));
@@ -138,13 +134,13 @@ impl SnapshotStore {
         let is_newer = |(current, current_meta): &(StoredSnapshot, SnapshotMeta)| {
             current.number == snapshot.number || current_meta.last_log_id > meta.last_log_id
         };
-        if self.inner().current.as_ref().is_some_and(is_newer) {
+        if self.0.inner.locked().current.as_ref().is_some_and(is_newer) {
             return Ok(());
         }
         let mut batch = Batch::new();
         batch.put(keys::STATE, keys::state(self.0.group, keys::StateKey::Snapshot), encode(&snapshot, &meta));
         self.0.storage.write(batch).await?;
-        self.inner().current = Some((snapshot, meta));
+        self.0.inner.locked().current = Some((snapshot, meta));
         self.sweep().await
     }
 
@@ -152,7 +148,7 @@ impl SnapshotStore {
     async fn sweep(&self) -> Result<(), StorageError> {
         let mut batch = Batch::new();
         {
-            let mut inner = self.inner();
+            let mut inner = self.0.inner.locked();
             let current = inner.current.as_ref().map(|(snapshot, _)| snapshot.number);
             inner.stored.retain(|&number, pin| {
                 let keep = Some(number) == current || pin.strong_count() > 0;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, Batching, Storage, StorageError};
 use trunkline_rpc::Process;
-use trunkline_types::Incarnation;
+use trunkline_types::{Incarnation, MutexExt as _};
 
 use crate::keys;
 
@@ -52,12 +52,6 @@ struct Progress {
     writing_since: Mutex<Option<Instant>>,
 }
 
-impl Progress {
-    fn writing_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.writing_since.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Writer {
     /// Starts the writer. A failed write stops the process, because the state of the disk is unknown
     /// afterwards.
@@ -83,7 +77,7 @@ impl Writer {
 
     /// Returns whether the write in flight has taken [`STUCK_AFTER`].
     pub(crate) fn is_stuck(&self) -> bool {
-        self.progress.writing_since().is_some_and(|since| since.elapsed() >= STUCK_AFTER)
+        self.progress.writing_since.locked().is_some_and(|since| since.elapsed() >= STUCK_AFTER)
     }
 
     /// Queues a write, and resolves once it is in the queue. `done` is called when the write is durable.
@@ -111,7 +105,7 @@ impl Writer {
 
     /// Schedules a row of the state column family to be written with a later batch. Does not trigger a write.
     pub(crate) fn write_lazily(&self, key: Bytes, value: Bytes) {
-        self.lazy.lock().unwrap_or_else(PoisonError::into_inner).insert(key, value);
+        self.lazy.locked().insert(key, value);
     }
 }
 
@@ -144,10 +138,10 @@ async fn run(
         let (mut batch, done) = build_batch(first, &mut queue, &lazy);
         let number = progress.synced.load(Ordering::Relaxed) + 1;
         batch.put(keys::STATE, keys::own_progress(incarnation), number.to_be_bytes().to_vec());
-        *progress.writing_since() = Some(Instant::now());
+        *progress.writing_since.locked() = Some(Instant::now());
         match storage.write(batch).await {
             Ok(()) => {
-                *progress.writing_since() = None;
+                *progress.writing_since.locked() = None;
                 progress.synced.store(number, Ordering::Release);
                 done.into_iter().for_each(|done| done());
             }
@@ -165,7 +159,7 @@ fn build_batch(
 ) -> (Batch, Vec<OnDurable>) {
     // Take the lazy rows first. A lazy row can mark earlier writes as committed, so it must not reach the
     // disk before them, and those writes are in the queue by now.
-    let lazy_rows = std::mem::take(&mut *lazy.lock().unwrap_or_else(PoisonError::into_inner));
+    let lazy_rows = std::mem::take(&mut *lazy.locked());
     let mut batch = Batch { changes: first.changes };
     let mut done: Vec<OnDurable> = first.done.into_iter().collect();
     let mut bytes: usize = batch.changes.iter().map(size).sum();
@@ -178,7 +172,7 @@ fn build_batch(
         batch.changes.extend(next.changes);
         done.extend(next.done);
     }
-    let mut lazy = lazy.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lazy = lazy.locked();
     for (key, value) in lazy_rows {
         lazy.entry(key).or_insert(value);
     }

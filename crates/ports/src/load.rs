@@ -5,11 +5,12 @@
 //! calls are rejected. See `docs/internals/overload.md`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
+use trunkline_types::MutexExt as _;
 
 /// The time between two measurements of the scheduling delay.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -208,13 +209,13 @@ impl Load {
     }
 
     fn throttling(&self, resource: Resource) -> MutexGuard<'_, Throttling> {
-        let mut series = self.throttling[resource as usize].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.throttling[resource as usize].locked();
         series.take_if(|(_, last)| last.elapsed() >= THROTTLING_WINDOW);
         series
     }
 
     fn gauge(&self, resource: Resource) -> MutexGuard<'_, Gauge> {
-        self.gauges[resource as usize].lock().unwrap_or_else(PoisonError::into_inner)
+        self.gauges[resource as usize].locked()
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! The limit affects only performance. `docs/internals/storage.md` lists the work that yields.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_types::RateLimiter;
+use trunkline_types::{MutexExt as _, RateLimiter};
 
 use crate::load::Load;
 
@@ -63,8 +63,8 @@ impl Pacer {
     /// once per `burst`.
     pub fn bulk(load: &Load, per_second_min: u64, burst: Duration) -> Self {
         let pacer = Self::with_burst(u64::MAX, burst);
-        let filled = pacer.state().limiter.filled();
-        pacer.state().limiter = filled;
+        let filled = pacer.0.locked().limiter.filled();
+        pacer.0.locked().limiter = filled;
         pacer.set_rate_min(per_second_min);
         pacer.yield_to(load);
         pacer
@@ -72,29 +72,29 @@ impl Pacer {
 
     /// Makes the work yield while `load` is congested, down to the rate of [`Self::set_rate_min`].
     pub fn yield_to(&self, load: &Load) {
-        self.state().load = Some(load.clone());
+        self.0.locked().load = Some(load.clone());
     }
 
     /// Lowers the rate to the minimum, from which it grows as it does after congestion. Work that starts at full speed
     /// can fill the queues before any measurement shows that.
     pub fn start_slowly(&self) {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         state.halved = Some((Instant::now(), state.per_second_min));
     }
 
     /// Changes the highest rate.
     pub fn set_rate(&self, per_second: u64) {
-        self.state().per_second_max = per_second;
+        self.0.locked().per_second_max = per_second;
     }
 
     /// Changes the rate that the work keeps during congestion. The highest rate takes precedence.
     pub fn set_rate_min(&self, per_second: u64) {
-        self.state().per_second_min = per_second.max(1);
+        self.0.locked().per_second_min = per_second.max(1);
     }
 
     /// Sets whether the node that receives the work is congested, which counts like congestion of this node.
     pub fn set_peer_congested(&self, is_congested: bool) {
-        self.state().is_peer_congested = is_congested;
+        self.0.locked().is_peer_congested = is_congested;
     }
 
     /// Returns whether there has been congestion within the last few seconds.
@@ -126,13 +126,9 @@ impl Pacer {
     }
 
     fn updated(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         state.update_rate(Instant::now());
         state
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

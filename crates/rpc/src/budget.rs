@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trunkline_types::MutexExt as _;
 
 /// An owner may hold at most this multiple of what stays free.
 const SHARE_FACTOR: usize = 3;
@@ -64,7 +65,7 @@ impl Budget {
 
     /// Changes the size of the budget to `max` units. Existing reservations stay valid, even if they exceed it.
     pub fn resize(&self, max: usize) {
-        self.usage().max = max;
+        self.0.usage.locked().max = max;
         self.0.released.notify_waiters();
     }
 
@@ -74,7 +75,7 @@ impl Budget {
     /// three times the amount that is still free. For example, a single owner can reserve 75 of a budget of 100. As
     /// an exception, a completely unused budget grants any amount up to its maximum.
     pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
-        let mut usage = self.usage();
+        let mut usage = self.0.usage.locked();
         let free = usage.max.checked_sub(usage.total.saturating_add(amount))?;
         let fits = usage.total == 0 || usage.held_by(owner) + amount <= free.saturating_mul(SHARE_FACTOR);
         fits.then(|| self.record(&mut usage, owner, None, amount))
@@ -94,7 +95,7 @@ impl Budget {
     /// Reserves `amount` for a `holder` of `owner`, even if that exceeds the budget. Use it for memory that is already
     /// allocated, and then call [`Budget::evict`] to get back under the limit.
     pub fn force_reserve(&self, owner: u64, holder: u64, amount: usize) -> Reservation {
-        self.record(&mut self.usage(), owner, Some(holder), amount)
+        self.record(&mut self.0.usage.locked(), owner, Some(holder), amount)
     }
 
     /// Returns a holder to evict, if more than the budget is reserved, or if an owner has used up its share and has a
@@ -104,7 +105,7 @@ impl Budget {
     /// while: the factor grows from 1 to 10 during the first second. A stalled holder is thus evicted before a healthy
     /// one that has just reserved somewhat more.
     pub fn evict(&self) -> Option<u64> {
-        let mut usage = self.usage();
+        let mut usage = self.0.usage.locked();
         let (share, is_exceeded) = (usage.free().saturating_mul(SHARE_FACTOR), usage.total > usage.max);
         if usage.total < share {
             return None;
@@ -126,7 +127,7 @@ impl Budget {
     /// For example, with a budget of 100, a single holder of 30 gets 70 - 30 = 40, and one of 50 gets 0. All holders of
     /// an owner get 0 when they hold 75 together.
     pub fn headroom(&self, owner: u64, holder: u64) -> usize {
-        let usage = self.usage();
+        let usage = self.0.usage.locked();
         let held = usage.holders.get(&(owner, holder)).map_or(0, |(held, _)| *held);
         let share = usage.free().saturating_mul(SHARE_FACTOR);
         usage.free().saturating_sub(held).min(share.saturating_sub(usage.held_by(owner)))
@@ -134,7 +135,7 @@ impl Budget {
 
     /// Returns the amount that all owners hold together.
     pub fn used(&self) -> usize {
-        self.usage().total
+        self.0.usage.locked().total
     }
 
     fn record(&self, usage: &mut Usage, owner: u64, holder: Option<u64>, amount: usize) -> Reservation {
@@ -144,10 +145,6 @@ impl Budget {
             add(&mut usage.holders, (owner, holder), amount);
         }
         Reservation { budget: self.clone(), owner, holder, amount }
-    }
-
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -198,7 +195,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.usage().release(self.owner, self.holder, self.amount);
+        self.budget.0.usage.locked().release(self.owner, self.holder, self.amount);
         self.budget.0.released.notify_waiters();
     }
 }

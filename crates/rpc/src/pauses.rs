@@ -5,13 +5,14 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
+use trunkline_types::MutexExt as _;
 
 use crate::caller::{Caller, ConnectionState};
 
@@ -75,7 +76,7 @@ impl PauseDetector {
     }
 
     fn may_have_waited(&self, received_at: Instant) -> bool {
-        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut times = self.times.locked();
         let now = Instant::now();
         if now.saturating_duration_since(times.checked_at) >= self.threshold {
             times.resumed_at = Some(now);

@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, SERVER_PAUSE_MIN};
 
 use crate::pauses::PauseDetector;
@@ -123,7 +124,7 @@ impl Process {
 
     /// Returns the detector of pauses of at least [`SERVER_PAUSE_MIN`], which all services of the process share.
     pub fn pauses(&self) -> Arc<PauseDetector> {
-        let mut shared = self.0.pauses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.0.pauses.locked();
         let detector = shared.upgrade().unwrap_or_else(|| self.detect_pauses(SERVER_PAUSE_MIN));
         *shared = Arc::downgrade(&detector);
         detector

@@ -1,7 +1,9 @@
 //! A bounded set that keeps the audit log from repeating a record.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use trunkline_types::MutexExt as _;
 
 const KEYS_MAX: usize = 65_536;
 
@@ -19,7 +21,7 @@ impl<K> Default for SeenSet<K> {
 impl<K: Ord> SeenSet<K> {
     /// Adds `key`, and returns whether it is new.
     pub fn insert(&self, key: K) -> bool {
-        let mut keys = self.keys();
+        let mut keys = self.0.locked();
         if keys.len() >= KEYS_MAX && !keys.contains(&key) {
             keys.clear();
         }
@@ -28,11 +30,7 @@ impl<K: Ord> SeenSet<K> {
 
     /// Forgets all keys.
     pub fn clear(&self) {
-        self.keys().clear();
-    }
-
-    fn keys(&self) -> MutexGuard<'_, BTreeSet<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().clear();
     }
 }
 
@@ -46,6 +44,6 @@ mod tests {
         assert!((0..KEYS_MAX).all(|key| seen.insert(key)));
         assert!(!seen.insert(0));
         assert!(seen.insert(KEYS_MAX) && !seen.insert(KEYS_MAX));
-        assert_eq!(seen.keys().len(), 1);
+        assert_eq!(seen.0.locked().len(), 1);
     }
 }

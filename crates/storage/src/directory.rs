@@ -21,10 +21,10 @@ mod sequence;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use thiserror::Error;
-use trunkline_types::{Incarnation, NodeId, Role};
+use trunkline_types::{Incarnation, MutexExt as _, NodeId, Role};
 
 pub(crate) use self::sequence::{SequenceFile, Synced};
 use crate::ballast::Ballast;
@@ -243,7 +243,7 @@ impl Directory {
     /// Returns [`DirectoryError::Disk`] for an I/O error. The file then holds either the old or the new
     /// document.
     pub fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
-        let _guard = self.0.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.saving.locked();
         document::save(&document::path(&self.0.path, name), bytes)
     }
 

@@ -32,6 +32,7 @@ use trunkline_ports::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, Load, ScanLimit, Storage, StorageError, Verified,
 };
 use trunkline_rpc::Process;
+use trunkline_types::MutexExt as _;
 
 pub use self::disk_space::{DiskStatus, SegmentUsage};
 use self::integrity::Integrity;
@@ -182,8 +183,7 @@ impl RocksStorage {
     /// Closes the database, even if other handles to it exist. Calls on those handles then return
     /// `StorageError::Failed`. Blocks until the queued writes are durable. Calling it again has no effect.
     pub fn close(&self) {
-        let Threads { cleaner, writer } =
-            std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let Threads { cleaner, writer } = std::mem::take(&mut *self.threads.locked());
         self.shared.stop();
         self.shared.write_queue.close();
         join(cleaner);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -12,6 +12,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 use trunkline_rpc::Process;
 use trunkline_rpc::caller::AUDIT_TARGET;
+use trunkline_types::MutexExt as _;
 
 use crate::options::LogFormat;
 
@@ -46,7 +47,7 @@ impl<F> NodeFormat<F> {
             return Some(0);
         }
         let now = Instant::now();
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.locked();
         windows.entry(statement.name()).or_insert_with(|| Window::new(now)).admit(now)
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, fs};
 
@@ -21,6 +21,7 @@ use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use trunkline_rpc::caller::AUDIT_TARGET;
+use trunkline_types::MutexExt as _;
 
 use crate::format::NodeFormat;
 use crate::options::{LogFormat, Options, filter};
@@ -218,7 +219,7 @@ impl AuditFile {
 
     /// Returns the file that is now at the path. Creates it if necessary.
     pub(crate) fn current(&self) -> io::Result<MutexGuard<'_, File>> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.locked();
         let inode = file.metadata()?.ino();
         if !fs::metadata(&self.path).is_ok_and(|current| current.ino() == inode) {
             *file = open_for_appending(&self.path)?;

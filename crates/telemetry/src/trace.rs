@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use opentelemetry::trace::{
@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 use trunkline_api::trace::TraceContext;
 use trunkline_rpc::spans::{SpanKind, SpanPort, TracesPort};
 use trunkline_rpc::{Span, Traces};
-use trunkline_types::RateLimiter;
+use trunkline_types::{MutexExt as _, RateLimiter};
 
 use crate::options::Options;
 
@@ -212,7 +212,7 @@ fn to_sdk(context: &TraceContext) -> SpanContext {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }
 
 #[cfg(test)]

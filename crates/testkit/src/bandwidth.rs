@@ -1,9 +1,10 @@
 //! The speed of a simulated processor, disk or link.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
+use trunkline_types::MutexExt as _;
 
 /// The resolution of Tokio's timers.
 const RESOLUTION: Duration = Duration::from_millis(1);
@@ -29,7 +30,7 @@ impl Bandwidth {
 
     /// Queues work, and returns when it ends.
     pub(crate) fn reserve(&self, bytes: usize) -> Instant {
-        let mut queue = self.queue();
+        let mut queue = self.0.locked();
         let duration = Duration::from_nanos(bytes as u64 * 1_000_000_000 / queue.bytes_per_second);
         queue.free_at = queue.free_at.max(Instant::now()) + duration;
         queue.reserved += duration;
@@ -45,11 +46,7 @@ impl Bandwidth {
 
     /// Returns for how long the resource has been busy so far.
     pub(crate) fn busy_time(&self) -> Duration {
-        let queue = self.queue();
+        let queue = self.0.locked();
         queue.reserved - queue.free_at.saturating_duration_since(Instant::now())
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

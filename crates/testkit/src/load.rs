@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use trunkline_api::status::is_not_stored;
 use trunkline_api::v1::{AckLevel, ReceiptState};
 use trunkline_rpc::Process;
 use trunkline_rpc::process::TaskGuard;
+use trunkline_types::MutexExt as _;
 use trunkline_types::invariants::{EVENTUAL_ORDERING, TOTAL_ORDER, TRUTHFUL_ERRORS};
 
 use crate::client::Client;
@@ -99,7 +100,7 @@ impl Load {
 
     /// Returns the number of pushes acknowledged so far.
     pub fn acked(&self) -> usize {
-        lock(&self.outcomes).acked.len()
+        self.outcomes.locked().acked.len()
     }
 
     /// Waits until `more` additional pushes are acknowledged.
@@ -113,7 +114,7 @@ impl Load {
 
     /// Waits until the consumers have received `more` additional messages in total.
     pub async fn wait_for_pops(&self, more: usize) {
-        let popped = || lock(&self.outcomes).popped.values().map(BTreeMap::len).sum::<usize>();
+        let popped = || self.outcomes.locked().popped.values().map(BTreeMap::len).sum::<usize>();
         let target = popped() + more;
         eventually(PROGRESS_TIMEOUT, "messages to be popped", async || (popped() >= target).then_some(()))
             .await;
@@ -127,17 +128,17 @@ impl Load {
     /// saw different sequences.
     pub async fn stop_and_verify(self) {
         self.pushing.store(false, Ordering::Relaxed);
-        let acked = lock(&self.outcomes).acked.clone();
+        let acked = self.outcomes.locked().acked.clone();
         let highest = self.highest_id(&acked).await;
         eventually(PROGRESS_TIMEOUT, "every consumer to pop everything", async || {
-            let outcomes = lock(&self.outcomes);
+            let outcomes = self.outcomes.locked();
             let done = self.clients.iter().all(|client| {
                 outcomes.popped.get(client.name()).is_some_and(|popped| popped.contains_key(&highest))
             });
             done.then_some(())
         })
         .await;
-        check(&lock(&self.outcomes), &acked, &self.clients, highest);
+        check(&self.outcomes.locked(), &acked, &self.clients, highest);
     }
 
     /// Waits until all acknowledged messages are ordered and returns their highest ID.
@@ -179,10 +180,6 @@ fn check(outcomes: &Outcomes, acked: &BTreeMap<String, String>, clients: &[Clien
     assert!(rejected.is_empty(), "{TRUTHFUL_ERRORS}: reported as not stored, but delivered: {rejected:?}");
 }
 
-fn lock(outcomes: &Mutex<Outcomes>) -> MutexGuard<'_, Outcomes> {
-    outcomes.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn publish(worker: Worker, pushing: Arc<AtomicBool>, numbers: Arc<AtomicU64>, interval: Duration) {
     let Worker { client, topic, outcomes, log } = worker;
     while pushing.load(Ordering::Relaxed) {
@@ -191,17 +188,17 @@ async fn publish(worker: Worker, pushing: Arc<AtomicBool>, numbers: Arc<AtomicU6
         let pause = match pushed {
             Ok(result) => {
                 log(format!("{payload} is stored"));
-                lock(&outcomes).acked.insert(payload, result.receipt);
+                outcomes.locked().acked.insert(payload, result.receipt);
                 interval
             }
             Err(status) if is_not_stored(&status) => {
                 log(format!("{payload} is not stored: {}", status.message()));
-                lock(&outcomes).rejected.insert(payload);
+                outcomes.locked().rejected.insert(payload);
                 ERROR_BACKOFF
             }
             Err(status) => {
                 log(format!("{payload} may be stored: {}", status.message()));
-                lock(&outcomes).unknown.insert(payload);
+                outcomes.locked().unknown.insert(payload);
                 ERROR_BACKOFF
             }
         };
@@ -222,7 +219,7 @@ async fn consume(worker: Worker) {
             }
         };
         previous = response.deliveries.iter().map(|delivery| delivery.token.clone()).collect();
-        let mut outcomes = lock(&outcomes);
+        let mut outcomes = outcomes.locked();
         let popped = outcomes.popped.entry(client.name().to_owned()).or_default();
         for received in response.deliveries.into_iter().filter_map(|delivery| delivery.message) {
             let payload = received.message.unwrap_or_default().payload;

@@ -8,7 +8,7 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, Sleep};
 use trunkline_rpc::{Process, ProcessPort};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use crate::bandwidth::Bandwidth;
@@ -139,7 +140,7 @@ impl SimulatedProcess {
 
     /// Sets the failure timeout, like the setting `timeouts.failure`.
     pub fn set_failure_timeout(&self, timeout: Duration) {
-        self.0.state().failure_timeout = timeout;
+        self.0.state.locked().failure_timeout = timeout;
     }
 
     /// Makes each poll of a task wait for its turn on `cpu`.
@@ -149,14 +150,14 @@ impl SimulatedProcess {
 
     /// Suspends all tasks, like SIGSTOP. Incoming messages wait until the process resumes.
     pub fn pause(&self) {
-        let _state = self.0.state();
+        let _state = self.0.state.locked();
         self.0.paused.store(true, Ordering::Relaxed);
     }
 
     /// Resumes the tasks after [`SimulatedProcess::pause`].
     pub fn resume(&self) {
         let waiting = {
-            let mut state = self.0.state();
+            let mut state = self.0.state.locked();
             self.0.paused.store(false, Ordering::Relaxed);
             std::mem::take(&mut state.waiting_for_resume)
         };
@@ -190,17 +191,17 @@ impl SimulatedProcess {
     /// Registers a hook that runs when the process stops, before its tasks are dropped. Use it for resources
     /// that are not tasks, such as a disk cache or connections.
     pub fn on_end(&self, hook: impl FnOnce() + Send + 'static) {
-        self.0.state().on_end.push(Box::new(hook));
+        self.0.state.locked().on_end.push(Box::new(hook));
     }
 
     /// Sets the offset of the wall clock from simulated time, in milliseconds.
     pub fn set_clock_offset_ms(&self, offset_ms: i64) {
-        self.0.state().clock_offset_ms = offset_ms;
+        self.0.state.locked().clock_offset_ms = offset_ms;
     }
 
     /// Returns the names of the running tasks, oldest first.
     pub fn task_names(&self) -> Vec<&'static str> {
-        self.0.state().tasks.values().map(|task| task.slot.name).collect()
+        self.0.state.locked().tasks.values().map(|task| task.slot.name).collect()
     }
 }
 
@@ -215,13 +216,9 @@ impl Inner {
         self.alive.load(Ordering::Relaxed)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn end(&self, reason: &str) {
         let (hooks, tasks) = {
-            let mut state = self.state();
+            let mut state = self.state.locked();
             if !self.alive.swap(false, Ordering::Relaxed) {
                 return;
             }
@@ -257,7 +254,7 @@ impl ProcessPort for SimulatedProcess {
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let slot = Arc::new(Slot { name, future: Mutex::new(Some(task)) });
         let number = {
-            let mut state = self.0.state();
+            let mut state = self.0.state.locked();
             if !self.0.is_alive() {
                 return tokio::spawn(std::future::ready(()));
             }
@@ -267,7 +264,7 @@ impl ProcessPort for SimulatedProcess {
             number
         };
         let handle = tokio::spawn(GatedTask { process: self.0.clone(), number, slot, turn: None });
-        if let Some(task) = self.0.state().tasks.get_mut(&number) {
+        if let Some(task) = self.0.state.locked().tasks.get_mut(&number) {
             task.abort = Some(handle.abort_handle());
         }
         handle
@@ -275,12 +272,12 @@ impl ProcessPort for SimulatedProcess {
 
     fn wall_clock_ms(&self) -> u64 {
         let elapsed = Instant::now().saturating_duration_since(self.0.origin);
-        let offset = self.0.state().clock_offset_ms;
+        let offset = self.0.state.locked().clock_offset_ms;
         (EPOCH_MS + millis(elapsed)).saturating_add_signed(offset)
     }
 
     fn failure_timeout(&self) -> Duration {
-        self.0.state().failure_timeout
+        self.0.state.locked().failure_timeout
     }
 
     fn random(&self) -> u64 {
@@ -315,7 +312,7 @@ impl Future for GatedTask {
             return Poll::Ready(());
         }
         if self.process.paused.load(Ordering::Relaxed) {
-            let mut state = self.process.state();
+            let mut state = self.process.state.locked();
             if self.process.paused.load(Ordering::Relaxed) {
                 state.waiting_for_resume.insert(self.number, context.waker().clone());
                 return Poll::Pending;
@@ -329,7 +326,7 @@ impl Future for GatedTask {
             self.turn = None;
         }
         let _polled = CurrentProcessGuard::enter(&self.process);
-        let mut slot = self.slot.future.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.slot.future.locked();
         let Some(future) = slot.as_mut() else { return Poll::Ready(()) };
         // A panic means that an invariant is broken, so it stops the process.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context).is_ready()));
@@ -350,7 +347,7 @@ impl Future for GatedTask {
 impl Drop for GatedTask {
     fn drop(&mut self) {
         let entry = {
-            let mut state = self.process.state();
+            let mut state = self.process.state.locked();
             state.waiting_for_resume.remove(&self.number);
             state.tasks.remove(&self.number)
         };

@@ -7,7 +7,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use trunkline_ports::storage::{AccessPattern, Change, Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, DiskFill, ScanLimit, Storage, StorageError};
+use trunkline_types::MutexExt as _;
 
 use crate::bandwidth::Bandwidth;
 use crate::process::SimulatedProcess;
@@ -131,14 +132,14 @@ impl MemoryStorage {
     /// resolution of 1 ms.
     #[must_use]
     pub fn with_sync_latency(self, latency: Duration) -> Self {
-        self.disk().sync_latency = latency;
+        self.disk.locked().sync_latency = latency;
         self
     }
 
     /// Limits the bandwidth of writes, and separately that of scans of payloads. Both are unlimited by default. Call this
     /// at most once.
     pub fn limit_bandwidth(&self, bytes_per_second: u64) {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         disk.writes = Some(Bandwidth::new(bytes_per_second));
         disk.reads = Some(Bandwidth::new(bytes_per_second));
     }
@@ -146,34 +147,34 @@ impl MemoryStorage {
     /// Sets when written batches become visible to reads.
     #[must_use]
     pub fn with_visibility(self, visibility: Visibility) -> Self {
-        self.disk().visibility = visibility;
+        self.disk.locked().visibility = visibility;
         self
     }
 
     /// Calls `watcher` for each change that becomes durable, at the latest during the next
     /// [`MemoryStorage::settle`]. The callback must not access this storage.
     pub fn watch_disk(&self, watcher: impl Fn(&Change) + Send + Sync + 'static) {
-        self.disk().watcher = Some(Arc::new(watcher));
+        self.disk.locked().watcher = Some(Arc::new(watcher));
     }
 
     /// Marks the batches whose fsync has completed by now as durable.
     pub fn settle(&self) {
-        self.disk().settle(Instant::now());
+        self.disk.locked().settle(Instant::now());
     }
 
     /// Sets whether the disk reports free space. Writes succeed either way.
     pub fn set_has_room(&self, has_room: bool) {
-        self.disk().has_room = has_room;
+        self.disk.locked().has_room = has_room;
     }
 
     /// Sets the result of [`Storage::disk_fill`], which is initially unknown. A disk without room reports itself as full.
     pub fn set_fill(&self, fill: DiskFill) {
-        self.disk().fill = Some(fill);
+        self.disk.locked().fill = Some(fill);
     }
 
     /// Returns how often the storage was asked to reclaim the space of deleted payloads.
     pub fn reclaims(&self) -> u64 {
-        self.disk().reclaims
+        self.disk.locked().reclaims
     }
 
     /// Makes the storage crash when `process` stops.
@@ -184,7 +185,7 @@ impl MemoryStorage {
 
     /// Simulates a crash. Keeps all durable batches and a random prefix of the pending ones.
     pub fn crash(&self, random: &Random) {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         if disk.generation != self.generation {
             return;
         }
@@ -208,29 +209,29 @@ impl MemoryStorage {
     /// Returns a handle to the surviving data, for the next incarnation of the process.
     #[must_use]
     pub fn reopen(&self) -> Self {
-        let generation = self.disk().generation;
+        let generation = self.disk.locked().generation;
         Self { disk: self.disk.clone(), generation }
     }
 
     /// Returns an independent disk with a copy of the currently durable data, like a backup.
     #[must_use]
     pub fn duplicate(&self) -> Self {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         disk.settle(Instant::now());
         let other = Self::new().with_sync_latency(disk.sync_latency).with_visibility(disk.visibility);
         let mut rows = disk.rows.clone();
         for pending in disk.pending.iter().rev() {
             revert(&mut rows, &pending.batch, pending.undo.clone());
         }
-        other.disk().rows = rows;
-        other.disk().checksums = disk.checksums.clone();
+        other.disk.locked().rows = rows;
+        other.disk.locked().checksums = disk.checksums.clone();
         other
     }
 
     /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
     /// number of affected rows. [`Storage::verify`] reports the payloads among them, unless they are [`Damage::Lost`].
     pub fn damage(&self, family: ColumnFamily, part: &[u8], damage: Damage) -> usize {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         disk.settle(Instant::now());
         let has = |value: &Bytes| value.windows(part.len()).any(|window| window == part);
         let rows = disk.rows.get(family.name).into_iter().flatten();
@@ -251,19 +252,19 @@ impl MemoryStorage {
     /// Returns the number of payloads that [`MemoryStorage::damage`] has corrupted, and that were neither rewritten
     /// nor deleted since.
     pub fn damaged_payloads(&self) -> usize {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         disk.settle(Instant::now());
         disk.checksums.damaged()
     }
 
     /// Returns the number of fsyncs started so far.
     pub fn syncs(&self) -> u64 {
-        self.disk().syncs
+        self.disk.locked().syncs
     }
 
     /// Returns the number of rows in `family` that are visible to reads.
     pub fn len(&self, family: ColumnFamily) -> usize {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         disk.settle(Instant::now());
         disk.rows.get(family.name).map_or(0, BTreeMap::len)
     }
@@ -273,13 +274,9 @@ impl MemoryStorage {
         self.len(family) == 0
     }
 
-    fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns `rows`, or a corruption error if one of them is unreadable.
     fn check_readable(&self, family: ColumnFamily, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
-        let unreadable = &self.disk().unreadable;
+        let unreadable = &self.disk.locked().unreadable;
         if unreadable.is_empty() {
             return Ok(rows);
         }
@@ -290,7 +287,7 @@ impl MemoryStorage {
     }
 
     fn read<T>(&self, read: impl FnOnce(&Rows) -> T) -> Result<T, StorageError> {
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         if disk.generation != self.generation {
             return Err(crashed());
         }
@@ -348,7 +345,7 @@ fn crashed() -> StorageError {
 impl Storage for MemoryStorage {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         let now = Instant::now();
-        let mut disk = self.disk();
+        let mut disk = self.disk.locked();
         if disk.generation != self.generation {
             return std::future::ready(Err(crashed())).boxed();
         }
@@ -404,7 +401,7 @@ impl Storage for MemoryStorage {
             rows.get(family.name).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
         });
         let found = found.and_then(|rows| self.check_readable(family, rows));
-        let reads = if family.has_payloads { self.disk().reads.clone() } else { None };
+        let reads = if family.has_payloads { self.disk.locked().reads.clone() } else { None };
         async move {
             let rows = found?;
             let timer = reads.and_then(|reads| reads.timer(rows.iter().map(|(_, value)| value.len()).sum()));
@@ -431,21 +428,21 @@ impl Storage for MemoryStorage {
     }
 
     fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
-        let verified = self.read(|_| ()).map(|()| self.disk().checksums.verify(cursor.as_deref()));
+        let verified = self.read(|_| ()).map(|()| self.disk.locked().checksums.verify(cursor.as_deref()));
         std::future::ready(verified).boxed()
     }
 
     fn has_free_space(&self) -> bool {
-        self.disk().has_room
+        self.disk.locked().has_room
     }
 
     fn disk_fill(&self) -> Option<DiskFill> {
-        let disk = self.disk();
+        let disk = self.disk.locked();
         let fill = disk.fill?;
         Some(if disk.has_room { fill } else { DiskFill { used_bytes: fill.capacity_bytes, ..fill } })
     }
 
     fn reclaim_space(&self) {
-        self.disk().reclaims += 1;
+        self.disk.locked().reclaims += 1;
     }
 }

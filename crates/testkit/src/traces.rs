@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use trunkline_api::trace::TraceContext;
 use trunkline_rpc::spans::{SpanKind, SpanPort, TracesPort};
 use trunkline_rpc::{Span, Traces};
+use trunkline_types::MutexExt as _;
 
 /// An in-memory collector of spans from any number of nodes. Cheap to clone.
 ///
@@ -45,16 +46,12 @@ impl RecordedTraces {
 
     /// Returns all spans in the order in which they started.
     pub fn spans(&self) -> Vec<RecordedSpan> {
-        self.lock().clone()
+        self.0.locked().clone()
     }
 
     /// Like [`Self::spans`], but only those with this name.
     pub fn named(&self, name: &str) -> Vec<RecordedSpan> {
-        self.lock().iter().filter(|span| span.name == name).cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<RecordedSpan>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().iter().filter(|span| span.name == name).cloned().collect()
     }
 }
 
@@ -74,7 +71,7 @@ impl TracesPort for NodeTraces {
 
     fn start(&self, name: String, _kind: SpanKind, parent: Option<&TraceContext>) -> Span {
         let parent = parent.expect("no new trace is sampled");
-        let mut all = self.all.lock();
+        let mut all = self.all.0.locked();
         let index = all.len();
         let context = TraceContext { span_id: (index as u64 + 1).to_be_bytes(), ..parent.clone() };
         all.push(RecordedSpan {
@@ -101,7 +98,7 @@ impl SpanPort for OpenSpan {
     }
 
     fn attribute(&self, name: &'static str, value: String) {
-        self.all.lock()[self.index].attributes.insert(name, value);
+        self.all.0.locked()[self.index].attributes.insert(name, value);
     }
 
     fn number(&self, name: &'static str, value: i64) {
@@ -109,19 +106,19 @@ impl SpanPort for OpenSpan {
     }
 
     fn event(&self, name: &'static str) {
-        self.all.lock()[self.index].events.push(name);
+        self.all.0.locked()[self.index].events.push(name);
     }
 
     fn link(&self, to: &TraceContext) {
-        self.all.lock()[self.index].links.push(to.traceparent());
+        self.all.0.locked()[self.index].links.push(to.traceparent());
     }
 
     fn set_error(&self, description: String) {
-        self.all.lock()[self.index].error = Some(description);
+        self.all.0.locked()[self.index].error = Some(description);
     }
 
     fn end(&self) {
-        self.all.lock()[self.index].ended = true;
+        self.all.0.locked()[self.index].ended = true;
     }
 }
 

@@ -10,6 +10,7 @@ use std::{fmt, fs};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_types::MutexExt as _;
 
 /// The time between two checks for changed files.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,7 +122,7 @@ impl<T> Reloading<T> {
 
     /// Reads the files, and returns whether the value was replaced. An error is counted and logged.
     pub fn reload(&self) -> bool {
-        self.check(&mut self.last_check.lock().unwrap_or_else(PoisonError::into_inner))
+        self.check(&mut self.last_check.locked())
     }
 
     /// Returns a receiver that is notified after the value was replaced.

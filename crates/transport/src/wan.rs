@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use trunkline_types::DatacenterName;
+use trunkline_types::{DatacenterName, MutexExt as _};
 
 /// One direction of the link between two datacenters.
 #[derive(Debug)]
@@ -136,7 +136,7 @@ impl Wan {
         if !self.links.keys().any(|(from, _)| from == datacenter) {
             return false;
         }
-        let mut cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cut = self.cut.locked();
         change(&mut cut);
         for ((from, to), link) in &self.links {
             link.set_cut(cut.contains(from) || cut.contains(to));
@@ -146,7 +146,7 @@ impl Wan {
 
     /// Returns the datacenters that [`Wan::cut`] has cut off from the others and that are not healed yet.
     pub fn cut_off(&self) -> BTreeSet<DatacenterName> {
-        self.cut.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cut.locked().clone()
     }
 
     /// Returns the bytes carried so far by each one-way link between datacenters, sorted by sender and then by

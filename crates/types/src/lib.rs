@@ -14,7 +14,7 @@
 //! - [`features`]: the feature versions of a cluster and of a binary.
 //! - [`access`]: principals, grants, quotas and revocations.
 //! - [`invariants`]: the guarantees that must hold under any failure.
-//! - [`limits`]: all size limits, count limits and timeouts.
+//! - [`limits`]: the size limits, count limits and timeouts that crates share.
 
 pub mod access;
 mod bucket_role;
@@ -26,6 +26,7 @@ pub mod interval_set;
 pub mod invariants;
 pub mod limits;
 pub mod map;
+mod mutex;
 pub mod names;
 pub mod partitions;
 mod rate_limiter;
@@ -45,6 +46,7 @@ pub use map::{
     BucketTable, Change, ChangeError, ClusterMap, Datacenter, DatacenterName, MapHeader, Node, NodeStatus,
     Phase, Placement, PlacementRef, Replaced, Role,
 };
+pub use mutex::MutexExt;
 pub use names::{ConsumerGroupName, ConsumerName, InvalidConsumerGroupName, InvalidName, TopicName};
 pub use partitions::{Partition, PartitionCount, PartitionLayout, PartitionedId, Partitioner};
 pub use rate_limiter::RateLimiter;

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use lru::LruCache;
 use tokio::time::{Instant, timeout};
 use trunkline_api::Status;
 use trunkline_rpc::Caller;
+use trunkline_types::MutexExt as _;
 
 use crate::native::is_permanent;
 
@@ -66,7 +67,7 @@ impl<V: Clone> Cache<V> {
         let identity_groups = BuildHasherDefault::<DefaultHasher>::default()
             .hash_one(caller.principal().map(|principal| principal.identity_groups()));
         let (cached, epoch, changed_in) = {
-            let mut state = self.state();
+            let mut state = self.0.locked();
             let cached = state.entries.get_mut(&principal).and_then(|own| own.get(name).cloned());
             (cached, state.epoch, state.changes.peek(name).copied().unwrap_or(0))
         };
@@ -82,12 +83,12 @@ impl<V: Clone> Cache<V> {
         };
         let expires_at = Instant::now() + TIME_TO_LIVE;
         match &result {
-            Ok(value) => self.state().insert(
+            Ok(value) => self.0.locked().insert(
                 principal,
                 name,
                 Entry { value: value.clone(), identity_groups, epoch, expires_at },
             ),
-            Err(_) => self.state().remove(&principal, name),
+            Err(_) => self.0.locked().remove(&principal, name),
         }
         result
     }
@@ -95,7 +96,7 @@ impl<V: Clone> Cache<V> {
     /// Makes one entry expire.
     pub(crate) fn expire(&self, caller: &Caller, name: &str) {
         let principal = caller.authentication.to_string();
-        if let Some(entry) = self.state().entries.get_mut(&principal).and_then(|own| own.peek_mut(name)) {
+        if let Some(entry) = self.0.locked().entries.get_mut(&principal).and_then(|own| own.peek_mut(name)) {
             entry.expires_at = Instant::now();
         }
     }
@@ -103,14 +104,10 @@ impl<V: Clone> Cache<V> {
     /// Makes the entries of all principals for `name` expire, including those whose lookups are in flight. Call it only
     /// after a successful change, so that a caller without permission cannot force lookups on others.
     pub(crate) fn on_changed(&self, name: &str) {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         let epoch = state.epoch + 1;
         state.epoch = epoch;
         state.changes.put(name.to_owned(), epoch);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State<V>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A handler is an `async fn(&Call, Request) -> Response`. It cannot fail, because Kafka's responses carry their errors.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
@@ -11,6 +11,7 @@ use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::Broker;
 use trunkline_rpc::{CallContext, PauseDetector, Process, Router};
+use trunkline_types::MutexExt as _;
 use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
@@ -107,7 +108,7 @@ impl Call {
 
     /// Returns that reservation, once.
     pub(crate) fn take_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
-        self.read_ahead.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.read_ahead.locked().take()
     }
 
     /// Calls a public method as the client. Waits for a rate quota while the deadline allows.
@@ -161,7 +162,7 @@ impl Call {
     /// Converts an error that the response will report, and keeps it for the audit log.
     pub(crate) fn fail(&self, error: &Status, operation: Operation) -> Failure {
         let is_denial = |error: &Status| error.code() == Code::PermissionDenied;
-        let kept = &mut self.outcome().error;
+        let kept = &mut self.outcome.locked().error;
         if kept.as_ref().is_none_or(|kept| is_denial(error) && !is_denial(kept)) {
             *kept = Some(error.clone());
         }
@@ -170,22 +171,18 @@ impl Call {
 
     /// Raises the throttle time to `delay`.
     pub(crate) fn throttle(&self, delay: Duration) {
-        let mut outcome = self.outcome();
+        let mut outcome = self.outcome.locked();
         outcome.throttle = outcome.throttle.max(delay);
     }
 
     /// Returns the response's `throttle_time_ms`.
     pub(crate) fn throttle_time_ms(&self) -> i32 {
-        self.outcome().throttle.as_millis().try_into().unwrap_or(i32::MAX)
+        self.outcome.locked().throttle.as_millis().try_into().unwrap_or(i32::MAX)
     }
 
     /// Ends the request.
     pub(crate) fn finish(self) -> Outcome {
         self.outcome.into_inner().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn outcome(&self) -> MutexGuard<'_, Outcome> {
-        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

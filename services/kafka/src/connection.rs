@@ -12,7 +12,7 @@
 //!   would let the next one overtake it.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +27,7 @@ use trunkline_kafka_wire::{AnyRequest, AnyResponse};
 use trunkline_rpc::{ConnectionState, Reservation};
 use trunkline_transport::Socket;
 use trunkline_transport::admission::{Connection, Credential, InFlight};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::DEADLINE_MAX;
 
 use self::reader::Reader;
@@ -193,7 +194,7 @@ impl Session {
     }
 
     fn throttled_until(&self) -> MutexGuard<'_, Instant> {
-        self.throttled_until.lock().unwrap_or_else(PoisonError::into_inner)
+        self.throttled_until.locked()
     }
 
     /// Resolves [`GRACE`] after this broker has stopped being the leader with requests in flight. These may never end, and

@@ -6,7 +6,7 @@
 mod leader;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -21,7 +21,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::process::{TaskGuard, align_timer};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
-use trunkline_types::{ClusterMap, DatacenterName, GroupId, Role};
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, MutexExt as _, Role};
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
@@ -126,7 +126,7 @@ impl Exchange {
         loop {
             let next = align_timer(Instant::now() + EXCHANGE_INTERVAL);
             if let Some(gateways) = self.call(datacenter).await {
-                let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut responses = self.responses.locked();
                 responses.insert(datacenter.clone(), (Instant::now(), gateways));
             }
             self.update_views();
@@ -169,7 +169,7 @@ impl Exchange {
 
     fn update_views(&self) {
         let map = self.ctx.map();
-        let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut responses = self.responses.locked();
         if responses.is_empty() && self.started.elapsed() < GATEWAY_STATE_LIFETIME {
             // Until the first response, each home is its own leader.
             return;
@@ -255,7 +255,7 @@ impl Fallback {
     /// Records a request for metadata. Returns `fallback_id` if the client seems to reach no other broker. The next
     /// response names the other broker again, so that a wrong guess costs the client only one retry.
     pub(crate) fn offer(&self, fallback_id: Option<i32>) -> Option<i32> {
-        let mut sent_away = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent_away = self.0.locked();
         match (fallback_id, sent_away.map(|at| at.elapsed())) {
             (None, _) => *sent_away = None,
             (Some(_), Some(elapsed)) if elapsed < RETRY_MIN => {}
@@ -284,7 +284,7 @@ pub(crate) struct StrayRequests(Mutex<Option<(Instant, Instant)>>);
 impl StrayRequests {
     /// Records a request that needs the leader of a partition.
     pub(crate) fn record(&self, view: &ClusterView) {
-        let mut times = self.times();
+        let mut times = self.0.locked();
         *times = (!view.accepts_writes()).then(|| {
             let now = Instant::now();
             (times.map_or(now, |(first, _)| first), now)
@@ -293,17 +293,13 @@ impl StrayRequests {
 
     /// Removes the leaders from `response`, as during an election in Kafka, if the client is stuck.
     pub(crate) fn apply(&self, view: &ClusterView, mut response: MetadataResponse) -> MetadataResponse {
-        let is_stuck = self.times().take_if(|(first, last)| *last - *first >= STUCK_AFTER).is_some();
+        let is_stuck = self.0.locked().take_if(|(first, last)| *last - *first >= STUCK_AFTER).is_some();
         if is_stuck && !view.accepts_writes() {
             for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 (partition.error_code, partition.leader_id) = (ErrorCode::LEADER_NOT_AVAILABLE, -1);
             }
         }
         response
-    }
-
-    fn times(&self) -> MutexGuard<'_, Option<(Instant, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

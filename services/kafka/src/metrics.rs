@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::collector::Collector;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::ApiKey;
-use trunkline_types::{RateLimiter, hash64};
+use trunkline_types::{MutexExt as _, RateLimiter, hash64};
 
 use crate::call::ClusterView;
 
@@ -85,8 +85,7 @@ impl Metrics {
     /// closed it.
     pub(crate) fn log_close(&self, address: Option<SocketAddr>, reason: &Status) {
         let limit = usize::from(hash64(reason.message().as_bytes()).to_le_bytes()[0]) % LOG_LIMITS;
-        let (mut rate, now) =
-            (self.log_rates[limit].lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut rate, now) = (self.log_rates[limit].locked(), Instant::now());
         if reason.code() != Code::Cancelled && rate.wait(now).is_zero() {
             rate.charge(1, now);
             let address = address.map(tracing::field::display);

@@ -9,7 +9,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use trunkline_kafka_wire::messages::{
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
-use trunkline_types::{ProducerId, ProducerSeq};
+use trunkline_types::{MutexExt as _, ProducerId, ProducerSeq};
 
 use self::slow::Detector;
 pub(crate) use self::slow::SlowProducers;
@@ -101,7 +101,7 @@ impl Producer {
 
     /// Returns whether the connection must read no further `Produce`, and close after its pending responses.
     pub(crate) fn must_close(&self) -> bool {
-        self.state().must_close || self.stream.get().is_some_and(BatchStream::has_failed)
+        self.state.locked().must_close || self.stream.get().is_some_and(BatchStream::has_failed)
     }
 
     /// Waits until the stream has room for another batch. TCP then slows down a client that sends more than the cluster
@@ -141,7 +141,7 @@ impl Producer {
         find: impl Fn(String) -> F,
     ) -> ProduceResponse {
         let (turn, next) = oneshot::channel();
-        let previous = self.state().last_turn.replace(next);
+        let previous = self.state.locked().last_turn.replace(next);
         let (mut started, timeout) =
             (Instant::now(), millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX));
         let (refusal, acks) = (refusal(call, &request), request.acks);
@@ -187,8 +187,8 @@ impl Producer {
                     Err(_) => failure,
                 });
                 match &result {
-                    Ok(_) => self.state().detector.on_sent(&name, index, started),
-                    Err(failure) => self.state().on_failure(&name, entry, failure.code),
+                    Ok(_) => self.state.locked().detector.on_sent(&name, index, started),
+                    Err(failure) => self.state.locked().on_failure(&name, entry, failure.code),
                 }
                 pending.push((entry, result));
             }
@@ -202,7 +202,7 @@ impl Producer {
                 let result = match pending {
                     Ok(pending) => {
                         let result = within(call, deadline, pending.wait(call)).await;
-                        let mut state = self.state();
+                        let mut state = self.state.locked();
                         // With acks=0, the client does not wait.
                         let latency = (result.is_ok() && acks != 0).then(|| started.elapsed());
                         state.detector.on_done(&call.client_id, &name, entry, latency);
@@ -247,15 +247,11 @@ impl Producer {
         entry: Entry,
         push: PushStreamRequest,
     ) -> Result<PendingResult, Status> {
-        if !self.state().stopped.admit(&push.topic, entry.partition.cast_unsigned(), entry.first()) {
+        if !self.state.locked().stopped.admit(&push.topic, entry.partition.cast_unsigned(), entry.first()) {
             let message = "an earlier batch of this partition has failed; retry on a new connection";
             return Err(status::not_stored(&status::unavailable(reason::ORDER_NOT_KEPT, message)));
         }
         Ok(self.stream.get_or_init(|| BatchStream::start(call)).send(push).await)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,9 +4,10 @@
 //! listener's budgets. That closes connections, and loses their writes with `acks=0`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trunkline_types::MutexExt as _;
 
 /// The limit of one principal.
 const BYTES_MAX: u32 = 16 << 20;
@@ -27,7 +28,7 @@ impl ReadAhead {
     }
 
     fn room_of(&self, principal: u64) -> Arc<Semaphore> {
-        let mut rooms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rooms = self.0.locked();
         if let Some(room) = rooms.get(&principal).and_then(Weak::upgrade) {
             return room;
         }

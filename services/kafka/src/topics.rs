@@ -1,7 +1,7 @@
 //! Looks up topics, and caches the facts that Produce needs.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lru::LruCache;
@@ -15,8 +15,8 @@ use trunkline_api::v1::{
 use trunkline_api::{Code, Status};
 use trunkline_cluster::topics::CreationLocks;
 use trunkline_rpc::CallContext;
-use trunkline_types::TopicName;
 use trunkline_types::access::{Permission, TopicPrefix};
+use trunkline_types::{MutexExt as _, TopicName};
 
 use crate::call::Call;
 use crate::settings::Settings;
@@ -124,7 +124,7 @@ impl Topics {
     pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<Arc<KnownTopic>, Status> {
         visible_name(call, name)?;
         let now = Instant::now();
-        let cached = self.cache().get_mut(name).map(|(topic, checked_at)| {
+        let cached = self.cache.locked().get_mut(name).map(|(topic, checked_at)| {
             let is_fresh = now < *checked_at + REFRESH_AFTER;
             if !is_fresh {
                 *checked_at = now;
@@ -159,7 +159,7 @@ impl Topics {
         match &result {
             Ok(topic) => {
                 let known = Arc::new(KnownTopic::new(topic));
-                self.cache().put(name.to_owned(), (known, Instant::now()));
+                self.cache.locked().put(name.to_owned(), (known, Instant::now()));
             }
             Err(error) if error.code() == Code::NotFound => self.evict(name),
             Err(_) => {}
@@ -169,11 +169,7 @@ impl Topics {
 
     /// Removes a topic from the cache. Call it after any attempt to change the topic.
     pub(crate) fn evict(&self, name: &str) {
-        self.cache().pop(name);
-    }
-
-    fn cache(&self) -> MutexGuard<'_, LruCache<String, (Arc<KnownTopic>, Instant)>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.locked().pop(name);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The gRPC service `BrokerService`: the states that Kafka gateways have reported recently. They are kept only in memory.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use prost::Message as _;
 use tokio::time::Instant;
@@ -9,8 +9,8 @@ use trunkline_api::{Status, v1};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::BrokerService;
 use trunkline_rpc::CallContext;
-use trunkline_types::NodeId;
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
+use trunkline_types::{MutexExt as _, NodeId};
 use trunkline_wire::internal::{ExchangeGatewaysRequest, ExchangeGatewaysResponse, GatewayState};
 
 const STATES_MAX: usize = 1_024;
@@ -40,7 +40,7 @@ impl BrokerService for GatewayServer {
         request: ExchangeGatewaysRequest,
     ) -> Result<ExchangeGatewaysResponse, Status> {
         let sender = NodeId(self.ctx.check_sender(request.envelope.as_ref())?.node);
-        let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.states.locked();
         Ok(ExchangeGatewaysResponse { gateways: states.exchange(sender, request.state, &request.topic) })
     }
 }

@@ -1,11 +1,12 @@
 //! The shared recorder through which all probe tasks report events. It timestamps them, runs the evaluator
 //! and applies its effects.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_slo::{Effect, Event, PayloadCodec, Report, Schedule, SloEvaluator, TopicEvent};
+use trunkline_types::MutexExt as _;
 
 use crate::metrics::Metrics;
 
@@ -61,17 +62,17 @@ impl Recorder {
 
     /// Returns the SLO status over the last `window`.
     pub(crate) fn report(&self, window: Duration) -> Report {
-        self.evaluator().report(self.now(), window)
+        self.0.evaluator.locked().report(self.now(), window)
     }
 
     /// Returns the ID of an old, unexpired message in `topic`.
     pub(crate) fn old_message_id(&self, topic: usize) -> Option<u64> {
-        self.evaluator().old_message_id(self.now(), topic)
+        self.0.evaluator.locked().old_message_id(self.now(), topic)
     }
 
     /// Returns whether any push still awaits its response or a reader.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.evaluator().is_waiting()
+        self.0.evaluator.locked().is_waiting()
     }
 
     /// Records an event, and returns the receipts that the caller must look up. Only a topic's periodic tick
@@ -81,7 +82,7 @@ impl Recorder {
             self.0.metrics.record_push(status);
         }
         let mut effects = Vec::new();
-        let mut evaluator = self.evaluator();
+        let mut evaluator = self.0.evaluator.locked();
         evaluator.step(self.now(), event, &mut effects);
         drop(evaluator);
         effects.into_iter().filter_map(|effect| self.apply(effect)).collect()
@@ -89,7 +90,7 @@ impl Recorder {
 
     /// Updates the gauge of overdue messages.
     pub(crate) fn update_overdue_gauge(&self) {
-        let overdue = self.evaluator().overdue(self.now());
+        let overdue = self.0.evaluator.locked().overdue(self.now());
         self.0.metrics.overdue(overdue);
     }
 
@@ -113,9 +114,5 @@ impl Recorder {
                 Some(ReceiptLookup { topic, number, receipt })
             }
         }
-    }
-
-    fn evaluator(&self) -> MutexGuard<'_, SloEvaluator> {
-        self.0.evaluator.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

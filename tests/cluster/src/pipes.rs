@@ -21,14 +21,14 @@ mod half;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_testkit::Random;
 use trunkline_transport::{Accept, Dial, Socket};
-use trunkline_types::hash64;
+use trunkline_types::{MutexExt as _, hash64};
 
 use connect::{AcceptQueue, Dialer};
 use half::Half;
@@ -311,5 +311,5 @@ fn host_of(address: &str) -> &str {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }

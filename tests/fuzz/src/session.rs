@@ -1,7 +1,7 @@
 //! A simulated cluster with data in it, and the targets that call it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -16,7 +16,7 @@ use trunkline_test_cluster::cluster::Cluster;
 use trunkline_test_cluster::services::Options;
 use trunkline_test_cluster::{History, World};
 use trunkline_testkit::{MapBuilder, PortHooks as _, Random, SimulatedNetwork, SimulatedNode, fixture};
-use trunkline_types::{ClusterMap, GroupId, Role, checksum};
+use trunkline_types::{ClusterMap, GroupId, MutexExt as _, Role, checksum};
 use trunkline_wire::internal::{RaftFrames, UploadRequest, raft_frame, raft_service, store_service};
 
 use crate::disk::Disk;
@@ -181,7 +181,7 @@ impl Session {
                 .await
                 .map_or_else(|error| error.code(), |()| Code::Ok);
             if ![Code::Unimplemented, Code::InvalidArgument].contains(&code) {
-                accepted.lock().unwrap_or_else(PoisonError::into_inner).insert(&method.path);
+                accepted.locked().insert(&method.path);
             }
         });
         let _ = timeout(WAIT, task.join()).await;
@@ -260,7 +260,7 @@ impl Session {
 
     #[cfg(test)]
     pub(crate) fn accepted(&self) -> BTreeSet<&'static str> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.accepted.locked().clone()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A layer around every handler of the cluster that records messages, or edits them on their way.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 use trunkline_ports::{Identity, NodeContext};
 use trunkline_rpc::{CallContext, Caller, Handler, Router};
 use trunkline_testkit::PortHooks;
-use trunkline_types::ClusterMap;
+use trunkline_types::{ClusterMap, MutexExt as _};
 
 use crate::samples::Call;
 
@@ -49,7 +49,7 @@ struct Tapped {
 
 impl Tap {
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 
     fn begin(&self, path: &'static str, address: &str) -> Tapped {

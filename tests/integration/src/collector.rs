@@ -1,7 +1,7 @@
 //! An OTLP collector that keeps the received spans in memory.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -12,6 +12,7 @@ use trunkline_api::method::Unary;
 use trunkline_rpc::Router;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
+use trunkline_types::MutexExt as _;
 
 const EXPORT: Unary<ExportTraceServiceRequest, ExportTraceServiceResponse> =
     Unary::new("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
@@ -50,7 +51,7 @@ impl Collector {
         let spans: Arc<Mutex<Vec<Span>>> = Arc::default();
         let received = spans.clone();
         let router = Router::new().unary(EXPORT, move |_, request| {
-            received.lock().unwrap_or_else(PoisonError::into_inner).extend(spans_in(request));
+            received.locked().extend(spans_in(request));
             async { Ok(ExportTraceServiceResponse::default()) }
         });
         let routes = Routes::default();
@@ -69,7 +70,7 @@ impl Collector {
 
     /// Returns all spans received so far.
     pub fn spans(&self) -> Vec<Span> {
-        self.spans.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.spans.locked().clone()
     }
 }
 

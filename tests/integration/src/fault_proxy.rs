@@ -2,7 +2,7 @@
 //! detects them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -19,6 +19,7 @@ use trunkline_rpc::{Network, Peer, Router, TrafficClass};
 use trunkline_runtime::OsProcess;
 use trunkline_testkit::Client;
 use trunkline_transport::{BoundSocket, GrpcTransport, Listener, ListenerKind, Routes};
+use trunkline_types::MutexExt as _;
 
 /// The receipt that the proxy returns for a dropped message.
 const LOST: &str = "lost";
@@ -84,12 +85,12 @@ impl FaultProxy {
 
     /// Activates `fault`.
     pub fn inject(&self, fault: Fault) {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner).insert(fault);
+        self.faults.locked().insert(fault);
     }
 
     /// Deactivates `fault`.
     pub fn clear(&self, fault: Fault) {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner).remove(&fault);
+        self.faults.locked().remove(&fault);
     }
 }
 
@@ -160,13 +161,13 @@ impl Upstream {
     }
 
     fn is_active(&self, datacenter: &str, fault: Fault) -> bool {
-        let faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let faults = self.faults.locked();
         self.datacenter == datacenter && faults.contains(&fault)
     }
 
     /// Like `is_active`, but also deactivates the fault so that it fires once.
     fn take_fault(&self, datacenter: &str, fault: Fault) -> bool {
-        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.faults.locked();
         self.datacenter == datacenter && faults.remove(&fault)
     }
 
@@ -238,7 +239,7 @@ impl Upstream {
         let Some(last) = response.deliveries.last().cloned() else { return Ok(response) };
         let Some(message) = last.message.clone() else { return Ok(response) };
         let key = (request.topic, request.consumer);
-        let before = self.popped.lock().unwrap_or_else(PoisonError::into_inner).insert(key, message);
+        let before = self.popped.locked().insert(key, message);
         if let Some(before) = before
             && self.take_fault("nyc", Fault::Redeliver)
         {

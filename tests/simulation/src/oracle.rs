@@ -11,7 +11,7 @@ mod placements;
 mod record;
 mod results;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason_of};
 use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
-use trunkline_types::{Bucket, ClusterMap, ProducerSeq};
+use trunkline_types::{Bucket, ClusterMap, MutexExt as _, ProducerSeq};
 
 pub use disks::{Copies, Disks, StoreIndex, deleted_data, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
@@ -113,16 +113,12 @@ impl Oracle {
 
     /// Calls `f` with exclusive access to the record.
     pub fn with<T>(&self, f: impl FnOnce(&mut RunRecord) -> T) -> T {
-        f(&mut self.record())
-    }
-
-    fn record(&self) -> MutexGuard<'_, RunRecord> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        f(&mut self.record.locked())
     }
 
     /// Records the start of a push and returns the new message's number.
     pub fn start_push(&self, params: &PushParams) -> MessageNumber {
-        let mut record = self.record();
+        let mut record = self.record.locked();
         let number = record.pushes.len() as u64;
         record.pushes.push(PushAttempt {
             topic: params.topic,
@@ -142,7 +138,7 @@ impl Oracle {
     /// Records that these messages are sent in one request, in this order.
     pub fn record_request(&self, messages: &[MessageNumber]) {
         if messages.len() > 1 {
-            self.record().requests.push(messages.to_vec());
+            self.record.locked().requests.push(messages.to_vec());
         }
     }
 
@@ -161,7 +157,7 @@ impl Oracle {
                 copies: if result.duplicate {
                     self.copies_of_original(message)
                 } else {
-                    self.counted_copies(&self.record(), message)
+                    self.counted_copies(&self.record.locked(), message)
                 },
                 duplicate: result.duplicate,
             }),
@@ -175,7 +171,7 @@ impl Oracle {
     /// Returns the copies of the best-replicated message among those with the same deduplication key as
     /// `message`.
     fn copies_of_original(&self, message: MessageNumber) -> Copies {
-        let record = self.record();
+        let record = self.record.locked();
         let dedup_key = record
             .push(message)
             .and_then(|push| push.producer_seq.map(|producer_seq| (push.topic, producer_seq)));
@@ -192,7 +188,7 @@ impl Oracle {
 
     fn end(&self, message: MessageNumber, outcome: PushOutcome) -> usize {
         let now = self.now();
-        let mut record = self.record();
+        let mut record = self.record.locked();
         let push = record.push_mut(message);
         (push.ended, push.outcome) = (Some(now), outcome);
         let line = format!("{} {message} to {}: {}", push.publisher, push.topic, push.outcome);
@@ -204,7 +200,7 @@ impl Oracle {
 
     /// Records that a client saw `message` under `id`. `by` describes the source for violation messages.
     pub fn record_id(&self, topic: usize, id: u64, message: MessageNumber, by: &str) {
-        let mut record = self.record();
+        let mut record = self.record.locked();
         let name = TopicMessageId { topic, id };
         if record.sightings.get(&name).into_iter().flatten().all(|sighting| sighting.message != message) {
             let (copies, destroyed) = (self.counted_copies(&record, message), self.disks.destroyed(message));
@@ -217,13 +213,17 @@ impl Oracle {
     pub fn record_received(&self, topic: usize, received: &ReceivedMessage, by: &str) {
         match MessageNumber::of_received(received) {
             Some(message) => self.record_id(topic, received.message_id, message, by),
-            None => self.record().unexpected.push(format!("topic {topic}, ID {}: {by}", received.message_id)),
+            None => self
+                .record
+                .locked()
+                .unexpected
+                .push(format!("topic {topic}, ID {}: {by}", received.message_id)),
         }
     }
 
     /// Records the result of resolving a message's receipt in the datacenter with index `at`.
     pub fn record_receipt(&self, message: MessageNumber, state: ReceiptState, id: u64, at: usize) {
-        self.record().receipts.push(ResolvedReceipt { message, state, id, datacenter: at });
+        self.record.locked().receipts.push(ResolvedReceipt { message, state, id, datacenter: at });
     }
 
     /// Returns the observer of the stores' disks.

@@ -3,7 +3,7 @@
 mod observer;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_consensus::Options;
 use trunkline_ports::{Consensus as _, Group, ProposeError, StateMachine};
 use trunkline_testkit::{MapBuilder, MemoryStorage, NoHooks, PortHooks, SimulatedNode};
-use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role};
+use trunkline_types::{ClusterMap, GroupId, MutexExt as _, Node, NodeId, Role};
 use trunkline_wire::internal::map_service::CONFIRM_MAP;
 use trunkline_wire::internal::{ConfirmMapRequest, ConfirmMapResponse};
 
@@ -318,7 +318,7 @@ impl ProposalResults {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }
 
 /// A state machine that records every entry with its index.

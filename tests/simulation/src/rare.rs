@@ -2,10 +2,10 @@
 //! run reached them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use trunkline_types::{NodeId, Role};
+use trunkline_types::{MutexExt as _, NodeId, Role};
 
 use crate::cluster::Cluster;
 use crate::log_capture::LogEvent;
@@ -74,23 +74,19 @@ struct Inner {
 impl RareStates {
     /// Returns the last known leaders of the ordering groups.
     pub fn leaders(&self) -> BTreeSet<String> {
-        self.lock().leaders.values().cloned().collect()
+        self.0.locked().leaders.values().cloned().collect()
     }
 
     /// Returns how often each state was reached.
     pub fn counts(&self) -> BTreeMap<RareState, u64> {
-        self.lock().counts.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().counts.clone()
     }
 
     /// Processes one log event of a service.
     pub fn observe(&self, event: &LogEvent, cluster: &Cluster, oracle: &Oracle) {
         let state = match event.message.as_str() {
             "became leader" => {
-                self.lock().leaders.insert(event.field("group").to_owned(), event.node.clone());
+                self.0.locked().leaders.insert(event.field("group").to_owned(), event.node.clone());
                 None
             }
             "stepped down as leader" => {
@@ -156,7 +152,7 @@ impl RareStates {
 
     fn count(&self, state: Option<RareState>) {
         if let Some(state) = state {
-            *self.lock().counts.entry(state).or_default() += 1;
+            *self.0.locked().counts.entry(state).or_default() += 1;
         }
     }
 }

@@ -5,7 +5,7 @@ mod liveness;
 mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, OptionFuture};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tracing::Level;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Random, fixture};
-use trunkline_types::{ClusterMap, Role, TopicName};
+use trunkline_types::{ClusterMap, MutexExt as _, Role, TopicName};
 
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, Injector, Operation, Operator};
@@ -136,7 +136,7 @@ impl Run {
         clients.spawn("listener", async move {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let cluster = listener_cluster.lock().unwrap_or_else(PoisonError::into_inner);
+                let cluster = listener_cluster.locked();
                 for event in listener_world.log_events.take() {
                     if event.level == Level::ERROR && !is_expected(&event, &listener_oracle) {
                         let line = format!(
@@ -145,7 +145,7 @@ impl Run {
                             event.at.as_millis(),
                             event.message
                         );
-                        listener_errors.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+                        listener_errors.locked().push(line);
                     }
                     rare_states.observe(&event, &cluster, &listener_oracle);
                 }
@@ -167,7 +167,7 @@ impl Run {
     }
 
     pub(crate) fn cluster(&self) -> MutexGuard<'_, Cluster> {
-        self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cluster.locked()
     }
 
     /// Resolves when a check fails on the unfinished record, which stays marked as unfinished.
@@ -389,7 +389,7 @@ impl Run {
         self.oracle.with(|record| {
             self.rare.observe_record(record);
             let mut failures: Vec<String> = check::all(record).iter().map(ToString::to_string).collect();
-            failures.extend(self.errors.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+            failures.extend(self.errors.locked().iter().cloned());
             let count = |predicate: fn(&PushOutcome) -> bool| {
                 record.pushes.iter().filter(|push| predicate(&push.outcome)).count()
             };

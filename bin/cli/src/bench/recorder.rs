@@ -2,12 +2,12 @@
 //! received.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use tokio::sync::watch;
-use trunkline_types::IntervalSet;
+use trunkline_types::{IntervalSet, MutexExt as _};
 
 use super::payload::PayloadHeader;
 use super::report::{Latency, PairLatency, Report};
@@ -132,23 +132,19 @@ impl Recorder {
         Self { counters: Arc::new(Mutex::new(counters)), readable: Arc::new(notifiers), topics, excluded }
     }
 
-    fn counters(&self) -> MutexGuard<'_, Counters> {
-        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether a call or message that is scheduled `at` counts toward the latencies and the failure ratio.
     pub(super) fn is_measured(&self, at: Duration) -> bool {
         !self.excluded.contains(&at)
     }
 
     pub(super) fn sent(&self, at: Duration) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         counters.sent += 1;
         counters.pushes_and_failed_pops += u64::from(self.is_measured(at));
     }
 
     pub(super) fn acked(&self, mark: &PayloadHeader, took: Duration) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         counters.acked.insert(mark);
         if self.is_measured(mark.at) {
             record(&mut counters.push[mark.origin], took);
@@ -156,23 +152,23 @@ impl Recorder {
     }
 
     pub(super) fn acked_count(&self) -> u64 {
-        self.counters().acked.len()
+        self.counters.locked().acked.len()
     }
 
     /// Returns the number of distinct messages popped, summed over all subscribers.
     pub(super) fn popped_count(&self) -> u64 {
-        self.counters().popped.iter().map(MessageSet::len).sum()
+        self.counters.locked().popped.iter().map(MessageSet::len).sum()
     }
 
     pub(super) fn failed(&self, why: &str) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         counters.failed += 1;
         counters.first_failure.get_or_insert_with(|| why.to_owned());
     }
 
     /// Records that a reader in `datacenter` received `messages`, each with its latency.
     pub(super) fn read(&self, datacenter: usize, topic: usize, messages: &[(PayloadHeader, Duration)]) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         for (mark, age) in messages {
             counters.read[datacenter].insert(mark);
             let pair = mark.origin * counters.datacenters + datacenter;
@@ -186,7 +182,7 @@ impl Recorder {
 
     /// Records messages that the final sweep read in `datacenter`. Their latency is unknown.
     pub(super) fn swept(&self, datacenter: usize, marks: &[PayloadHeader]) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         marks.iter().for_each(|mark| counters.read[datacenter].insert(mark));
     }
 
@@ -200,7 +196,7 @@ impl Recorder {
     }
 
     pub(super) fn pop_failed(&self, why: &str, at: Duration) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         counters.pops_failed += 1;
         counters.pushes_and_failed_pops += u64::from(self.is_measured(at));
         counters.first_pop_failure.get_or_insert_with(|| why.to_owned());
@@ -214,7 +210,7 @@ impl Recorder {
         marks: &[PayloadHeader],
         took: Option<Duration>,
     ) {
-        let mut counters = self.counters();
+        let mut counters = self.counters.locked();
         if let Some(took) = took {
             record(&mut counters.pop[datacenter], took);
         }
@@ -224,18 +220,18 @@ impl Recorder {
 
     /// Returns whether every reader and subscriber has received every acknowledged message.
     pub(super) fn complete(&self) -> bool {
-        let counters = self.counters();
+        let counters = self.counters.locked();
         counters.read.iter().chain(&counters.popped).all(|seen| counters.acked.all_in(seen))
     }
 
     /// Returns the number of distinct messages received, summed over all readers and subscribers.
     pub(super) fn seen(&self) -> u64 {
-        let counters = self.counters();
+        let counters = self.counters.locked();
         counters.read.iter().chain(&counters.popped).map(MessageSet::len).sum()
     }
 
     pub(super) fn progress(&self) -> String {
-        let counters = self.counters();
+        let counters = self.counters.locked();
         let acked = counters.acked.len();
         format!(
             "{} sent, {acked} acknowledged, {} popped, {} failed",
@@ -249,7 +245,7 @@ impl Recorder {
         PushPhase { elapsed: pushed_for, popped, popped_for }: PushPhase,
         replicated_for: Option<Duration>,
     ) -> Report {
-        let counters = self.counters();
+        let counters = self.counters.locked();
         let acked = counters.acked.len();
         let mut lost = MessageSet::new(counters.datacenters, self.topics);
         counters

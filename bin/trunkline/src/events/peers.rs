@@ -4,7 +4,7 @@
 //! have many causes. The monitor then checks the peer with calls of its own, until the peer responds.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::{Code, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, RawStream, TrafficClass, Transport};
-use trunkline_types::{ClusterMap, DatacenterName, Node};
+use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _, Node};
 use trunkline_wire::internal::{GetStatusRequest, node_service};
 
 use super::outages::{Change, Check, Outages};
@@ -68,7 +68,7 @@ impl PeerMonitor {
 
     async fn check_round(&self, ctx: &NodeContext, outages: &mut Outages) {
         let (map, began) = (ctx.map(), Instant::now());
-        let suspects = std::mem::take(&mut *self.suspects.lock().unwrap_or_else(PoisonError::into_inner));
+        let suspects = std::mem::take(&mut *self.suspects.locked());
         let peers = expected_peers(&map);
         let (first, others): (Vec<&Node>, Vec<&Node>) = peers
             .iter()
@@ -96,7 +96,7 @@ impl PeerMonitor {
     }
 
     fn suspect(&self, address: Arc<str>) {
-        self.suspects.lock().unwrap_or_else(PoisonError::into_inner).insert(address);
+        self.suspects.locked().insert(address);
         self.has_suspects.notify_one();
     }
 }

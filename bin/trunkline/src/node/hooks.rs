@@ -1,10 +1,11 @@
 //! The interface through which a node observes its service, which starts later than the node itself.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::future::BoxFuture;
 use trunkline_ports::{NodeContext, Resource};
 use trunkline_runtime::Shutdown;
+use trunkline_types::MutexExt as _;
 use trunkline_wire::internal::GetStatusResponse;
 
 use super::services::MapCommitted;
@@ -36,12 +37,12 @@ impl ServiceHooks {
     ) {
         let _ = self.status.set(status);
         let _ = self.ready.set(ready);
-        *self.drained.lock().unwrap_or_else(PoisonError::into_inner) = Some(drained);
+        *self.drained.locked() = Some(drained);
     }
 
     /// Returns the future that resolves when the service has drained. Only the first call gets it.
     pub(super) fn take_drained(&self) -> Option<BoxFuture<'static, ()>> {
-        self.drained.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.drained.locked().take()
     }
 
     pub(super) fn is_ready(&self, shutdown: &Shutdown) -> bool {

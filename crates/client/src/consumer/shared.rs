@@ -1,9 +1,10 @@
 //! The state that a consumer, its deliveries and its background task share.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 use trunkline_api::Status;
+use trunkline_types::MutexExt as _;
 
 use super::outstanding::{Outcome, Outstanding, Started};
 use crate::options::ConsumeOptions;
@@ -36,7 +37,7 @@ impl Shared {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Passes the outcome of a delivery to the background task. If that has ended, the ack deadline passes instead.

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use trunkline_types::MutexExt as _;
 
 /// The number of values from which unused ones are dropped.
 const KEPT_MAX: usize = 1_024;
@@ -21,7 +23,7 @@ impl<T> PerPrincipal<T> {
     /// Returns the value of the principal with this [tag](trunkline_rpc::Caller::principal_tag). Calls `create` if it has
     /// none.
     pub fn get(&self, tag: NonZeroU64, create: impl FnOnce() -> T) -> Arc<T> {
-        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.0.locked();
         if values.len() >= KEPT_MAX && !values.contains_key(&tag) {
             values.retain(|_, value| Arc::strong_count(value) > 1);
         }

@@ -1,7 +1,7 @@
 //! Counts each principal's bytes, messages and open streams on one server.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use thiserror::Error;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::{Status, status};
 use trunkline_rpc::Caller;
 use trunkline_types::access::{PrincipalName, PrincipalQuota};
-use trunkline_types::{ClusterMap, RateLimiter};
+use trunkline_types::{ClusterMap, MutexExt as _, RateLimiter};
 
 /// The least that one message counts toward a byte rate, because an empty message also takes disk space and work.
 const MESSAGE_BYTES_MIN: u64 = 100;
@@ -194,7 +194,7 @@ impl QuotaTracker {
         let Some((name, quota)) = self.quota(caller).filter(|_| !caller.is_connection) else {
             return Ok(StreamPermit { _counted: None });
         };
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let usage = state.usage(name);
         match quota.streams {
             Some(limit) if usage.open_streams() >= limit && !caller.is_admitted => Err(QuotaExceeded {
@@ -226,15 +226,11 @@ impl QuotaTracker {
     ) -> Option<T> {
         let (name, quota) = self.quota(caller)?;
         quota.bytes_per_second.or(quota.messages_per_second)?;
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let usage = state.usage(name);
         usage.total.configure(&quota);
         usage.competing_calls.configure(&quota);
         Some(step(name, usage))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

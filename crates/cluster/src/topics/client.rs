@@ -1,7 +1,7 @@
 //! Topic requests to the voters of the ordering groups.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -16,7 +16,7 @@ use trunkline_rpc::{Backoff, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::releases::{DueKey, Releases};
-use trunkline_types::{GroupId, MessageId, PartitionLayout, ProducerId, TopicId, TopicName};
+use trunkline_types::{GroupId, MessageId, MutexExt as _, PartitionLayout, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::{
     BEGIN_RESTORE, CANCEL_DELAYED, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES,
     LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, TRIM_PARTITION, UPDATE_TOPIC,
@@ -76,15 +76,11 @@ struct LastWritten(Mutex<BTreeMap<u32, u64>>);
 
 impl LastWritten {
     fn record(&self, group: u32, index: u64) {
-        self.indexes().entry(group).and_modify(|last| *last = index.max(*last)).or_insert(index);
+        self.0.locked().entry(group).and_modify(|last| *last = index.max(*last)).or_insert(index);
     }
 
     fn get(&self, group: GroupId) -> u64 {
-        self.indexes().get(&group.to_u32()).copied().unwrap_or(0)
-    }
-
-    fn indexes(&self) -> MutexGuard<'_, BTreeMap<u32, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().get(&group.to_u32()).copied().unwrap_or(0)
     }
 }
 

@@ -2,16 +2,16 @@
 //! them to every caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use thiserror::Error;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 use trunkline_api::{Status, status};
-use trunkline_types::TopicName;
 use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
 use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN};
+use trunkline_types::{MutexExt as _, TopicName};
 use trunkline_wire::convert::duration::{self, to_std};
 
 /// The suggested retry delay. It is long, because only an administrator or a deletion can remove the cause.
@@ -226,7 +226,7 @@ impl CreationLocks {
     /// Waits for the lock of `prefix`. To avoid a deadlock, take several locks in the order of their prefixes.
     pub async fn lock(&self, prefix: &TopicPrefix) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.locked();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(prefix).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(prefix.clone(), Arc::downgrade(&lock));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -19,7 +19,7 @@ use trunkline_api::{Message as _, Status, partitions, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX};
-use trunkline_types::{Bucket, PartitionCount, TopicId, TopicName};
+use trunkline_types::{Bucket, MutexExt as _, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{StoreFindTopicRequest, StoreFindTopicResponse, store_service};
 
@@ -465,7 +465,7 @@ impl TopicResolver {
 
     /// Removes a name from the cache, so that it is looked up again.
     pub fn evict(&self, name: &TopicName) {
-        self.state().cache.pop(name);
+        self.state.locked().cache.pop(name);
     }
 
     /// Records that a store has reported the topic or partition `id` as deleted, and removes the topic from the cache.
@@ -474,7 +474,7 @@ impl TopicResolver {
     /// a quorum instead.
     pub fn mark_deleted(&self, name: &TopicName, id: TopicId) {
         let id = self.client.layout().topic_of(id);
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.cache.peek(name).is_some_and(|cached| cached.topic.id == id) {
             state.cache.pop(name);
         }
@@ -496,12 +496,12 @@ impl TopicResolver {
     }
 
     fn is_tombstoned(&self, id: TopicId) -> bool {
-        let is_marked = self.state().tombstones.contains(&id);
+        let is_marked = self.state.locked().tombstones.contains(&id);
         is_marked || self.client.is_known_deleted(id)
     }
 
     async fn check_cache(&self, name: &TopicName) -> CacheState {
-        let Some(cached) = self.state().cache.get(name).copied() else { return CacheState::Missing };
+        let Some(cached) = self.state.locked().cache.get(name).copied() else { return CacheState::Missing };
         self.client.fresh(cached.topic.id).await;
         self.client.recent_changes(cached.topic.id, |log| {
             let cached = cached.updated(log);
@@ -518,17 +518,13 @@ impl TopicResolver {
     /// Caches `entry` with the topic's latest known update applied, and returns the result.
     fn insert(&self, name: &TopicName, entry: CachedTopic) -> TopicInfo {
         let mut entry = self.client.recent_changes(entry.topic.id, |log| entry.updated(log));
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if let Some(cached) = state.cache.peek(name).filter(|cached| cached.topic.id == entry.topic.id) {
             // Partitions are never removed, so a lower number comes from a node that lags.
             entry.topic.partitions = entry.topic.partitions.max(cached.topic.partitions);
         }
         state.cache.put(name.clone(), entry);
         entry.topic
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for the shared lookup of `name`, and starts it if there is none. A new lookup counts for `owner`.
@@ -558,7 +554,7 @@ impl TopicResolver {
     ) -> Result<SharedLookup, LookupError> {
         let creator = caller.filter(|caller| self.may_create(name, caller)).cloned();
         let key = (name.clone(), creator.is_some().then_some(owner));
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if let Some(lookup) = state.lookups.get(&key) {
             return Ok(lookup.clone());
         }
@@ -571,7 +567,7 @@ impl TopicResolver {
         let task = async move {
             let result =
                 resolver.run_lookup(&key.0, creator, owner, permit, Instant::now() + DEADLINE_DEFAULT).await;
-            resolver.state().lookups.remove(&key);
+            resolver.state.locked().lookups.remove(&key);
             result_tx.send_replace(Some(result));
         };
         self.client.peers().ctx().process.spawn("find-topic", trace::scope(trace::current(), task));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -18,7 +18,7 @@ use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
-use trunkline_types::{Incarnation, NodeId};
+use trunkline_types::{Incarnation, MutexExt as _, NodeId};
 use trunkline_wire::internal::{RaftFrame, RaftFrames, raft_service};
 
 use super::request::{LinkError, LinkResult, NO_RESPONSE_ID, Request};
@@ -295,13 +295,9 @@ struct Inner {
 const SWEEP_EVERY: u64 = 1_024;
 
 impl PendingRequests {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a request that is about to be sent, and returns its frame ID.
     pub(crate) fn register(&self, reply: oneshot::Sender<LinkResult>) -> u64 {
-        let mut inner = self.inner();
+        let mut inner = self.0.locked();
         inner.last_id += 1;
         let id = inner.last_id;
         if id - inner.swept_at >= SWEEP_EVERY {
@@ -316,24 +312,24 @@ impl PendingRequests {
 
     /// Registers a keepalive that is about to be sent.
     pub(crate) fn register_keepalive(&self) {
-        self.inner().keepalives.push_back(Instant::now());
+        self.0.locked().keepalives.push_back(Instant::now());
     }
 
     /// Returns the round-trip time of the oldest unanswered keepalive, whose response has just arrived.
     pub(crate) fn complete_keepalive(&self) -> Option<Duration> {
-        self.inner().keepalives.pop_front().map(|sent_at| sent_at.elapsed())
+        self.0.locked().keepalives.pop_front().map(|sent_at| sent_at.elapsed())
     }
 
     /// Returns the time since which responses have been outstanding without interruption, or `None` if none
     /// is outstanding.
     pub(crate) fn busy_since(&self) -> Option<Instant> {
-        self.inner().busy_since
+        self.0.locked().busy_since
     }
 
     /// Passes a response to its request, and returns the round-trip time. Ignores a frame with an unknown ID.
     pub(crate) fn complete(&self, frame: RaftFrame) -> Option<Duration> {
         let (sent_at, reply) = {
-            let mut inner = self.inner();
+            let mut inner = self.0.locked();
             let waiting = inner.waiting.remove(&frame.id);
             inner.busy_since = inner.busy_since.filter(|_| !inner.waiting.is_empty());
             waiting?
@@ -346,7 +342,7 @@ impl PendingRequests {
 
     /// Fails all in-flight requests with `Lost`. Called when the connection has ended.
     pub(crate) fn fail_all(&self) {
-        let waiting = std::mem::take(&mut self.inner().waiting);
+        let waiting = std::mem::take(&mut self.0.locked().waiting);
         for (_, reply) in waiting.into_values() {
             drop(reply.send(Err(LinkError::Lost)));
         }
@@ -393,6 +389,6 @@ mod tests {
         for _ in 0..10 * SWEEP_EVERY {
             pending.register(oneshot::channel().0);
         }
-        assert!(pending.inner().waiting.len() as u64 <= SWEEP_EVERY);
+        assert!(pending.0.locked().waiting.len() as u64 <= SWEEP_EVERY);
     }
 }

@@ -1,13 +1,13 @@
 //! Monitors the free space of the disk, which is checked before commits and once per second.
 
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::{DiskFill, FreeSpace};
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, MutexExt as _};
 
 use crate::forecast::Forecast;
 
@@ -101,7 +101,7 @@ impl DiskSpace {
     /// Returns the free bytes that remain, or `None` if the query fails.
     pub(super) fn charge(&self, bytes: u64) -> Option<u64> {
         let known = self.free_space();
-        let queried_at = *self.queried_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let queried_at = *self.queried_at.locked();
         let is_ample = known.bytes.saturating_sub(bytes) > known.reserve.saturating_add(AMPLE_BYTES);
         let is_recent = queried_at.is_some_and(|at| at.elapsed() < REUSE_MAX);
         let free = if is_ample && is_recent { known.bytes } else { self.refresh()?.free };
@@ -111,7 +111,7 @@ impl DiskSpace {
     }
 
     pub(super) fn fill(&self) -> Option<DiskFill> {
-        *self.fill.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.fill.locked()
     }
 
     /// Queries the file system and updates the result. If the query fails, returns `None` and keeps the
@@ -122,11 +122,11 @@ impl DiskSpace {
         let reserve = self.reserve(total).saturating_add(LAST_WRITE_BYTES);
         self.free_bytes.store(free, Ordering::Relaxed);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
-        *self.queried_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.queried_at.locked() = Some(Instant::now());
         // As in `df`, the blocks that only root may use count as neither used nor free.
         let used = total.saturating_sub(disk.free_space());
         let fill = DiskFill { used_bytes: used, capacity_bytes: used.saturating_add(free) };
-        *self.fill.lock().unwrap_or_else(PoisonError::into_inner) = Some(fill);
+        *self.fill.locked() = Some(fill);
         Some(DiskUsage { used, free, reserve, above_reserve: free.saturating_sub(reserve) })
     }
 
@@ -139,17 +139,17 @@ impl DiskSpace {
             time_left: forecast.time_left(),
             segments: None,
         };
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.status.locked() = Some(status);
     }
 
     /// Sets [`DiskStatus::segments`].
     pub(super) fn publish_segments(&self, usage: SegmentUsage) {
-        *self.segments.lock().unwrap_or_else(PoisonError::into_inner) = Some(usage);
+        *self.segments.locked() = Some(usage);
     }
 
     pub(super) fn status(&self) -> Option<DiskStatus> {
-        let segments = *self.segments.lock().unwrap_or_else(PoisonError::into_inner);
-        let status = *self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let segments = *self.segments.locked();
+        let status = *self.status.locked();
         status.map(|status| DiskStatus { segments, ..status })
     }
 

@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::{Mutex, Once};
 
 use trunkline_ports::ColumnFamily;
 use trunkline_rpc::Process;
+use trunkline_types::MutexExt as _;
 
 use super::open::{self, Recovered};
 use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};
@@ -69,14 +70,14 @@ impl Integrity {
 
     /// Call after each fsync, before its writes are acknowledged.
     pub(super) fn synced(&self, last_write: u64) {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.locked();
         synced.sequence = last_write;
         self.sequence.update(*synced);
     }
 
     /// Records the size of the MANIFEST if it has changed. Call periodically.
     pub(super) fn record_manifest(&self) {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.locked();
         // RocksDB may be between a write and its fsync, or between switching to this file and syncing the folder.
         if let Some((file, manifest)) = current_manifest(&self.store)
             && manifest != synced.manifest

@@ -3,12 +3,12 @@
 //! An unthrottled replay would take disk and CPU time from pushes and from reads of recent messages. Other writes,
 //! such as a store's progress, deletions and key indexes, do not turn on the limit.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::{Load, Pacer};
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, MutexExt as _};
 
 use crate::options::REPLAY_RATE_LIMIT_MIN;
 
@@ -51,7 +51,7 @@ impl ReplayLimiter {
     }
 
     pub(super) fn record_write(&self, bytes: u64) {
-        let (mut writes, now) = (self.writes(), Instant::now());
+        let (mut writes, now) = (self.writes.locked(), Instant::now());
         (writes.last_at, writes.bytes) = (Some(now), writes.bytes + bytes);
         if let Some(per_second) = writes.bytes.checked_div((now - writes.counted_since).as_secs()) {
             self.bytes.set_rate_min((per_second * READS_PER_WRITE_MIN).max(REPLAY_RATE_LIMIT_MIN.as_u64()));
@@ -73,11 +73,7 @@ impl ReplayLimiter {
     }
 
     fn has_recent_write(&self) -> bool {
-        self.writes().last_at.is_some_and(|at| at.elapsed() < ACTIVE_AFTER_WRITE)
-    }
-
-    fn writes(&self) -> MutexGuard<'_, Writes> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.locked().last_at.is_some_and(|at| at.elapsed() < ACTIVE_AFTER_WRITE)
     }
 }
 

@@ -5,14 +5,14 @@
 //! [`Written`], the number of its payload bytes that are dead, and the time since which it has had deleted data.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use rocksdb::{DB, IteratorMode, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use trunkline_ports::ColumnFamily;
-use trunkline_types::hash64;
+use trunkline_types::{MutexExt as _, hash64};
 
 /// (segment, [`WRITTEN`], [`DEAD`] or [`UNERASED`]) → a part of the segment's state.
 pub(super) const SEGMENTS: ColumnFamily = ColumnFamily::new("storage-segments");
@@ -105,7 +105,7 @@ impl SegmentTable {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, Segment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 
     /// Writes `batch` together with the segment's new state. The table changes first, so that it contains every

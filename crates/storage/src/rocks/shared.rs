@@ -10,6 +10,7 @@ use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
 use trunkline_ports::{ColumnFamily, Pacer, StorageError};
 use trunkline_rpc::Process;
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
 
 use super::disk_space::{CHECK_INTERVAL, DiskSpace, DiskUsage};
@@ -169,7 +170,7 @@ impl Shared {
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, Option<Log>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.locked()
     }
 
     /// Ensures that no further commit appends to `segment`.
@@ -243,13 +244,13 @@ impl Shared {
 
     /// Ends the background work.
     pub(super) fn stop(&self) {
-        *self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_stopped.locked() = true;
         self.stopped.notify_all();
     }
 
     /// Blocks for `duration`, or until [`Self::stop`] is called.
     pub(super) fn sleep(&self, duration: Duration) -> Result<(), Stopped> {
-        let is_stopped = self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_stopped = self.is_stopped.locked();
         let waited = self.stopped.wait_timeout_while(is_stopped, duration, |is_stopped| !*is_stopped);
         if *waited.unwrap_or_else(PoisonError::into_inner).0 { Err(Stopped) } else { Ok(()) }
     }

@@ -1,12 +1,13 @@
 //! The queue of batches that wait for the writer thread, in call order.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, StorageError};
+use trunkline_types::MutexExt as _;
 
 /// The estimated overhead of one change, in addition to its key and value.
 const CHANGE_BYTES: usize = 32;
@@ -75,7 +76,7 @@ impl WriteQueue {
     }
 
     pub(super) fn put(&self, job: WriteJob) -> Result<(), EnqueueError> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if state.closed {
             return Err(EnqueueError::Closed);
         }
@@ -91,7 +92,7 @@ impl WriteQueue {
 
     /// Waits up to `timeout` for jobs, and takes as many as fit in `bytes_max`.
     pub(super) fn take(&self, bytes_max: usize, timeout: Duration) -> Dequeued {
-        let state = self.lock();
+        let state = self.state.locked();
         let (mut state, _) = self
             .arrived
             .wait_timeout_while(state, timeout, |state| state.waiting.is_empty() && !state.closed)
@@ -114,13 +115,13 @@ impl WriteQueue {
 
     /// Rejects further jobs. Those already queued can still be taken.
     pub(super) fn close(&self) {
-        self.lock().closed = true;
+        self.state.locked().closed = true;
         self.arrived.notify_all();
     }
 
     /// Rejects further jobs and returns those that are queued.
     pub(super) fn abandon(&self) -> Vec<WriteJob> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.closed = true;
         state.bytes = 0;
         let jobs = state.waiting.drain(..).collect();
@@ -130,11 +131,7 @@ impl WriteQueue {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.lock().bytes
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked().bytes
     }
 }
 

@@ -1,4 +1,4 @@
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 static SERIAL: Mutex<()> = Mutex::new(());
 
 fn serialize() -> MutexGuard<'static, ()> {
-    SERIAL.lock().unwrap_or_else(PoisonError::into_inner)
+    SERIAL.locked()
 }
 
 #[test]

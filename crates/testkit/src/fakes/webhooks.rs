@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -14,6 +14,7 @@ use trunkline_ports::webhooks::{
     Framing, Headers, HttpConnection, HttpRequest, HttpResponse, WebhookFramer, WebhookPorts,
     WebhookTransport,
 };
+use trunkline_types::MutexExt as _;
 
 type Respond = Arc<dyn Fn(&WebhookCall) -> (Duration, u16) + Send + Sync>;
 
@@ -80,45 +81,41 @@ impl FakeWebhooks {
     /// If one of `addresses` is not an IP address.
     pub fn set_addresses(&self, name: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|address| address.parse().expect("an IP address")).collect();
-        self.state().names.insert(name.to_owned(), addresses);
+        self.0.locked().names.insert(name.to_owned(), addresses);
     }
 
     /// Sets the function that returns the delay and the status of each response.
     pub fn respond(&self, respond: impl Fn(&WebhookCall) -> (Duration, u16) + Send + Sync + 'static) {
-        self.state().respond = Some(Arc::new(respond));
+        self.0.locked().respond = Some(Arc::new(respond));
     }
 
     /// Sets the `Retry-After` of all responses.
     pub fn set_retry_after(&self, delay: Duration) {
-        self.state().retry_after = Some(delay);
+        self.0.locked().retry_after = Some(delay);
     }
 
     /// Returns all requests, in the order of their arrival.
     pub fn calls(&self) -> Vec<WebhookCall> {
-        self.state().calls.clone()
+        self.0.locked().calls.clone()
     }
 
     /// Returns the IDs in the requests that got status 200, in the order of their arrival.
     pub fn accepted(&self) -> Vec<u64> {
-        self.state().calls.iter().filter(|call| call.is_accepted()).map(WebhookCall::id).collect()
+        self.0.locked().calls.iter().filter(|call| call.is_accepted()).map(WebhookCall::id).collect()
     }
 
     /// Records a request. Returns its index, and the delay and the status of its response.
     fn receive(&self, call: WebhookCall) -> (usize, Duration, u16) {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         let (delay, status) = state.respond.as_ref().map_or((Duration::ZERO, 200), |respond| respond(&call));
         state.calls.push(call);
         (state.calls.len() - 1, delay, status)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl WebhookTransport for FakeWebhooks {
     fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
-        let found = self.state().names.get(&name).cloned();
+        let found = self.0.locked().names.get(&name).cloned();
         Box::pin(ready(found.ok_or_else(|| io::Error::other("there is no such name"))))
     }
 
@@ -170,7 +167,7 @@ async fn serve(connection: Connection, request: HttpRequest) -> io::Result<HttpR
     };
     let (index, delay, status) = connection.endpoints.receive(call);
     sleep(delay).await;
-    connection.endpoints.state().calls[index].response = Some((status, Instant::now()));
-    let retry_after = connection.endpoints.state().retry_after;
+    connection.endpoints.0.locked().calls[index].response = Some((status, Instant::now()));
+    let retry_after = connection.endpoints.0.locked().retry_after;
     Ok(HttpResponse { status, retry_after, connection: Some(Box::new(connection)) })
 }

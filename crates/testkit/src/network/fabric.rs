@@ -1,7 +1,7 @@
 //! Message delivery: one queue ordered by arrival time, and one task that drains it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{reason, unavailable};
 use trunkline_rpc::{Handler, Router, TrafficClass};
-use trunkline_types::{DatacenterName, hash64};
+use trunkline_types::{DatacenterName, MutexExt as _, hash64};
 
 use super::cuts::{Cuts, Endpoint, Endpoints, Side};
 use super::degradation::Degradation;
@@ -117,7 +117,7 @@ impl Fabric {
         });
         let task =
             tokio::spawn(delivery_loop(Arc::downgrade(&fabric), fabric.changed.clone())).abort_handle();
-        *fabric.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
+        *fabric.task.locked() = Some(task);
         fabric
     }
 
@@ -126,22 +126,18 @@ impl Fabric {
     }
 
     pub(super) fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
-        f(&mut self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        f(&mut self.state.locked())
     }
 
     pub(super) fn declare(&self, address: &str, name: &str, datacenter: &DatacenterName) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let endpoint = state.endpoints.intern(name, datacenter);
         state.addresses.insert(address.to_owned(), endpoint);
     }
 
     /// Registers a new process and returns its number and random number generator.
     pub(super) fn add_process(&self, name: &str, datacenter: &DatacenterName) -> (u64, Random) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let number = state.next_id();
         let endpoint = state.endpoints.intern(name, datacenter);
         state.process_endpoints.insert(number, endpoint);
@@ -156,7 +152,7 @@ impl Fabric {
         router: Router,
         is_starting: bool,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if let Some(number) = state.number_of(process) {
             let endpoint = state.process_endpoints.get(&number).cloned();
             state.addresses.extend(endpoint.map(|endpoint| (address.to_owned(), endpoint)));
@@ -166,7 +162,7 @@ impl Fabric {
 
     /// Unregisters a process that has stopped. Removes its listeners and resets its calls and streams.
     pub(super) fn remove_process(&self, number: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.processes.remove(&number);
         state.process_endpoints.remove(&number);
         state.listeners.retain(|_, (owner, ..)| *owner != number);
@@ -185,7 +181,7 @@ impl Fabric {
 
     pub(super) fn cut(&self, from: &Side, to: &Side) {
         let now = Instant::now();
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.cuts.cut(from, to, now);
         state.schedule(now + RESET_AFTER, Event::Reset);
         state.schedule(now + RESET_WITHOUT_PINGS_AFTER, Event::Reset);
@@ -193,7 +189,7 @@ impl Fabric {
     }
 
     pub(super) fn heal(&self, predicate: impl Fn(&Side, &Side) -> bool) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.cuts.heal(&predicate);
         state.degradation.heal(&predicate);
         state.release_blocked();
@@ -209,7 +205,7 @@ impl Fabric {
         waiting: CallerChannels,
         first: Message,
     ) -> Result<u64, Status> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let caller = state.number_of(process).ok_or_else(|| unreachable_error("the process has ended"))?;
         let from = state
             .process_endpoints
@@ -245,14 +241,14 @@ impl Fabric {
     }
 
     pub(super) fn send(&self, exchange: u64, to_callee: bool, message: Message) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.send(exchange, to_callee, message);
         self.wake_if_needed(state);
     }
 
     /// Cancels an exchange on behalf of the caller and notifies the callee.
     pub(super) fn cancel(&self, exchange: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if let Some(entry) = state.exchanges.get_mut(&exchange) {
             entry.waiting = None;
             state.send(exchange, true, Message::Cancel);
@@ -271,7 +267,7 @@ impl Fabric {
     /// Delivers all events that are due and returns the time of the next one.
     fn deliver_due(self: &Arc<Self>) -> Option<Instant> {
         let now = Instant::now();
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         while let Some(event) = state.take_due(now) {
             match event {
                 Event::Arrival { exchange, to_callee, message } => {
@@ -318,7 +314,7 @@ impl Fabric {
 
 impl Drop for Fabric {
     fn drop(&mut self) {
-        if let Some(task) = self.task.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(task) = self.task.locked().take() {
             task.abort();
         }
     }

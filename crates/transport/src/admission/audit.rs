@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -14,8 +14,8 @@ use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
-use trunkline_types::RateLimiter;
 use trunkline_types::access::{CredentialId, IssuedCredential, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
+use trunkline_types::{MutexExt as _, RateLimiter};
 
 /// The key in the `ErrorInfo` metadata of the error for a revoked credential. Its value is the credential's ID.
 pub(super) const REVOKED_CREDENTIAL: &str = "revoked_credential";
@@ -114,10 +114,6 @@ impl Limiter {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl AuditLog {
     /// Creates an audit log.
     pub fn new(records_sign_ins: bool) -> Self {
@@ -137,9 +133,9 @@ impl AuditLog {
                 sign_ins_since = Instant::now();
             }
             for limiter in [&self.0.principals, &self.0.others] {
-                lock(limiter).by_source.retain(|_, rate| !rate.is_full(Instant::now()));
+                limiter.locked().by_source.retain(|_, rate| !rate.is_full(Instant::now()));
             }
-            let summaries = std::mem::take(&mut *lock(&self.0.suppressed));
+            let summaries = std::mem::take(&mut *self.0.suppressed.locked());
             for (caller, suppressed) in summaries {
                 tracing::info!(target: AUDIT_TARGET, action = "suppressed denials", caller, suppressed);
             }
@@ -210,9 +206,9 @@ impl AuditLog {
             Source::Principal { .. } => &self.0.principals,
             Source::Other(..) => &self.0.others,
         };
-        let is_admitted = lock(limiter).admits(source);
+        let is_admitted = limiter.locked().admits(source);
         if !is_admitted {
-            let (mut suppressed, name) = (lock(&self.0.suppressed), caller.authentication.to_string());
+            let (mut suppressed, name) = (self.0.suppressed.locked(), caller.authentication.to_string());
             let has_room = suppressed.len() < SUMMARIES_MAX || suppressed.contains_key(&name);
             *suppressed.entry(if has_room { name } else { "(others)".to_owned() }).or_default() += 1;
         }
@@ -288,7 +284,7 @@ impl CallRecord {
         if denial.is_none() && !self.is_administrative {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if std::mem::replace(&mut state.is_written, true) {
             return;
         }
@@ -321,15 +317,11 @@ impl CallRecord {
             write(caller, action, truncate(resource, RESOURCE_BYTES_MAX), outcome);
         }
     }
-
-    fn state(&self) -> MutexGuard<'_, RecordState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl AuditRecord for CallRecord {
     fn add(&self, fields: &str) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.resource = Some(match &state.resource {
             Some(resource) if format!(" {resource} ").contains(&format!(" {fields} ")) => return,
             Some(resource) => format!("{resource} {fields}").trim().to_owned(),
@@ -514,11 +506,11 @@ mod tests {
         for address in 0..10_000 {
             admits(&from_address(address, Caller::new(Authentication::Anonymous)), false);
         }
-        assert_eq!(lock(&log.0.others).by_source.len(), SOURCES_MAX);
+        assert_eq!(log.0.others.locked().by_source.len(), SOURCES_MAX);
         let flood = (0..1_000).filter(|address| admits(&from_address(*address, principal("flooder")), false));
         let admitted = flood.count() as u64;
         assert!((50..150).contains(&admitted), "{admitted}");
-        assert_eq!(lock(&log.0.suppressed)["flooder"], 1_000 - admitted);
+        assert_eq!(log.0.suppressed.locked()["flooder"], 1_000 - admitted);
         assert!(admits(&principal("flooder"), true) && admits(&principal("alice"), false));
     }
 
@@ -538,7 +530,7 @@ mod tests {
         for _ in 0..1_000 {
             CallRecord::new(log.clone(), "/kafka/DeleteTopics", true, principal("flooder")).finish(Ok(()));
         }
-        assert!(lock(&log.0.suppressed)["flooder"] > 500);
+        assert!(log.0.suppressed.locked()["flooder"] > 500);
     }
 
     #[test]
@@ -571,7 +563,7 @@ mod tests {
                 [UNAUTHENTICATED, PERMISSION_DENIED].map(|labels| log.0.calls.get_or_create(&labels).get());
             let is_denied = error.code() == Code::Unauthenticated || error.message() == "no keys";
             assert_eq!(denials != [0, 0], is_denied, "{error}");
-            assert_eq!(!lock(&log.0.suppressed).is_empty(), is_limited, "{error}");
+            assert_eq!(!log.0.suppressed.locked().is_empty(), is_limited, "{error}");
         }
     }
 }

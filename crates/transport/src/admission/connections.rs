@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::watch;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, CallClass, Caller, Process, Reservation, ResponseMeter};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::limits::ClientLimits;
@@ -133,7 +134,7 @@ impl Connections {
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Connection>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.locked()
     }
 }
 
@@ -309,7 +310,7 @@ impl Descriptors {
     }
 
     pub(super) fn of_process() -> MutexGuard<'static, Self> {
-        OF_PROCESS.lock().unwrap_or_else(PoisonError::into_inner)
+        OF_PROCESS.locked()
     }
 
     pub(super) fn open(&self) -> usize {

@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::convert::identity;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use tonic::body::Body;
 use trunkline_api::Code;
 use trunkline_auth::{TOKEN_BYTES_MAX, TOKEN_PATH};
 use trunkline_rpc::ResponseMeter as _;
+use trunkline_types::MutexExt as _;
 
 use super::headers::forwarded_for;
 use crate::admission::{Connection, Peer};
@@ -166,7 +167,7 @@ impl Readers {
     /// Adds a request until the result is dropped. The result resolves if the request is displaced.
     fn register(&self) -> oneshot::Receiver<()> {
         let (sender, displaced) = oneshot::channel();
-        let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.0.locked();
         readers.retain(|reader| !reader.is_closed());
         if readers.len() == READERS_MAX {
             readers.pop_front();

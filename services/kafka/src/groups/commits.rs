@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::iter::repeat;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 use trunkline_api::v1::consumer_group_service::COMMIT_OFFSETS;
@@ -18,8 +18,8 @@ use trunkline_api::v1::{CommitOffsetsRequest, CommittedOffset, MemberIdentity};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
-use trunkline_types::hash64;
 use trunkline_types::limits::OFFSETS_BYTES_MAX;
+use trunkline_types::{MutexExt as _, hash64};
 
 use super::{code_of, fail_with_limit, partition_results};
 use crate::call::Call;
@@ -101,22 +101,22 @@ impl CommitQueue {
         let epoch = self.epoch(group);
         let (sender, result) = watch::channel(None);
         let own = Arc::new(MergedCommit { waiting: Mutex::new(Some((request, bytes))), result });
-        *lock(&self.latest) = Some(own.clone());
+        *self.latest.locked() = Some(own.clone());
         // This has no timeout, or a commit could pass the previous one. That one's deadline limits the wait.
         if let Some(previous) = previous {
             previous.ended().await;
         }
-        let (request, _) = lock(&own.waiting).take().expect("only the first request starts the call");
+        let (request, _) = own.waiting.locked().take().expect("only the first request starts the call");
         let result = send(call, request, &epoch).await;
         if result.is_err() {
-            lock(&self.epochs).remove(&group);
+            self.epochs.locked().remove(&group);
         }
         sender.send_replace(Some(result));
         own.result_of(0..count)
     }
 
     fn epoch(&self, group: u64) -> Arc<AtomicU64> {
-        let mut epochs = lock(&self.epochs);
+        let mut epochs = self.epochs.locked();
         if epochs.len() >= EPOCHS_MAX && !epochs.contains_key(&group) {
             epochs.pop_first();
         }
@@ -124,14 +124,14 @@ impl CommitQueue {
     }
 
     fn latest(&self) -> Option<Arc<MergedCommit>> {
-        lock(&self.latest).clone()
+        self.latest.locked().clone()
     }
 }
 
 impl MergedCommit {
     /// Takes the offsets of `request`, which count as `bytes`, if they can share this call. Returns the position of the first.
     fn append(&self, request: &mut CommitOffsetsRequest, bytes: usize) -> Option<usize> {
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = self.waiting.locked();
         let (merged, merged_bytes) = waiting.as_mut()?;
         let is_same_member =
             merged.consumer_group == request.consumer_group && merged.member == request.member;
@@ -173,8 +173,4 @@ async fn send(call: &Call, mut request: CommitOffsetsRequest, epoch: &AtomicU64)
     let response = call.backend.router.call(COMMIT_OFFSETS, &context, request).await?;
     epoch.store(response.commit_epoch, Ordering::Relaxed);
     Ok(response.errors)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

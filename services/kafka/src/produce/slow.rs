@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lru::LruCache;
 use tokio::time::Instant;
 use trunkline_api::v1::SlowProducer;
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 
 use super::Entry;
@@ -45,16 +46,12 @@ impl Default for SlowProducers {
 impl SlowProducers {
     /// Returns at most 32 producers that were slow in the last minute. Their `datacenter` is empty.
     pub(crate) fn recent(&self) -> Vec<SlowProducer> {
-        let reports = self.reports();
+        let reports = self.0.locked();
         reports
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < LISTED_FOR)
             .map(|(_, (_, slow))| slow.clone())
             .collect()
-    }
-
-    fn reports(&self) -> MutexGuard<'_, Reports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -131,7 +128,7 @@ impl Detector {
         if let Some(measured) = std::mem::take(totals).if_slow(period) {
             let client_id = client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)].to_owned();
             let slow = SlowProducer { topic: topic.to_owned(), client_id: client_id.clone(), ..measured };
-            self.slow.reports().put((topic.to_owned(), client_id), (now, slow));
+            self.slow.0.locked().put((topic.to_owned(), client_id), (now, slow));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The time on which the voters agree. This is the only module of the service that derives it from wall clocks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,7 +13,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::process::next_multiple;
 use trunkline_runtime::Shutdown;
 use trunkline_types::clock::{TimeRange, TimeTracker};
-use trunkline_types::{GroupId, Node, NodeId, Role};
+use trunkline_types::{GroupId, MutexExt as _, Node, NodeId, Role};
 use trunkline_wire::internal::ClockReading;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ impl Clocks {
         let voters = voters(&map, group);
         let (at, clocks) = self.known(voters.iter().copied());
         let agreed = TimeRange::agreed(&clocks, voters.len());
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let tracker = state.groups.entry(group).or_default();
         tracker.update(agreed, at);
         tracker.bounds_at(at)
@@ -99,16 +99,12 @@ impl Clocks {
 
     /// Returns the monotonic time, and the wall clocks at that time of those `nodes` whose clock is known.
     fn known<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> (Duration, Vec<TimeRange>) {
-        let (at, own, state) = (self.elapsed(), TimeRange::exactly(self.own_ms()), self.state());
+        let (at, own, state) = (self.elapsed(), TimeRange::exactly(self.own_ms()), self.state.locked());
         let clock = |node: &Node| {
             if node.id == self.ctx.identity.node { Some(own) } else { state.readings.get(node.id, at) }
         };
         let clocks = nodes.into_iter().filter_map(clock).collect();
         (at, clocks)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -143,7 +139,7 @@ impl<'a> ClockExchange<'a> {
         if let Some(taken_after_ms) = reading.receiver_uptime_ms {
             let age_max = at.saturating_sub(Duration::from_millis(taken_after_ms));
             let clock = TimeRange::exactly(reading.wall_ms).delayed_by(age_max);
-            self.clocks.state().readings.record(peer, clock, at);
+            self.clocks.state.locked().readings.record(peer, clock, at);
         }
     }
 }

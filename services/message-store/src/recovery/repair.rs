@@ -3,7 +3,7 @@
 //! a badly damaged disk overloads neither this store nor its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::REPAIRS_WAITING_MAX;
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{LogId, MessageId, MutexExt as _, Sequence, TopicId};
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, FetchRecordResponse, RecordAddress};
 
@@ -79,11 +79,11 @@ struct Outages(std::sync::Mutex<BTreeMap<Arc<str>, Instant>>);
 
 impl Outages {
     fn add(&self, address: &Arc<str>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(address.clone(), Instant::now());
+        self.0.locked().insert(address.clone(), Instant::now());
     }
 
     fn contains(&self, address: &str) -> bool {
-        let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.0.locked();
         failures.get(address).is_some_and(|at| at.elapsed() < OUTAGE)
     }
 }

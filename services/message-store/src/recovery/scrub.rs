@@ -7,7 +7,7 @@
 mod state;
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use trunkline_ports::{Batch, NodeContext, Pacer, Storage, StorageError};
 use trunkline_rpc::Process;
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, MutexExt as _};
 use trunkline_wire::internal::ScrubStatus;
 
 use self::state::{ScrubState, Tally};
@@ -86,26 +86,22 @@ impl Scrubber {
 
     /// Starts a new pass at `rate` bytes per second, in place of a running one. Returns its number once it is saved.
     pub(crate) async fn start_pass(&self, rate: u64) -> Result<u64, StorageError> {
-        let number = self.0.state().start_pass(self.0.process.wall_clock_ms(), rate);
+        let number = self.0.state.locked().start_pass(self.0.process.wall_clock_ms(), rate);
         self.0.started.notify_one();
         self.0.save().await.map(|()| number)
     }
 
     /// Returns the keys of the corrupt blocks of key indexes that were found since the last call.
     pub(crate) fn take_corrupt_key_blocks(&self) -> Vec<Bytes> {
-        std::mem::take(&mut self.0.key_blocks.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.key_blocks.locked())
     }
 
     pub(crate) fn status(&self) -> ScrubStatus {
-        self.0.state().status(self.0.process.wall_clock_ms())
+        self.0.state.locked().status(self.0.process.wall_clock_ms())
     }
 }
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, ScrubState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn run(self: Arc<Self>) {
         let tick = TICK_MAX.min(self.interval / 10);
         let mut wake_at = Instant::now() + tick;
@@ -120,7 +116,7 @@ impl Inner {
                 must_save = self.retry().await;
                 retry_at = Instant::now() + tick.max(now.elapsed() * RETRY_IDLE_FACTOR);
             }
-            let page = self.state().next_page(self.process.wall_clock_ms(), self.interval);
+            let page = self.state.locked().next_page(self.process.wall_clock_ms(), self.interval);
             if let Some((pass, cursor)) = page {
                 let (pause, is_notable) = self.scrub_page(pass, cursor).await;
                 wake_at = pause.map_or(wake_at, |pause| now + pause);
@@ -143,7 +139,7 @@ impl Inner {
             Ok(page) => page,
             Err(error @ StorageError::Corrupt(_)) => {
                 tracing::error!(%error, "scrubbing found a corrupt index; replace this store");
-                self.state().abort_pass(pass);
+                self.state.locked().abort_pass(pass);
                 return (None, true);
             }
             Err(error) => {
@@ -154,7 +150,7 @@ impl Inner {
         self.pacer.charge(page.bytes);
         self.metrics.verified_bytes.inc_by(page.bytes);
         for (_, key) in page.corrupt.iter().filter(|(family, _)| *family == keys::KEY_BLOCKS) {
-            self.key_blocks.lock().unwrap_or_else(PoisonError::into_inner).push(key.clone());
+            self.key_blocks.locked().push(key.clone());
         }
         let mut items: Vec<Item> =
             page.corrupt.iter().filter_map(|(family, key)| Item::from_key(*family, key)).collect();
@@ -166,9 +162,9 @@ impl Inner {
             // The result of the pass must not include damage that has expired or can be repaired by now.
             self.retry().await;
         }
-        let pause = self.state().advance(pass, &page, self.process.wall_clock_ms(), self.interval);
+        let pause = self.state.locked().advance(pass, &page, self.process.wall_clock_ms(), self.interval);
         if page.next.is_none()
-            && let ScrubStatus { last: Some(last), unrepaired, .. } = self.state().status(0)
+            && let ScrubStatus { last: Some(last), unrepaired, .. } = self.state.locked().status(0)
             && last.number == pass
         {
             let (bytes, corrupt, repaired) = (ByteSize(last.verified_bytes), last.corrupt, last.repaired);
@@ -179,7 +175,7 @@ impl Inner {
 
     /// Repeats the repairs that have failed. Returns whether that changed the state.
     async fn retry(&self) -> bool {
-        let items = self.state().items_to_retry();
+        let items = self.state.locked().items_to_retry();
         let tally = self.repair(&items, None).await;
         tally.failed < items.len() as u64 || tally.newly_lost > 0
     }
@@ -190,7 +186,7 @@ impl Inner {
         for batch in items.chunks(REPAIR_BATCH) {
             let results = self.repairer.repair_all(batch).await;
             let before = tally;
-            self.state().record_repairs(results, found_by, &mut tally);
+            self.state.locked().record_repairs(results, found_by, &mut tally);
             self.metrics.repaired.inc_by(tally.repaired - before.repaired);
             self.update_gauges();
         }
@@ -217,7 +213,7 @@ impl Inner {
     async fn save(&self) -> Result<(), StorageError> {
         // The write starts under the lock, so that an older state cannot replace a newer one.
         let written = {
-            let (state, mut batch) = (self.state(), Batch::new());
+            let (state, mut batch) = (self.state.locked(), Batch::new());
             batch.put(keys::META, keys::scrub_key(), keys::encode(&*state));
             self.storage.write(batch)
         };
@@ -226,7 +222,7 @@ impl Inner {
 
     #[allow(clippy::cast_precision_loss, reason = "the ratio need not be exact")]
     fn update_gauges(&self) {
-        let (state, now_ms) = (self.state(), self.process.wall_clock_ms());
+        let (state, now_ms) = (self.state.locked(), self.process.wall_clock_ms());
         let status = state.status(now_ms);
         let progress = status.running.map_or(1.0, |pass| {
             pass.verified_bytes as f64

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_rpc::process::failure_timeout;
-use trunkline_types::NodeId;
 use trunkline_types::limits::{APPEND_QUEUE_BYTES_MAX, HEARTBEAT_INTERVAL};
+use trunkline_types::{MutexExt as _, NodeId};
 
 use crate::shared::error::WorkerStopped;
 use crate::shared::input::{
@@ -152,23 +152,19 @@ pub(crate) struct Contacts(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 impl Contacts {
     /// Notes that a message or a heartbeat of `peer` has arrived.
     pub(crate) fn record(&self, peer: NodeId) {
-        self.times().insert(peer, Instant::now());
+        self.0.locked().insert(peer, Instant::now());
     }
 
     /// Returns whether a heartbeat of `peer` is overdue.
     pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
-        self.times().get(&peer).is_none_or(|at| at.elapsed() > HEARTBEAT_INTERVAL + HEARTBEAT_DELAY_MAX)
+        self.0.locked().get(&peer).is_none_or(|at| at.elapsed() > HEARTBEAT_INTERVAL + HEARTBEAT_DELAY_MAX)
     }
 
     /// Returns when a wait for the records of `peer` times out. A large message on a slow link holds up the heartbeats
     /// behind it, but not those on the stream in the other direction. A new stream would send the same message again.
     pub(crate) fn deadline(&self, peer: NodeId, waiting_since: Instant) -> Instant {
-        let contact_at = self.times().get(&peer).map_or(waiting_since, |&at| at.max(waiting_since));
+        let contact_at = self.0.locked().get(&peer).map_or(waiting_since, |&at| at.max(waiting_since));
         (contact_at + failure_timeout()).min(waiting_since + failure_timeout() * MESSAGE_TIMEOUTS_MAX)
-    }
-
-    fn times(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

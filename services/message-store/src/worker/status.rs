@@ -1,10 +1,11 @@
 //! Publishes the store's status and gauges once a second.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use trunkline_ordering::store::BucketState;
+use trunkline_types::MutexExt as _;
 use trunkline_wire::internal::{GetStatusResponse, StoreStatus};
 
 use crate::recovery::catchup::CatchUp;
@@ -105,7 +106,7 @@ pub(crate) struct StoreStats {
 impl StoreStats {
     /// Replaces the published status.
     pub(crate) fn publish(&self, status: GetStatusResponse) {
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.status.locked() = status;
     }
 
     pub(crate) fn set_ready(&self, is_ready: bool) {
@@ -113,7 +114,7 @@ impl StoreStats {
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.locked().clone()
     }
 
     /// Returns whether the worker has started and the store is not catching up.

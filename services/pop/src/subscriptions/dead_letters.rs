@@ -20,7 +20,7 @@ mod redrive;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::{self, Stream};
@@ -31,7 +31,9 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_rpc::spans::{MESSAGE_ID, MessageTracer, Operation, PendingSpan};
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
-use trunkline_types::{MessageId, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{
+    MessageId, MutexExt as _, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName,
+};
 use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
 use crate::error::PopError;
@@ -112,7 +114,7 @@ impl DeadLetterPublisher {
             let id = ProducerId((half() << 64 | half()).to_be_bytes());
             owner.principal().map_or(id, |principal| principal.scope_producer(id))
         };
-        self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
+        self.dedup_keys.locked().next(to, generate_id)
     }
 
     /// Returns the caller on whose behalf the dead letters of `subscription` are pushed.

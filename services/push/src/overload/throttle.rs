@@ -8,13 +8,13 @@
 //! stall, which normally yields or ends by itself (I7).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{NodeContext, Pressure, Resource};
 use trunkline_rpc::Backoff;
-use trunkline_types::RateMeter;
+use trunkline_types::{MutexExt as _, RateMeter};
 
 /// A load that has not surged is limited only if the overload lasts this long.
 const STEADY_LOAD_GRACE: Duration = Duration::from_millis(1_500);
@@ -99,7 +99,7 @@ impl Throttle {
 
     /// Sets the pressure that the store has reported.
     pub(crate) fn set_store_pressure(&self, pressure: Pressure) {
-        self.state().store = pressure;
+        self.state.locked().store = pressure;
     }
 
     /// Admits a unary push at all of its `stores`, or at none.
@@ -120,7 +120,7 @@ impl Throttle {
             });
         }
         stores.iter().for_each(|store| store.charge(demand));
-        Ok(Turn { wait, _calls: stores.iter().map(|store| store.state().calls.clone()).collect() })
+        Ok(Turn { wait, _calls: stores.iter().map(|store| store.state.locked().calls.clone()).collect() })
     }
 
     /// Waits until a stream has a turn for `demand`. Cancel safe. Calls `on_pause` each time that the limit has no room for it.
@@ -144,17 +144,13 @@ impl Throttle {
 
     /// Counts `demand` as admitted, even if the limit has no room for it.
     pub(crate) fn charge(&self, demand: Demand) {
-        self.state().charge(demand);
+        self.state.locked().charge(demand);
     }
 
     fn updated(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.advance(Instant::now(), self.ctx.load.pressure_on(Resource::Cpu));
         state
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

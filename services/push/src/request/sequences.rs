@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use lru::LruCache;
 use tokio::time::Instant;
 use trunkline_api::status::{invalid, reason, unavailable};
 use trunkline_cluster::topics::{LookupError, TopicClient};
-use trunkline_types::{ProducerId, ProducerOwner, TopicId};
+use trunkline_types::{MutexExt as _, ProducerId, ProducerOwner, TopicId};
 
 use crate::shared::error::PushError;
 
@@ -92,7 +92,7 @@ impl Gaps {
 
     /// Records a batch, and returns whether it was the last one too.
     fn is_retry(&self, key: Key, sequence: u64) -> bool {
-        let mut by_owner = self.by_owner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_owner = self.by_owner.locked();
         let last = by_owner.entry(key.1.owner()).or_insert_with(LruCache::unbounded).put(key, sequence);
         if by_owner.values().map(LruCache::len).sum::<usize>() > self.entries_max
             && let Some(largest) = by_owner.values_mut().max_by_key(|entries| entries.len())

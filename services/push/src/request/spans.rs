@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use trunkline_api::v1::{Message, PushResult};
 use trunkline_api::{Status, status, trace};
 use trunkline_rpc::spans::{MESSAGE_ID, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Traces};
-use trunkline_types::{MessageId, Partition, PartitionedId, TopicName};
+use trunkline_types::{MessageId, MutexExt as _, Partition, PartitionedId, TopicName};
 
 use crate::request::batch::Members;
 
@@ -32,7 +32,7 @@ impl<'a> SendSpans<'a> {
         trace::add_contexts(messages, |offset, message| {
             let span = tracer.start(Operation::Send, None, Some(message))?;
             let context = span.context().clone();
-            self.lock().insert(first + offset as u64, span);
+            self.pending.locked().insert(first + offset as u64, span);
             Some(context)
         });
     }
@@ -40,12 +40,16 @@ impl<'a> SendSpans<'a> {
     /// Returns the `traceparent` of the last of `members` that has a span. They all lie in `indexes`.
     pub(crate) fn last_traceparent(&self, indexes: Range<u64>, members: &[Members]) -> Option<String> {
         let is_member = |index: u64| members.iter().any(|members| members.contains(index));
-        self.lock().range(indexes).rfind(|(index, _)| is_member(**index)).map(|(_, span)| span.traceparent())
+        self.pending
+            .locked()
+            .range(indexes)
+            .rfind(|(index, _)| is_member(**index))
+            .map(|(_, span)| span.traceparent())
     }
 
     /// Ends the spans of the messages that have these results. A failed message also fails the span of the call.
     pub(crate) fn finish<'r>(&self, results: impl Iterator<Item = (u64, &'r PushResult)>) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.locked();
         if pending.is_empty() && self.caller.trace.span().is_none() {
             return;
         }
@@ -71,12 +75,8 @@ impl<'a> SendSpans<'a> {
 
     /// Ends all remaining spans with the error of the call.
     pub(crate) fn fail_remaining(&self, error: &Status) {
-        for span in std::mem::take(&mut *self.lock()).into_values() {
+        for span in std::mem::take(&mut *self.pending.locked()).into_values() {
             span.set_outcome(Err(error));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, PendingSpan>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -4,14 +4,14 @@
 //! waits at a *barrier* until all its earlier messages have an ID (I8). A PushStream tracks its own last lane. This module
 //! tracks the producers that have sent large messages.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use lru::LruCache;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::AckLevel;
 use trunkline_types::limits::LARGE_PRODUCERS_MAX;
-use trunkline_types::{Bucket, Lane, ProducerId, TopicId};
+use trunkline_types::{Bucket, Lane, MutexExt as _, ProducerId, TopicId};
 use trunkline_wire::internal::Barrier;
 
 use crate::overload::admission::Permit;
@@ -95,7 +95,9 @@ impl LaneBarriers {
     ) -> Result<(), PushError> {
         if lane == Lane::SMALL {
             loop {
-                let Some(sent) = self.large_sends().find(producers(topic, batches)) else { return Ok(()) };
+                let Some(sent) = self.large_sends.locked().find(producers(topic, batches)) else {
+                    return Ok(());
+                };
                 self.settle(primary, sent, permit, deadline).await?;
             }
         }
@@ -103,7 +105,7 @@ impl LaneBarriers {
         let producer = producers(topic, batches).next();
         if let Some(producer) = producer {
             await_barrier(primary, producer_barrier(producer, Lane::SMALL), permit, deadline).await?;
-            let oldest = self.large_sends().insert(producer, primary.stream);
+            let oldest = self.large_sends.locked().insert(producer, primary.stream);
             if let Some(oldest) = oldest {
                 let primary = self.primaries.for_bucket(oldest.producer.0.bucket(), deadline).await?;
                 self.settle(&primary, oldest, permit, deadline).await?;
@@ -124,12 +126,8 @@ impl LaneBarriers {
         if sent.stream.has_same_logs(primary.stream) {
             await_barrier(primary, producer_barrier(sent.producer, Lane::LARGE), permit, deadline).await?;
         }
-        self.large_sends().remove(sent);
+        self.large_sends.locked().remove(sent);
         Ok(())
-    }
-
-    fn large_sends(&self) -> MutexGuard<'_, LargeSends> {
-        self.large_sends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

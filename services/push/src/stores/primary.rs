@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_placement::{holders_in, is_replica, replicas_in};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Backoff;
-use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
+use trunkline_types::{Bucket, ClusterMap, MutexExt as _, NodeId, Role};
 
 use crate::overload::throttle::Throttle;
 use crate::shared::error::PushError;
@@ -107,7 +107,7 @@ impl Primaries {
 
     /// Returns the throttle of each store that has been the last primary of one of `buckets`.
     pub(crate) fn throttles(&self, buckets: impl Iterator<Item = Bucket>) -> Vec<Throttle> {
-        let choices = self.choices();
+        let choices = self.choices.locked();
         let stores: BTreeSet<NodeId> =
             buckets.filter_map(|bucket| Some(choices.get(&bucket)?.current?.0)).collect();
         drop(choices);
@@ -156,7 +156,7 @@ impl Primaries {
     /// Records that `store` has rejected an append because it is not a replica of `bucket` in its own cluster map.
     /// The next push prefers other stores.
     pub(crate) fn record_not_replica(&self, store: NodeId, bucket: Bucket) {
-        let (mut choices, now) = (self.choices(), Instant::now());
+        let (mut choices, now) = (self.choices.locked(), Instant::now());
         let choice = choices.entry(bucket).or_default();
         choice.expire_rejections(now);
         choice.rejections.insert(store, now);
@@ -175,7 +175,7 @@ impl Primaries {
     /// Returns the previous choice if the map is unchanged and the store is reachable. This avoids ranking on
     /// every push.
     fn current(&self, bucket: Bucket) -> Option<Primary> {
-        let (node, version) = self.choices().get(&bucket)?.current?;
+        let (node, version) = self.choices.locked().get(&bucket)?.current?;
         let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.ctx.map().version)?;
         Some(Primary { stream: link.stream()?, link })
     }
@@ -183,7 +183,7 @@ impl Primaries {
     /// Returns the local stores to try for `bucket`: the replicas in rank order, followed by other stores if the search
     /// has widened. Stores that have recently rejected the bucket come last, the earliest rejection first.
     fn candidates(&self, map: &ClusterMap, bucket: Bucket, search_all: bool) -> Vec<NodeId> {
-        let (mut choices, now) = (self.choices(), Instant::now());
+        let (mut choices, now) = (self.choices.locked(), Instant::now());
         let choice = choices.entry(bucket).or_default();
         choice.expire_rejections(now);
         let datacenter = &self.ctx.identity.datacenter;
@@ -212,7 +212,7 @@ impl Primaries {
     ) -> Option<Primary> {
         let links = self.links.borrow().clone();
         let ranked = || candidates.iter().filter_map(|store| links.get(store));
-        let mut choices = self.choices();
+        let mut choices = self.choices.locked();
         let choice = choices.entry(bucket).or_default();
         let previous = choice.current.map(|(node, _)| node);
         let primary = |link: &Arc<Link>| link.stream().map(|stream| Primary { link: link.clone(), stream });
@@ -224,10 +224,6 @@ impl Primaries {
         })?;
         choice.current = Some((found.link.node(), map.version));
         Some(found)
-    }
-
-    fn choices(&self) -> MutexGuard<'_, BTreeMap<Bucket, Choice>> {
-        self.choices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

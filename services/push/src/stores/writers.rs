@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lru::LruCache;
 use tokio::time::{Instant, timeout_at};
 use trunkline_ports::NodeContext;
-use trunkline_types::{NodeId, Role, TopicId};
+use trunkline_types::{MutexExt as _, NodeId, Role, TopicId};
 
 use crate::shared::error::{PushError, Rejection};
 use crate::shared::metrics::Metrics;
@@ -76,7 +76,7 @@ impl Writers {
 
     /// Returns the writer of `partition`, or `None` if the bucket's local primary should take the push.
     async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Primary> {
-        let Writer { store, won_at, used_at } = *self.by_partition().get(&partition)?;
+        let Writer { store, won_at, used_at } = *self.by_partition.locked().get(&partition)?;
         let is_recent = used_at.elapsed() < IDLE_MAX && won_at.elapsed() < STAY_MAX;
         let found = if is_recent { self.connect(store, deadline).await } else { None };
         if found.is_none() {
@@ -87,7 +87,7 @@ impl Writers {
 
     /// Records that a batch is redirected to `store`.
     pub(crate) fn record_append(&self, partition: TopicId, store: NodeId) {
-        if let Some(writer) = self.by_partition().get_mut(&partition) {
+        if let Some(writer) = self.by_partition.locked().get_mut(&partition) {
             writer.used_at = Instant::now();
         }
         if self.primaries.link(store).is_none() {
@@ -101,7 +101,9 @@ impl Writers {
             self.metrics.record_write_conflict();
             if let Some(writer) = writer.filter(|writer| *writer != store) {
                 let now = Instant::now();
-                self.by_partition().put(partition, Writer { store: writer, won_at: now, used_at: now });
+                self.by_partition
+                    .locked()
+                    .put(partition, Writer { store: writer, won_at: now, used_at: now });
             }
         } else if error.depends_on_store() {
             self.forget(partition, store);
@@ -110,7 +112,7 @@ impl Writers {
 
     /// Returns `partition` to its local primary, if `store` is its writer.
     pub(crate) fn forget(&self, partition: TopicId, store: NodeId) {
-        let mut writers = self.by_partition();
+        let mut writers = self.by_partition.locked();
         if writers.peek(&partition).is_some_and(|writer| writer.store == store) {
             writers.pop(&partition);
         }
@@ -129,13 +131,9 @@ impl Writers {
     fn remote_link(&self, store: NodeId) -> Option<Arc<Link>> {
         let map = self.ctx.map();
         let find = |id: NodeId| map.members_of(Role::MessageStore).find(|node| node.id == id);
-        let mut links = self.remote_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.remote_links.locked();
         links.retain(|id, link| find(*id).is_some_and(|node| node.address == link.address()));
         let node = find(store)?;
         Some(links.entry(store).or_insert_with(|| Arc::new(Link::start(&self.ctx, node))).clone())
-    }
-
-    fn by_partition(&self) -> MutexGuard<'_, LruCache<TopicId, Writer>> {
-        self.by_partition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

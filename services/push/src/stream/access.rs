@@ -1,13 +1,13 @@
 //! Checks the permissions of a PushStream for as long as it is open.
 
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use lru::LruCache;
 use trunkline_cluster::access::PermissionDenied;
 use trunkline_rpc::Caller;
-use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
+use trunkline_types::{MutexExt as _, TopicName};
 
 use crate::shared::context::PushContext;
 
@@ -38,7 +38,7 @@ impl<'a> StreamAccess<'a> {
     /// Checks that the caller may push to `topic`, and makes [`Self::revoked`] watch that permission.
     pub(super) fn check(&self, topic: &TopicName) -> Result<(), PermissionDenied> {
         if self.caller.principal().is_some() {
-            self.topics().get_or_insert_ref(topic, || ());
+            self.topics.locked().get_or_insert_ref(topic, || ());
         }
         self.ctx.authorizer.check(self.caller, Permission::Push, topic)
     }
@@ -53,16 +53,12 @@ impl<'a> StreamAccess<'a> {
         let mut map = self.ctx.node.map.clone();
         while self.caller.principal().is_some() && map.changed().await.is_ok() {
             let check = |topic: &TopicName| self.ctx.authorizer.check(self.caller, Permission::Push, topic);
-            let denied = self.topics().iter().find_map(|(topic, ())| check(topic).err());
+            let denied = self.topics.locked().iter().find_map(|(topic, ())| check(topic).err());
             if let Some(denied) = denied {
                 drop(self.appending.lock().await);
                 return denied;
             }
         }
         std::future::pending().await
-    }
-
-    fn topics(&self) -> MutexGuard<'_, LruCache<TopicName, ()>> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,13 +3,13 @@
 //! This module stops the batches that have not been sent yet. The primary stops those that are on their way, because
 //! they have `TaggedBatch.rejects_following`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use trunkline_api::Code;
 use trunkline_api::batch::StoppedBatches;
 use trunkline_api::v1::EncodedBatch;
 use trunkline_cluster::topics::LookupError;
-use trunkline_types::{ProducerSeq, TopicName};
+use trunkline_types::{MutexExt as _, ProducerSeq, TopicName};
 use trunkline_wire::convert::producer;
 
 use crate::shared::error::{PushError, Rejection};
@@ -18,12 +18,6 @@ use crate::stores::progress::MessageResult;
 /// The [`StoppedBatches`] of a stream. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoppedPartitions(Arc<Mutex<StoppedBatches>>);
-
-impl StoppedPartitions {
-    fn lock(&self) -> MutexGuard<'_, StoppedBatches> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// One batch of such a stream, from its arrival to its result.
 #[derive(Clone, Debug)]
@@ -48,7 +42,7 @@ impl WholeBatch {
 
     /// Returns whether this batch is behind a failed one. See [`StoppedBatches::admit`].
     pub(super) fn is_stopped(&self) -> bool {
-        !self.stopped.lock().admit(self.topic.as_str(), self.partition, self.first)
+        !self.stopped.0.locked().admit(self.topic.as_str(), self.partition, self.first)
     }
 
     /// Stops the partition if the client may retry after `error`, and otherwise the batch's producer.
@@ -63,14 +57,14 @@ impl WholeBatch {
             | PushError::Topic(LookupError::NotFound(_))
             | PushError::TopicDeleted
             | PushError::Rejected(Rejection::TopicDeleted | Rejection::ProducerLimit, _) => {
-                self.stopped.lock().stop_producer(self.topic.as_str(), self.partition, self.first);
+                self.stopped.0.locked().stop_producer(self.topic.as_str(), self.partition, self.first);
             }
             _ => self.stop(),
         }
     }
 
     pub(super) fn stop(&self) {
-        self.stopped.lock().stop_partition(self.topic.as_str(), self.partition);
+        self.stopped.0.locked().stop_partition(self.topic.as_str(), self.partition);
     }
 
     /// Adds the result of a range of messages that starts at `offset`.

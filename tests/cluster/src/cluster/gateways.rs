@@ -4,7 +4,7 @@
 //! Clients connect over [`Pipes`], so they also reach a datacenter that is cut off.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -19,7 +19,7 @@ use trunkline_rpc::Router;
 use trunkline_runtime::Service;
 use trunkline_testkit::{Random, SimulatedProcess, fixture};
 use trunkline_transport::{ClientLimits, ClientOptions, Listener, Protection, Socket};
-use trunkline_types::Role;
+use trunkline_types::{MutexExt as _, Role};
 
 use crate::pipes::Pipes;
 
@@ -66,7 +66,7 @@ impl Gateways {
                 let name = ctx.identity.name.clone();
                 let node =
                     PublicNode { ctx, process, router: service.public.clone(), ready: service.ready.clone() };
-                nodes.lock().unwrap_or_else(PoisonError::into_inner).insert(name, node);
+                nodes.locked().insert(name, node);
             }
         }
     }
@@ -96,7 +96,7 @@ impl Gateways {
     }
 
     fn running(&self, role: Role, datacenter: &str) -> Option<PublicNode> {
-        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = self.nodes.locked();
         let name = fixture::node(role, &datacenter.into(), 1).name;
         nodes.get(&name).filter(|node| node.process.is_alive()).cloned()
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_testkit::Random;
-use trunkline_types::{ClusterMap, Node, Role};
+use trunkline_types::{ClusterMap, MutexExt as _, Node, Role};
 
 use super::FaultKind;
 use crate::cluster::{Admin, Cluster};
@@ -54,7 +54,7 @@ impl Injector {
         Self {
             world: world.clone(),
             cluster: cluster.clone(),
-            admin: cluster.lock().unwrap_or_else(PoisonError::into_inner).admin(),
+            admin: cluster.locked().admin(),
             oracle: oracle.clone(),
             rare: rare.clone(),
             random: world.random.fork("injector"),
@@ -140,7 +140,7 @@ impl Injector {
     }
 
     pub(super) fn cluster(&self) -> MutexGuard<'_, Cluster> {
-        self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cluster.locked()
     }
 
     /// Returns the newest cluster map.
@@ -199,7 +199,7 @@ impl Injector {
     }
 
     pub(super) fn busy(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.busy.locked()
     }
 
     /// Sleeps for a random number of milliseconds in `min_ms..max_ms`.

@@ -4,12 +4,12 @@ mod cases;
 mod edits;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_testkit::network::Side;
-use trunkline_types::{ClusterMap, DatacenterName, Node, Phase};
+use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _, Node, Phase};
 use trunkline_wire::internal::change_cluster_request::Operation as Request;
 use trunkline_wire::internal::{ChangeOutcome, RemoveDatacenter};
 
@@ -45,7 +45,7 @@ impl Operator {
 
     /// Returns how often each operation has been completed.
     pub fn completed(&self) -> BTreeMap<Operation, u64> {
-        self.state().completed.clone()
+        self.state.locked().completed.clone()
     }
 
     /// Describes what the operator or the cluster is waiting for.
@@ -57,7 +57,7 @@ impl Operator {
             }
             Err(status) => status.to_string(),
         };
-        let state = match (&self.map().change, self.state().rejected.clone()) {
+        let state = match (&self.map().change, self.state.locked().rejected.clone()) {
             (Some(change), _) => format!("change {} is in {}", change.id, change.phase),
             (None, Some(rejected)) => rejected,
             (None, None) => "a replacement or a removal is unfinished".to_owned(),
@@ -137,14 +137,14 @@ impl Operator {
             match self.injector.admin.change(request(), rate_limit).await {
                 Ok(response) => {
                     assert_ne!(response.outcome(), ChangeOutcome::Planned, "the request is not a dry run");
-                    self.state().rejected = None;
+                    self.state.locked().rejected = None;
                     return response.change_id;
                 }
                 Err(status) => {
                     let rejected =
                         format!("the request to {description} fails with \"{}\"", status.message());
                     self.injector.world.log(&rejected);
-                    self.state().rejected = Some(rejected);
+                    self.state.locked().rejected = Some(rejected);
                 }
             }
             sleep(RETRY_INTERVAL).await;
@@ -288,11 +288,7 @@ impl Operator {
     }
 
     fn count(&self, operation: Operation) {
-        *self.state().completed.entry(operation).or_default() += 1;
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.locked().completed.entry(operation).or_default() += 1;
     }
 }
 

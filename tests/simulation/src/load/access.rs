@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -21,7 +21,7 @@ use trunkline_rpc::{CallOptions, Peer, Process, Receiver, Sender, TrafficClass};
 use trunkline_testkit::{Client, Random, SimulatedProcess, fixture};
 use trunkline_types::access::Permission::{Consume, Manage, Push};
 use trunkline_types::access::{AccessPolicy, PolicyChange};
-use trunkline_types::{ClusterId, Role};
+use trunkline_types::{ClusterId, MutexExt as _, Role};
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::{ChangePolicyRequest, GetPolicyRequest};
 
@@ -68,10 +68,6 @@ pub(super) struct AccessLoad {
     finished: Notify,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl AccessLoad {
     /// Starts the administrator and one client per datacenter, and adds their tasks to `tasks`.
     pub(super) fn start(
@@ -104,7 +100,7 @@ impl AccessLoad {
     pub(super) async fn finish(&self) {
         self.is_finishing.store(true, Ordering::Relaxed);
         if timeout(FINISH_TIMEOUT, self.finished.notified()).await.is_err() {
-            let unmet = lock(&self.awaited).clone();
+            let unmet = self.awaited.locked().clone();
             self.shared.oracle.with(|record| record.access.unmet = Some(unmet));
         }
     }
@@ -164,13 +160,13 @@ impl AccessLoad {
             self.await_decision(guest, datacenter, Decision::Denied).await;
         }
         while let Some(stream) = self.any_open_stream() {
-            *lock(&self.awaited) = format!("the revoked {stream} ends");
+            *self.awaited.locked() = format!("the revoked {stream} ends");
             sleep(ERROR_BACKOFF).await;
         }
     }
 
     fn any_open_stream(&self) -> Option<String> {
-        lock(&self.open_streams).first().cloned()
+        self.open_streams.locked().first().cloned()
     }
 
     /// Repeats `change` until a voter reports that it is committed.
@@ -283,12 +279,12 @@ impl AccessLoad {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        lock(&self.open_streams).insert(description.clone());
+        self.open_streams.locked().insert(description.clone());
         let load = self.clone();
         self.process.spawn("guest-stream", async move {
             while let Ok(Some(_)) = responses.next().await {}
             drop(requests);
-            lock(&load.open_streams).remove(&description);
+            load.open_streams.locked().remove(&description);
         });
     }
 
@@ -318,7 +314,7 @@ impl AccessLoad {
 
     /// Repeats `attempt` until it returns a value. [`Self::finish`] reports `condition` if that never happens.
     async fn retry<T, F: Future<Output = Option<T>>>(&self, condition: String, attempt: impl Fn() -> F) -> T {
-        *lock(&self.awaited) = condition;
+        *self.awaited.locked() = condition;
         loop {
             if let Some(value) = attempt().await {
                 return value;

@@ -4,7 +4,7 @@ mod leftovers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use trunkline_api::Message as _;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
+use trunkline_types::MutexExt as _;
 use trunkline_wire::internal::{ChunkedPayload, SelectedBatch, StoredBatch};
 
 pub use self::leftovers::{deleted_data, leftovers};
@@ -74,7 +75,7 @@ pub struct Disks {
 
 impl fmt::Debug for Disks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Disks({})", self.disks().len())
+        write!(f, "Disks({})", self.disks.locked().len())
     }
 }
 
@@ -114,17 +115,13 @@ fn chunk_keys(row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
 }
 
 impl Disks {
-    fn disks(&self) -> MutexGuard<'_, BTreeMap<StoreIndex, MemoryStorage>> {
-        self.disks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn watch_one(&self, store: StoreIndex, disk: &MemoryStorage) {
         let (durable, payloads) = (self.durable.clone(), Mutex::new(Payloads::default()));
         disk.watch_disk(move |change| {
-            let mut payloads = payloads.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut payloads = payloads.locked();
             payloads.observe(change);
             let Change::Put(ColumnFamily { name: RECORDS, .. }, key, value) = change else { return };
-            let mut durable = durable.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut durable = durable.locked();
             for (message, is_large) in messages_of(value.clone()) {
                 if !is_large || payloads.complete.contains(key) {
                     *durable.entry(message).or_default() |= bit(store);
@@ -133,31 +130,23 @@ impl Disks {
         });
     }
 
-    fn durable(&self) -> MutexGuard<'_, BTreeMap<MessageNumber, StoreSet>> {
-        self.durable.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lost(&self) -> MutexGuard<'_, Vec<LostDisk>> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts observing a store's disk. If the store had another disk, records that it was destroyed.
     pub fn watch(&self, store: StoreIndex, disk: MemoryStorage) {
         self.watch_one(store, &disk);
-        if self.disks().insert(store, disk).is_some() {
+        if self.disks.locked().insert(store, disk).is_some() {
             let had = |(message, stores): (&MessageNumber, &mut StoreSet)| {
                 let had = *stores & bit(store) != 0;
                 *stores &= !bit(store);
                 had.then_some(*message)
             };
-            let messages = self.durable().iter_mut().filter_map(had).collect();
-            self.lost().push(LostDisk { store, messages, replaced: None });
+            let messages = self.durable.locked().iter_mut().filter_map(had).collect();
+            self.lost.locked().push(LostDisk { store, messages, replaced: None });
         }
     }
 
     /// Records that the ordering groups no longer count the destroyed disks of `store`.
     pub fn mark_replaced(&self, store: StoreIndex, now: Duration) {
-        for lost in self.lost().iter_mut().filter(|lost| lost.store == store) {
+        for lost in self.lost.locked().iter_mut().filter(|lost| lost.store == store) {
             lost.replaced.get_or_insert(now);
         }
     }
@@ -165,9 +154,9 @@ impl Disks {
     /// Returns the stores on which a message has become durable. Destroyed disks are included, because a
     /// response may predate their loss.
     pub fn copies(&self, message: MessageNumber) -> Copies {
-        self.disks().values().for_each(MemoryStorage::settle);
-        let durable = self.durable().get(&message).copied().unwrap_or_default();
-        let lost = self.lost();
+        self.disks.locked().values().for_each(MemoryStorage::settle);
+        let durable = self.durable.locked().get(&message).copied().unwrap_or_default();
+        let lost = self.lost.locked();
         let had = lost.iter().filter(|lost| lost.messages.contains(&message));
         self.copies_in(had.fold(durable, |stores, lost| stores | bit(lost.store)))
     }
@@ -175,9 +164,9 @@ impl Disks {
     /// Returns the copies of a message that were only on destroyed disks, each with the time after which it
     /// must not count.
     pub fn destroyed(&self, message: MessageNumber) -> Vec<(StoreIndex, Duration)> {
-        let durable = self.durable().get(&message).copied().unwrap_or_default();
+        let durable = self.durable.locked().get(&message).copied().unwrap_or_default();
         let mut destroyed: BTreeMap<StoreIndex, Option<Duration>> = BTreeMap::new();
-        for lost in self.lost().iter().filter(|lost| lost.messages.contains(&message)) {
+        for lost in self.lost.locked().iter().filter(|lost| lost.messages.contains(&message)) {
             // If a store lost several disks, the last one wins. A disk that is not yet replaced is always the
             // last.
             destroyed.insert(lost.store, lost.replaced);
@@ -187,7 +176,7 @@ impl Disks {
     }
 
     fn copies_in(&self, stores: StoreSet) -> Copies {
-        Copies(self.disks().keys().copied().filter(|store| stores & bit(*store) != 0).collect())
+        Copies(self.disks.locked().keys().copied().filter(|store| stores & bit(*store) != 0).collect())
     }
 
     /// Scans all disks and returns the current copies of every message.
@@ -196,7 +185,7 @@ impl Disks {
     /// Panics if a disk cannot be read.
     pub async fn read(&self) -> BTreeMap<MessageNumber, Copies> {
         let mut copies: BTreeMap<MessageNumber, Copies> = BTreeMap::new();
-        let disks: Vec<_> = self.disks().iter().map(|(store, disk)| (*store, disk.reopen())).collect();
+        let disks: Vec<_> = self.disks.locked().iter().map(|(store, disk)| (*store, disk.reopen())).collect();
         for (store, disk) in disks {
             for (key, value) in all_rows(&disk, RECORDS).await {
                 for (message, is_large) in messages_of(value) {

@@ -6,7 +6,7 @@
 //! whose clock is days ahead.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -16,7 +16,7 @@ use trunkline_types::access::{
     CredentialId, IssuedCredential, PolicyChange, PrincipalName, Revocation, UNIX_SECONDS_MAX,
 };
 use trunkline_types::limits::REVOCATIONS_MAX;
-use trunkline_types::{ClusterMap, DatacenterName, Role};
+use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _, Role};
 
 use super::setup::{Setup, commit, small_map};
 use crate::cluster::Cluster;
@@ -42,20 +42,18 @@ struct Servers {
 impl PortHooks for Servers {
     fn ctx(&self, ctx: NodeContext) -> NodeContext {
         let ctx = self.hooks.ctx(ctx);
-        self.maps().insert((ctx.identity.datacenter.clone(), ctx.identity.name.clone()), ctx.map.clone());
+        self.maps
+            .locked()
+            .insert((ctx.identity.datacenter.clone(), ctx.identity.name.clone()), ctx.map.clone());
         ctx
     }
 }
 
 impl Servers {
-    fn maps(&self) -> MutexGuard<'_, Maps> {
-        self.maps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a violation for each wrong decision of a server that is not in the datacenter `cut_off`.
     fn check(&self, revoked: &[&Token], valid: &[&Token], cut_off: Option<&DatacenterName>) -> Vec<String> {
         let mut violations = Vec::new();
-        for ((datacenter, server), map) in &*self.maps() {
+        for ((datacenter, server), map) in &*self.maps.locked() {
             if Some(datacenter) == cut_off {
                 continue;
             }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
@@ -17,7 +17,7 @@ use trunkline_ports::{Identity, NodeContext};
 use trunkline_rpc::{CallContext, Handler, Network, Process, Reservation, ResponseMeter, Router};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, ListenerKind, Routes};
-use trunkline_types::Role;
+use trunkline_types::{MutexExt as _, Role};
 
 use super::setup::Setup;
 use crate::calls::Subscription;
@@ -187,7 +187,7 @@ struct Servers {
 
 impl PortHooks for Servers {
     fn ctx(&self, ctx: NodeContext) -> NodeContext {
-        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut processes = self.processes.locked();
         processes.insert(ctx.identity.name.clone(), ctx.process.clone());
         ctx
     }
@@ -200,10 +200,10 @@ impl PortHooks for Servers {
                 ClientOptions { response_bytes_max: RESPONSE_BYTES_MAX, ..ClientOptions::default() };
             let (accept, kind) =
                 (self.pipes.listen(&identity.address), ListenerKind::Clients(ClientLimits::new(options)));
-            let processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
+            let processes = self.processes.locked();
             let listener =
                 Listener::serve(accept, kind, routes, Arc::new(|| true), &processes[&identity.name]);
-            self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(listener);
+            self.listeners.locked().push(listener);
         }
         router
     }
@@ -227,14 +227,14 @@ impl Streams {
             };
             Handler::Streaming(Arc::new(move |context, requests, responses| {
                 let meter = Arc::new(StreamMeter { sent_bytes: AtomicUsize::new(0), inner: context.meter });
-                streams.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&meter));
+                streams.0.locked().push(Arc::downgrade(&meter));
                 inner(CallContext { meter: Some(meter), ..context }, requests, responses)
             }))
         })
     }
 
     fn sent_bytes(&self) -> usize {
-        let streams = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let streams = self.0.locked();
         streams.iter().filter_map(Weak::upgrade).map(|meter| meter.sent_bytes.load(Ordering::Relaxed)).sum()
     }
 }

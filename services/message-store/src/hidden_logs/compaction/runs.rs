@@ -10,13 +10,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use tokio::task::yield_now;
 use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, KeyRange, ScanLimit, Storage, StorageError};
-use trunkline_types::{Incarnation, checksum};
+use trunkline_types::{Incarnation, MutexExt as _, checksum};
 
 use crate::disk::{keys, rows};
 use crate::hidden_logs::compaction::budget::is_paced;
@@ -288,5 +288,5 @@ impl Merge {
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }

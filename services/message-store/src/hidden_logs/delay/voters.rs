@@ -1,7 +1,7 @@
 //! The calls of schedulers to the ordering groups, and what their responses show about the groups and other stores.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -11,7 +11,7 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::{NodeContext, Pacer};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::releases::{Releases, Round};
-use trunkline_types::{GroupId, NodeId, TopicId};
+use trunkline_types::{GroupId, MutexExt as _, NodeId, TopicId};
 use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 
@@ -90,7 +90,7 @@ impl Voters {
     /// schedulers. Does so for one caller per [`SYNC_INTERVAL`].
     pub(super) fn claim_sync(&self, log: TopicId) -> bool {
         let (group, now) = (self.group(log), Instant::now());
-        let mut observed = self.observed();
+        let mut observed = self.observed.locked();
         let due = observed.groups.get_mut(&group).filter(|view| view.sync_at <= now);
         due.map(|view| view.sync_at = now + SYNC_INTERVAL).is_some()
     }
@@ -102,12 +102,12 @@ impl Voters {
 
     /// Notes that a message has got its ID while the other store `owner` was the owner of its delay log.
     pub(super) fn record_release(&self, owner: NodeId) {
-        self.observed().releases.insert(owner, Instant::now());
+        self.observed.locked().releases.insert(owner, Instant::now());
     }
 
     /// Returns the time since the last [`Self::record_release`] for `owner`.
     pub(super) fn idle_time(&self, owner: NodeId) -> Duration {
-        self.observed().releases.get(&owner).map_or(Duration::MAX, Instant::elapsed)
+        self.observed.locked().releases.get(&owner).map_or(Duration::MAX, Instant::elapsed)
     }
 
     fn observe(&self, log: TopicId, response: GetReleasesResponse) -> Result<Releases, Status> {
@@ -120,20 +120,16 @@ impl Voters {
             sync_at: now + SYNC_INTERVAL,
             leader,
         };
-        self.observed().groups.insert(group, view);
+        self.observed.locked().groups.insert(group, view);
         Ok(response.releases.unwrap_or_default().try_into()?)
     }
 
     fn view(&self, log: TopicId) -> Option<GroupView> {
         let group = self.group(log);
-        self.observed().groups.get(&group).copied()
+        self.observed.locked().groups.get(&group).copied()
     }
 
     fn group(&self, log: TopicId) -> GroupId {
         self.peers.ctx().map.borrow().ordering_group(log.bucket())
-    }
-
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,6 @@
 //! Writes the chunks of large payloads, at a pace that leaves the disk to small records.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::{PAYLOAD_CHUNKS_IN_FLIGHT_MAX, UPLOAD_CHUNKS_AHEAD, UPLOADS_MAX};
 
 use crate::disk::keys::{self, PayloadNo};
@@ -64,23 +65,19 @@ impl ChunkDisk {
         }
         let started = Instant::now();
         let written = self.storage.write(batch).await;
-        self.pace().interval = (started.elapsed() * (1 + IDLE_FACTOR)).min(CHUNK_INTERVAL_MAX);
+        self.pace.locked().interval = (started.elapsed() * (1 + IDLE_FACTOR)).min(CHUNK_INTERVAL_MAX);
         written
     }
 
     /// Claims the next write slot and returns `None`, or returns the time at which to try again. A waiter
     /// that is cancelled has therefore not used up a slot.
     fn try_claim_slot(&self) -> Option<Instant> {
-        let (mut pace, now) = (self.pace(), Instant::now());
+        let (mut pace, now) = (self.pace.locked(), Instant::now());
         if now < pace.next_at {
             return Some(pace.next_at);
         }
         pace.next_at = now + pace.interval;
         None
-    }
-
-    fn pace(&self) -> MutexGuard<'_, ChunkPace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,7 +7,7 @@
 //! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
 //! the number of dispatchers.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -19,8 +19,8 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::FlushSchedule;
 use trunkline_rpc::Backoff;
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::GroupId;
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
+use trunkline_types::{GroupId, MutexExt as _};
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::position_service::COMMIT_ALL;
 use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, CommitResponse};
@@ -78,7 +78,7 @@ impl CommitBatcher {
 
     /// Returns the queue of `group`. Starts its task on first use.
     fn queue_for(&self, group: GroupId) -> mpsc::Sender<PendingCommit> {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.locked();
         let entry = queues.entry(group).or_insert_with(|| {
             let (queue, waiting) = mpsc::channel(COMMITS_PER_CALL_MAX);
             let task = self.peers.ctx().process.spawn("commits", run(self.peers.clone(), group, waiting));

@@ -3,15 +3,15 @@
 //! The sizes with which messages count toward credit, quotas and the limits of a response.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use lru::LruCache;
 use trunkline_api::batch::{RecordBatch, Records};
 use trunkline_api::{Message as _, check, v1};
 use trunkline_delivery::dispatcher::BatchSize;
-use trunkline_types::TopicId;
 use trunkline_types::limits::{ATTRIBUTES_MAX, DECOMPRESSED_CACHE_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::{MutexExt as _, TopicId};
 use trunkline_wire::convert::{KeptId, KeptIds, OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{ReadResponse, RecordProperties, StoredBatch};
 
@@ -178,7 +178,7 @@ impl BatchCache {
             return SharedBatch::open(stored.clone()).map(Arc::new);
         }
         let key = (stored.topic_id, stored.checksum);
-        let cached = self.entries().batches.get(&key).cloned();
+        let cached = self.0.locked().batches.get(&key).cloned();
         // A producer can make two batches have the same checksum.
         if let Some(batch) = cached.filter(|batch| batch.stored == *stored) {
             return Some(batch);
@@ -186,7 +186,7 @@ impl BatchCache {
         // The original shares its buffer with other responses, which the cache must not keep in memory.
         let copy = StoredBatch::decode(Bytes::from(stored.encode_to_vec())).ok()?;
         let batch = Arc::new(SharedBatch::open(copy)?);
-        let mut entries = self.entries();
+        let mut entries = self.0.locked();
         let replaced = entries.batches.put(key, batch.clone());
         entries.bytes =
             entries.bytes + batch.memory_bytes - replaced.map_or(0, |replaced| replaced.memory_bytes);
@@ -196,10 +196,6 @@ impl BatchCache {
             entries.bytes -= oldest.memory_bytes;
         }
         Some(batch)
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -276,7 +272,7 @@ mod tests {
         for extra in 0..3 {
             cache.open(&compressed((12 << 20) + extra)).unwrap();
         }
-        let entries = cache.entries();
+        let entries = cache.0.locked();
         assert!(entries.batches.len() == 2 && entries.bytes <= DECOMPRESSED_CACHE_BYTES_MAX);
     }
 

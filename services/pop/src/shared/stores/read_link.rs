@@ -11,7 +11,7 @@
 
 mod pending;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
@@ -24,8 +24,8 @@ use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_n
 use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::{Backoff, Peer};
-use trunkline_types::NodeId;
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, SUSPECT_AFTER};
+use trunkline_types::{MutexExt as _, NodeId};
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
 use crate::error;
@@ -104,7 +104,7 @@ impl ReadLinks {
 
     /// Returns the link to `node`. Starts a new one if there is none or the address has changed.
     fn link(&self, node: NodeId, peer: &Peer) -> ReadLink {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.locked();
         let map = self.peers.ctx().map.borrow();
         if links.map_version != map.version {
             links.map_version = map.version;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -17,7 +17,7 @@ use trunkline_api::webhook::WebhookUrl;
 use trunkline_ports::webhooks::{Headers, HttpConnection, HttpRequest, HttpResponse, WebhookPorts};
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, RETRY_DELAY_MAX};
-use trunkline_types::{PartitionedId, TopicName, hash64};
+use trunkline_types::{MutexExt as _, PartitionedId, TopicName, hash64};
 use trunkline_wire::internal::MessageAddress;
 
 use super::request::{self, Attempt, Chunks};
@@ -109,11 +109,11 @@ impl ServerFaults {
 
     fn set_waiting(&self, is_waiting: bool) {
         let waits = (self.delay(), is_waiting.then(Instant::now));
-        *self.waits.lock().unwrap_or_else(PoisonError::into_inner) = waits;
+        *self.waits.locked() = waits;
     }
 
     fn delay(&self) -> Duration {
-        let (finished, since) = *self.waits.lock().unwrap_or_else(PoisonError::into_inner);
+        let (finished, since) = *self.waits.locked();
         finished + since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
@@ -197,10 +197,10 @@ impl Endpoint {
 
     /// Waits until the oldest unused connection has expired, and closes it. Pending if there is none. Cancel safe.
     pub(crate) async fn close_idle(&self) {
-        let oldest = self.idle().front().map(|oldest| oldest.until);
+        let oldest = self.idle.locked().front().map(|oldest| oldest.until);
         let Some(until) = oldest else { return std::future::pending().await };
         sleep_until(until).await;
-        self.idle().retain(|idle| idle.until > until);
+        self.idle.locked().retain(|idle| idle.until > until);
     }
 
     /// Sends one request.
@@ -210,7 +210,7 @@ impl Endpoint {
         attempt: Attempt,
         faults: &Arc<ServerFaults>,
     ) -> Result<(), Failure> {
-        let newest = self.idle().pop_back().map(|idle| idle.connection);
+        let newest = self.idle.locked().pop_back().map(|idle| idle.connection);
         if let Some(connection) = newest {
             let request = self.request(received, attempt, faults)?;
             // The endpoint may have closed the unused connection. That must not cost the message an attempt.
@@ -228,7 +228,7 @@ impl Endpoint {
         if let Some(connection) = connection
             && let Some(counted) = self.webhooks.idle_connections.try_reserve(self.share, 1)
         {
-            self.idle().push_back(IdleConnection {
+            self.idle.locked().push_back(IdleConnection {
                 connection,
                 until: Instant::now() + IDLE_TIMEOUT,
                 _counted: counted,
@@ -325,9 +325,5 @@ impl Endpoint {
             Ok::<_, io::Error>(chunk.map(|chunk| (chunk, (download, faults))))
         });
         chunks.boxed()
-    }
-
-    fn idle(&self) -> MutexGuard<'_, VecDeque<IdleConnection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, WEBHOOK_CONCURRENCY_MAX};
-use trunkline_types::{PartitionedId, TopicName};
+use trunkline_types::{MutexExt as _, PartitionedId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 
 use super::commands::WorkerHandle;
@@ -123,7 +123,7 @@ impl WebhookTask {
         ) {
             return stall;
         }
-        let (progress, to) = (lock(&running.progress), running.settings.webhook.destination());
+        let (progress, to) = (running.progress.locked(), running.settings.webhook.destination());
         let (reason, cause, advice) = match (progress.waits_for, &progress.last_failure) {
             (Some(Limit::Rate), _) => (
                 StallReason::Throttled,
@@ -178,10 +178,6 @@ impl Progress {
         self.uncounted.insert((message_id, attempt), count + 1);
         true
     }
-}
-
-fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A delivery that may be sent now.
@@ -246,7 +242,7 @@ impl Sender {
     ///
     /// The sender holds no delivery while it waits, so a limit cannot cost a message an attempt or outlast its TTL.
     async fn next_job(&self) -> Option<(Job, Pick, Reservation)> {
-        let paused_until = lock(&self.pacer).paused_until();
+        let paused_until = self.pacer.locked().paused_until();
         if let Some(until) = paused_until {
             sleep_until(until).await;
         }
@@ -255,7 +251,7 @@ impl Sender {
         let mut reserved: Option<(usize, Reservation)> = None;
         loop {
             self.wait_for(Limit::Rate, quotas.wait(&self.owner)).await;
-            let plan = lock(&self.pacer).plan(Instant::now());
+            let plan = self.pacer.locked().plan(Instant::now());
             let job = match self.pop(plan).await {
                 Ok(response) => self.accept(response).await,
                 Err(Unanswered::Failed(error)) => {
@@ -273,7 +269,7 @@ impl Sender {
             let sufficient = reserved.take().filter(|(size, _)| *size >= bytes).map(|(_, memory)| memory);
             if let Some(memory) = sufficient.or_else(|| self.endpoint.try_reserve(bytes)) {
                 quotas.charge(&self.owner, [copied_bytes(&job.received)]);
-                let pick = lock(&self.pacer).start(plan, job.attempt.number, Instant::now());
+                let pick = self.pacer.locked().start(plan, job.attempt.number, Instant::now());
                 return Some((job, pick, memory));
             }
             let token = job.token;
@@ -284,9 +280,9 @@ impl Sender {
     }
 
     async fn wait_for<T>(&self, limit: Limit, wait: impl Future<Output = T>) -> T {
-        lock(&self.progress).waits_for = Some(limit);
+        self.progress.locked().waits_for = Some(limit);
         let output = wait.await;
-        lock(&self.progress).waits_for = None;
+        self.progress.locked().waits_for = None;
         output
     }
 
@@ -364,12 +360,12 @@ impl Sender {
                 span.set_error(failure.kind());
             }
         }
-        lock(&self.pacer).finish(pick, &result);
+        self.pacer.locked().finish(pick, &result);
         if let Err(failure) = &result {
-            lock(&self.progress).last_failure = Some(failure.clone());
+            self.progress.locked().last_failure = Some(failure.clone());
         }
         let is_excused = result == Err(Failure::Delayed)
-            && lock(&self.progress).excuse_timeout(received.partitioned_id(), attempt.number);
+            && self.progress.locked().excuse_timeout(received.partitioned_id(), attempt.number);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
             // A notice has no retry delay, so it waits for its ack deadline.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
@@ -17,6 +17,7 @@ use trunkline_simulation::scenarios::stranded_writes::Stranded;
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{Simulation, check};
 use trunkline_testkit::{Mutant, MutantHooks};
+use trunkline_types::MutexExt as _;
 
 use crate::campaign::{Options, catch_panic, print};
 
@@ -229,7 +230,7 @@ impl Campaign {
     /// Writes the table after each mutant, so that an interrupted run keeps the seeds that it has found.
     fn save(&self, mutant: Mutant, row: String) {
         print(&row);
-        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = self.rows.locked();
         rows.insert(mutant, row);
         let table = rows.values().fold(HEADER.to_owned(), |table, row| table + row + "\n");
         if let Some(file) = &self.table
@@ -241,7 +242,7 @@ impl Campaign {
 
     /// Returns the row of `mutant`, or `None` if no seed catches it.
     fn find_catching_seed(&self, mutant: Mutant) -> Option<String> {
-        let previous = self.rows.lock().unwrap_or_else(PoisonError::into_inner).get(&mutant).cloned();
+        let previous = self.rows.locked().get(&mutant).cloned();
         let recorded: Option<u64> = previous.and_then(|row| row.split('|').nth(3)?.trim().parse().ok());
         let (scenario, mut seeds) = (scenario_of(mutant), Vec::from_iter(1..=self.seeds));
         seeds.sort_by_cached_key(|&seed| {
@@ -269,7 +270,7 @@ impl Campaign {
     }
 
     fn correct_build_passes(&self, scenario: Scenario, seed: u64) -> bool {
-        let passes = || self.passes.lock().unwrap_or_else(PoisonError::into_inner);
+        let passes = || self.passes.locked();
         if let Some(cached) = passes().get(&(scenario, seed)) {
             return *cached;
         }

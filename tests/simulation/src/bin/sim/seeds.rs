@@ -8,6 +8,7 @@ use trunkline_simulation::report::{Report, line};
 use trunkline_simulation::run::{RunResults, explore};
 use trunkline_simulation::services::NoHooks;
 use trunkline_simulation::{History, Simulation};
+use trunkline_types::MutexExt as _;
 
 use crate::campaign::{Options, catch_panic, print};
 
@@ -27,7 +28,7 @@ pub(crate) fn run(options: &Options) -> bool {
             |panic| (History::default(), RunResults { failures: vec![panic], ..Default::default() });
         let (history, results) =
             catch_panic(|| run_seed(options, seed, is_run_twice)).unwrap_or_else(panicked);
-        let (report, failed) = &mut *progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let (report, failed) = &mut *progress.locked();
         report.add(seed, &results, if is_run_twice { 2 } else { 1 });
         print(&line(seed, &results, history.hash()));
         if !results.failures.is_empty() {

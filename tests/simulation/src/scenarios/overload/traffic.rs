@@ -1,7 +1,7 @@
 //! An open loop of pushes and pops: calls start at a given rate, however slowly the cluster responds.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use trunkline_api::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service,
 use trunkline_api::{Status, status};
 use trunkline_rpc::Process;
 use trunkline_testkit::{Client, Random};
+use trunkline_types::MutexExt as _;
 
 use crate::cluster::Cluster;
 
@@ -105,7 +106,7 @@ impl Traffic {
     }
 
     pub(super) fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.locked()
     }
 
     /// Returns the number of messages that an average subscription of every topic has received, in total.
