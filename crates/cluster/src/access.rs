@@ -3,10 +3,11 @@
 //! Every decision uses this node's copy of the cluster map, so a datacenter that is cut off continues under the last
 //! policy that it knows (I7).
 
-mod per_principal;
 mod usage;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex};
 
 use thiserror::Error;
 use tokio::sync::watch;
@@ -14,9 +15,8 @@ use trunkline_api::{Status, status};
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::{AccessPolicy, NamePattern, Permission, Principal};
 use trunkline_types::limits::NAME_BYTES_MAX;
-use trunkline_types::{ClusterMap, ConsumerGroupName, TopicName};
+use trunkline_types::{ClusterMap, ConsumerGroupName, MutexExt as _, TopicName};
 
-pub use per_principal::PerPrincipal;
 pub use usage::{QuotaExceeded, QuotaTracker, StreamPermit};
 
 /// The error for a caller that lacks a permission on a topic.
@@ -161,5 +161,45 @@ impl Authorizer {
                 return std::future::pending().await;
             }
         }
+    }
+}
+
+// State that a server keeps for each principal.
+
+/// The number of values from which unused ones are dropped.
+const KEPT_MAX: usize = 1_024;
+
+/// One value for each principal, such as its share of a limit. A value is kept at least while a clone of its `Arc` exists.
+#[derive(Debug)]
+pub struct PerPrincipal<T>(Mutex<BTreeMap<NonZeroU64, Arc<T>>>);
+
+impl<T> Default for PerPrincipal<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T> PerPrincipal<T> {
+    /// Returns the value of the principal with this [tag](Caller::principal_tag). Calls `create` if it has
+    /// none.
+    pub fn get(&self, tag: NonZeroU64, create: impl FnOnce() -> T) -> Arc<T> {
+        let mut values = self.0.locked();
+        if values.len() >= KEPT_MAX && !values.contains_key(&tag) {
+            values.retain(|_, value| Arc::strong_count(value) > 1);
+        }
+        values.entry(tag).or_insert_with(|| Arc::new(create())).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unused_values_are_dropped() {
+        let (values, tag) = (PerPrincipal::default(), |tag| NonZeroU64::new(tag).unwrap());
+        let _used = values.get(tag(1), || "old");
+        (2..2_000).for_each(|other| drop(values.get(tag(other), || "old")));
+        assert_eq!([1, 2].map(|one| *values.get(tag(one), || "new")), ["old", "new"]);
     }
 }

@@ -3,9 +3,7 @@
 //! Each datacenter has a reader, which reads the topic in order, and may have a consumer, which pops it. Any
 //! observation that contradicts the pushes, their responses, or another reader is a [`Violation`].
 
-mod consumer;
 mod event;
-mod expiry;
 mod old_messages;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
@@ -15,11 +13,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use trunkline_types::IntervalSet;
+
 use crate::indicator::Violation;
 use crate::payload::PayloadKind;
-use crate::schedule::PlannedPush;
-use consumer::ConsumerChecker;
-use expiry::{covers, plausible_expirations};
+use crate::schedule::{PlannedPush, RETENTION};
 use old_messages::OldMessages;
 
 pub(crate) use event::{Finding, FreshnessSample};
@@ -423,4 +421,72 @@ impl TrackedMessage {
     fn is_settled(&self) -> bool {
         self.status.is_some() && self.read_states.iter().all(|state| matches!(state, ReadState::Seen(_)))
     }
+}
+
+// Checks that a consumer receives every message in order, and never receives an acknowledged message again.
+
+/// The number of recent IDs for which acknowledgements are remembered. This is far more than a probe topic
+/// retains.
+const CONSUMED_IDS_MAX: u64 = 4_096;
+
+#[derive(Clone, Debug, Default)]
+struct ConsumerChecker {
+    /// The highest delivered ID. It is `None` until a message of this run is delivered, because the consumer of an
+    /// earlier run may have acknowledged any of the IDs before that message.
+    highest: Option<u64>,
+    /// The exact set of acknowledged IDs. IDs in the holes may have been delivered to an earlier client, and
+    /// may be redelivered.
+    acked: IntervalSet,
+    /// The time of the last pop that returned anything.
+    last_pop_at: Option<Duration>,
+}
+
+impl ConsumerChecker {
+    /// Records a pop, and returns the plausible ranges of `expired`.
+    fn on_pop(&mut self, now: Duration, expired: Vec<Range<u64>>) -> Vec<Range<u64>> {
+        plausible_expirations(expired, self.last_pop_at.replace(now), now)
+    }
+
+    /// Checks one delivered ID for a redelivery after its ack, or for a gap.
+    fn check_delivery(&mut self, id: u64, content: PayloadKind, expired: &[Range<u64>]) -> Option<Finding> {
+        let before = self.highest;
+        if before.is_some() || content != PayloadKind::EarlierRun {
+            self.highest = before.max(Some(id));
+        }
+        if self.acked.contains(id) {
+            let description = format!("ID {id} was delivered again after its acknowledgement was committed");
+            return Some(Finding::violation(Violation::RedeliveredAfterAck, None, description));
+        }
+        let highest = before.filter(|highest| id > highest + 1 && !covers(expired, highest + 1..id))?;
+        let description = format!("a consumer received ID {id} after {highest}");
+        Some(Finding::violation(Violation::Gap, None, description))
+    }
+
+    /// Allows acknowledged messages to be redelivered: the consumer may have returned to a dispatcher that does not know
+    /// yet that it was replaced.
+    fn on_failover(&mut self) {
+        self.acked = IntervalSet::default();
+    }
+
+    fn on_acked(&mut self, ids: &[u64]) {
+        for &id in ids {
+            self.acked.insert(id..id + 1);
+        }
+        let last = self.acked.last().unwrap_or_default();
+        self.acked.remove_below(last.saturating_sub(CONSUMED_IDS_MAX));
+    }
+}
+
+// Decides whether expired ranges explain a gap in the IDs that a reader or consumer received.
+
+/// Returns `expired` if it is plausible, and otherwise no ranges. Messages can have expired unread only if
+/// the last one was received at least a retention period ago.
+fn plausible_expirations(expired: Vec<Range<u64>>, last: Option<Duration>, now: Duration) -> Vec<Range<u64>> {
+    let is_long_ago = last.is_none_or(|last| now.saturating_sub(last) >= RETENTION);
+    if is_long_ago { expired } else { Vec::new() }
+}
+
+/// Returns whether one expired range contains all of `gap`. An empty or backward gap is never covered.
+fn covers(expired: &[Range<u64>], gap: Range<u64>) -> bool {
+    gap.start < gap.end && expired.iter().any(|range| range.start <= gap.start && gap.end <= range.end)
 }

@@ -30,7 +30,6 @@ mod kind;
 mod layers;
 mod plain_http;
 mod read_ahead;
-mod request;
 mod request_body;
 mod serving;
 mod visitor;

@@ -6,22 +6,20 @@
 mod access;
 pub mod chunked_payload;
 mod compaction;
-mod dead_letter_keys;
 mod envelope;
-mod feature_versions;
 mod log_id;
 mod malformed;
 mod metadata_change;
 mod producer_seq;
 mod relative_times;
 mod releases;
-mod revocation;
 mod stored_batch;
 
 pub use access::permission;
 pub use compaction::{KeptId, KeptIds};
-pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};
 pub use malformed::{Malformed, number};
-pub use producer_seq::{from_producer_seq, producer, producer_seq, producer_seq_run};
+pub use producer_seq::{
+    dead_letter_keys, from_dead_letter_keys, from_producer_seq, producer, producer_seq, producer_seq_run,
+};
 pub use stored_batch::{OpenedBatch, StoredMessage};
 pub use trunkline_api::convert::{duration, timestamp};

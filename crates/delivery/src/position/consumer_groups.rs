@@ -5,7 +5,6 @@
 
 mod change;
 mod group;
-mod membership;
 #[cfg(test)]
 mod tests;
 
@@ -17,10 +16,11 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{ConsumerGroupName, MessageId, Partition, TopicId};
 
-pub use change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
+pub use change::{
+    Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic, StoredMembership,
+};
 pub use group::ConsumerGroup;
 use group::OffsetIndex;
-pub use membership::StoredMembership;
 
 /// Maximum counted size of the consumer groups in one position group.
 const CONSUMER_GROUPS_BYTES_MAX: usize = 256 << 20;

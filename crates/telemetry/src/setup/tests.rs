@@ -33,11 +33,11 @@ fn audit_file_has_one_line_per_record_and_follows_rotation() {
     tracing::subscriber::with_default(subscriber, || {
         tracing::warn!("not an audit record");
         trunkline_rpc::Caller::UNRESTRICTED.audit("first", "two\nlines", Ok(()));
-        std::fs::rename(&path, &rotated).unwrap();
+        fs::rename(&path, &rotated).unwrap();
         trunkline_rpc::Caller::UNRESTRICTED.audit("second", "", Ok(()));
     });
     for (file, action) in [(rotated, r#""action":"first""#), (path, r#""action":"second""#)] {
-        let text = std::fs::read_to_string(file).unwrap();
+        let text = fs::read_to_string(file).unwrap();
         assert!(text.lines().count() == 1 && text.contains(action), "{text}");
     }
 }

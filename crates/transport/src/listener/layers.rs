@@ -31,7 +31,6 @@ use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
 
 use super::headers;
-use super::request::Request;
 use crate::admission::{Call, CallHead, Connection, InFlight};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
 
@@ -190,6 +189,34 @@ where
         let traceparent = request.header("traceparent").filter(|value| value.len() <= TRACEPARENT_BYTES_MAX);
         request.trace = traceparent.map(str::to_owned);
         self.0.call(request)
+    }
+}
+
+// A gRPC call on its way through the layers.
+
+/// A call whose headers have arrived. Layers read `head` and record their results in the other fields.
+///
+/// These results are not stored in `http::Extensions`, because that would allocate for every call.
+pub(super) struct Request<B> {
+    pub(super) head: http::request::Parts,
+    /// Whether the call has a handler of ours that takes one request and returns one response.
+    pub(super) is_unary: bool,
+    /// The time at which the call is cancelled. `None` for a stream without a deadline.
+    pub(super) deadline: Option<Instant>,
+    /// The caller's W3C `traceparent`.
+    pub(super) trace: Option<String>,
+    /// The input of the innermost service.
+    pub(super) body: B,
+}
+
+impl<B> Request<B> {
+    pub(super) fn new(head: http::request::Parts, is_unary: bool, body: B) -> Self {
+        Self { head, is_unary, deadline: None, trace: None, body }
+    }
+
+    /// Returns the value of a header, or `None` if it is missing or not ASCII.
+    pub(super) fn header(&self, name: &'static str) -> Option<&str> {
+        self.head.headers.get(name)?.to_str().ok()
     }
 }
 

@@ -11,8 +11,7 @@ use trunkline_api::{Status, status};
 use trunkline_rpc::{Handler, Limits, Route};
 
 use super::headers::presented;
-use super::layers::{self, Arrival};
-use super::request::Request;
+use super::layers::{self, Arrival, Request};
 use crate::admission::{CONSOLE_SIGN_IN, Connection, InFlight};
 use crate::routes::Routes;
 

@@ -1,10 +1,13 @@
 //! Conversion of the fields `producer_id` and `producer_sequence`, which are either both set or both empty.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use trunkline_types::limits::{PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX};
-use trunkline_types::{ProducerId, ProducerSeq};
+use trunkline_types::limits::{DELIVERY_COUNTS_MAX, PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX};
+use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 
 use super::malformed::Malformed;
+use crate::internal::DeadLetterDedupKey;
 
 /// Converts the protobuf fields `producer_id` and `producer_sequence` to a deduplication key. Returns `None` if the
 /// ID is empty and the sequence number is 0, which means that the message has no producer.
@@ -52,6 +55,41 @@ pub fn producer(id: &[u8]) -> Result<ProducerId, Malformed> {
 /// becomes an empty ID and 0.
 pub fn from_producer_seq(producer_seq: Option<ProducerSeq>) -> (Bytes, u64) {
     producer_seq.map_or((Bytes::new(), 0), |seq| (Bytes::copy_from_slice(&seq.producer.0), seq.sequence))
+}
+
+// The deduplication keys of dead letters: the producer ID and sequence number with which each message is
+// pushed to the dead-letter topic.
+
+/// Converts the deduplication keys of dead letters from protobuf to a map by message ID.
+///
+/// A dead letter is a message that ran out of delivery attempts. Its key is the producer ID and sequence number
+/// with which it is pushed to the dead-letter topic.
+///
+/// # Errors
+/// [`Malformed`] if there are more than [`DELIVERY_COUNTS_MAX`] keys, or one has no valid producer ID and
+/// sequence number.
+pub fn dead_letter_keys(keys: &[DeadLetterDedupKey]) -> Result<BTreeMap<MessageId, ProducerSeq>, Malformed> {
+    const MALFORMED: Malformed = Malformed("dead_letter_keys");
+    if keys.len() > DELIVERY_COUNTS_MAX {
+        return Err(MALFORMED);
+    }
+    let decode = |entry: &DeadLetterDedupKey| {
+        Ok((
+            MessageId(entry.message_id),
+            producer_seq(&entry.producer_id, entry.producer_sequence)?.ok_or(MALFORMED)?,
+        ))
+    };
+    keys.iter().map(decode).collect()
+}
+
+/// Converts the deduplication keys of dead letters (messages that ran out of delivery attempts) to protobuf, in
+/// message ID order. The reverse of [`dead_letter_keys`].
+pub fn from_dead_letter_keys(keys: &BTreeMap<MessageId, ProducerSeq>) -> Vec<DeadLetterDedupKey> {
+    let encode = |(&MessageId(message_id), &key)| {
+        let (producer_id, producer_sequence) = from_producer_seq(Some(key));
+        DeadLetterDedupKey { message_id, producer_id, producer_sequence }
+    };
+    keys.iter().map(encode).collect()
 }
 
 #[cfg(test)]
