@@ -20,7 +20,7 @@ use thiserror::Error;
 use crate::BACKUP_STATUS_TOPIC;
 use crate::ids::{ProducerId, ProducerOwner};
 use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
-use crate::names::{InvalidName, TopicName};
+use crate::names::{InvalidName, TopicName, string_conversions};
 
 pub use authority::{Authority, AuthorityHolder, InvalidAuthority};
 pub use change::{InvalidPolicy, LimitChange, PolicyAuthor, PolicyChange};
@@ -61,11 +61,6 @@ impl PrincipalName {
         let name = name.into();
         let is_valid = is_printable_name(&name) && !name.starts_with(IDENTITY_GROUP_MARKER);
         is_valid.then_some(Self(name)).ok_or(InvalidPrincipalName)
-    }
-
-    /// Returns the name as a string slice.
-    pub fn as_str(&self) -> &str {
-        &self.0
     }
 }
 
@@ -111,11 +106,6 @@ impl Grantee {
     pub fn identity_group(issuer: &str, name: &str) -> Result<Self, InvalidGrantee> {
         Self::new(format!("{IDENTITY_GROUP_MARKER}{issuer}:{name}"))
     }
-
-    /// Returns the name as a string slice.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
 }
 
 impl Borrow<str> for Grantee {
@@ -143,11 +133,6 @@ impl TopicPrefix {
         }
     }
 
-    /// Returns the prefix as a string slice.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
     /// Returns whether the name `topic` starts with this prefix.
     pub fn matches(&self, topic: &str) -> bool {
         topic.starts_with(&self.0)
@@ -158,38 +143,6 @@ impl Borrow<str> for TopicPrefix {
     fn borrow(&self) -> &str {
         &self.0
     }
-}
-
-macro_rules! string_conversions {
-    ($name:ident, $error:ty) => {
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-
-        impl From<$name> for String {
-            fn from(name: $name) -> Self {
-                name.0
-            }
-        }
-
-        impl TryFrom<String> for $name {
-            type Error = $error;
-
-            fn try_from(text: String) -> Result<Self, $error> {
-                Self::new(text)
-            }
-        }
-
-        impl std::str::FromStr for $name {
-            type Err = $error;
-
-            fn from_str(text: &str) -> Result<Self, $error> {
-                Self::new(text)
-            }
-        }
-    };
 }
 
 string_conversions!(PrincipalName, InvalidPrincipalName);

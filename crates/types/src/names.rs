@@ -38,25 +38,11 @@ fn check(name: &str, marker: Option<char>) -> Result<(), InvalidName> {
     }
 }
 
-macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $marker:expr) => {
-        $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(into = "String", try_from = "String")]
-        pub struct $name(String);
-
+/// Implements the conversions of a string that its `new` validates.
+macro_rules! string_conversions {
+    ($name:ident, $error:ty) => {
         impl $name {
-            /// Creates a topic or consumer name from a string, after validating it.
-            ///
-            /// # Errors
-            /// Returns [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`. The first character of a
-            /// consumer name may also be `@`.
-            pub fn new(name: impl Into<String>) -> Result<Self, InvalidName> {
-                let name = name.into();
-                check(&name, $marker).map(|()| Self(name))
-            }
-
-            /// Returns the name as a string slice.
+            /// Returns the text as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -75,27 +61,49 @@ macro_rules! name {
         }
 
         impl TryFrom<String> for $name {
-            type Error = InvalidName;
+            type Error = $error;
 
-            fn try_from(name: String) -> Result<Self, InvalidName> {
-                Self::new(name)
+            fn try_from(text: String) -> Result<Self, $error> {
+                Self::new(text)
+            }
+        }
+
+        impl std::str::FromStr for $name {
+            type Err = $error;
+
+            fn from_str(text: &str) -> Result<Self, $error> {
+                Self::new(text)
             }
         }
     };
 }
+pub(crate) use string_conversions;
 
-name! {
-    /// A topic's name.
-    TopicName, None
-}
-name! {
-    /// A consumer's name. A topic and a consumer name together identify a subscription.
-    ConsumerName, Some(ConsumerName::GLOBAL_MARKER)
-}
+/// A topic's name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct TopicName(String);
+
+/// A consumer's name. A topic and a consumer name together identify a subscription.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct ConsumerName(String);
+
+string_conversions!(TopicName, InvalidName);
+string_conversions!(ConsumerName, InvalidName);
 
 impl ConsumerName {
     /// The first character of a *global* name, which at most one subscription in the cluster has.
     pub const GLOBAL_MARKER: char = '@';
+
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`. Its first character may also be `@`.
+    pub fn new(name: impl Into<String>) -> Result<Self, InvalidName> {
+        let name = name.into();
+        check(&name, Some(Self::GLOBAL_MARKER)).map(|()| Self(name))
+    }
 
     /// Returns whether the name starts with [`Self::GLOBAL_MARKER`].
     pub fn is_global(&self) -> bool {
@@ -104,6 +112,15 @@ impl ConsumerName {
 }
 
 impl TopicName {
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`.
+    pub fn new(name: impl Into<String>) -> Result<Self, InvalidName> {
+        let name = name.into();
+        check(&name, None).map(|()| Self(name))
+    }
+
     /// Returns the topic's bucket. `buckets` is the cluster's number of buckets, which never changes.
     #[allow(clippy::cast_possible_truncation, reason = "a bucket number is below 2^16")]
     pub fn bucket(&self, buckets: u32) -> Bucket {
