@@ -51,16 +51,12 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 /// Runs all Raft groups of one node, and implements [`Consensus`]. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct RaftNode {
-    shared: SharedResources,
+    shared: Arc<NodeResources>,
     members: Arc<MemberRegistry>,
     guard: Arc<RollbackGuard>,
 }
 
-/// Wraps the shared resources to give them a `Debug` implementation.
-#[derive(Clone)]
-struct SharedResources(Arc<NodeResources>);
-
-impl std::fmt::Debug for SharedResources {
+impl std::fmt::Debug for NodeResources {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("NodeResources")
     }
@@ -97,7 +93,7 @@ pub async fn open(
     };
     let members = Arc::new(MemberRegistry::default());
     let router = serve::router(&ctx, &members, &guard);
-    let node = RaftNode { shared: SharedResources(Arc::new(shared)), members, guard: guard.clone() };
+    let node = RaftNode { shared: Arc::new(shared), members, guard: guard.clone() };
     ctx.process.spawn("raft-progress", async move { guard.keep_saving().await });
     ctx.process.spawn("raft-tick", node.clone().tick_members());
     ctx.process.spawn("raft-balance", node.clone().balance_leaders());
@@ -142,7 +138,7 @@ impl RaftNode {
     /// The returned future must be polled. It resolves when all other voters have confirmed. If one of them has
     /// seen a newer state, the process stops instead.
     pub fn quarantine(&self) -> impl Future<Output = ()> + Send + use<> {
-        let peers = self.shared.0.peers.clone();
+        let peers = self.shared.peers.clone();
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
     }
 
@@ -153,7 +149,7 @@ impl RaftNode {
     pub fn register(&self, registry: &mut Registry) {
         let help =
             "Raft groups that this node no longer serves, because its history conflicts with another node's";
-        registry.register("groups_diverged", help, self.shared.0.groups_diverged.clone());
+        registry.register("groups_diverged", help, self.shared.groups_diverged.clone());
         let help = "1 while this voter is inactive because its data directory was restored or moved, until \
                     all other voters confirm that the data is current";
         registry.register("voter_quarantined", help, self.guard.quarantined.clone());
@@ -170,7 +166,7 @@ impl RaftNode {
     pub async fn purge_logs(&self) {
         let members = self.members.all();
         join_all(members.iter().map(|member| member.purge_log())).await;
-        self.shared.0.writer.write(Batch::new()).await;
+        self.shared.writer.write(Batch::new()).await;
     }
 
     /// Returns a handle to every group that runs on this node.
@@ -181,7 +177,7 @@ impl RaftNode {
     /// Runs the periodic work of all groups at the same instant, once per heartbeat interval. One message to each
     /// peer then carries the heartbeats of all groups that this node leads.
     async fn tick_members(self) {
-        let NodeResources { ctx, options, stopped, .. } = self.shared.0.as_ref();
+        let NodeResources { ctx, options, stopped, .. } = self.shared.as_ref();
         let mut has_stalled = false;
         loop {
             let members = self.members.all();
@@ -204,7 +200,7 @@ impl RaftNode {
 
     /// Periodically transfers the leadership of each group to its preferred voter.
     async fn balance_leaders(self) {
-        let interval = self.shared.0.options.balance_interval;
+        let interval = self.shared.options.balance_interval;
         if interval.is_zero() {
             return;
         }
@@ -212,12 +208,11 @@ impl RaftNode {
         loop {
             tokio::select! {
                 biased;
-                () = self.shared.0.stopped.cancelled() => return,
+                () = self.shared.stopped.cancelled() => return,
                 () = tokio::time::sleep(interval) => {}
             }
             let is_misplaced = |member: &Arc<Member>| member.leader_placement() != LeaderPlacement::Balanced;
-            if self.members.all().iter().any(is_misplaced) && is_under_pressure(&self.shared.0.ctx.load).await
-            {
+            if self.members.all().iter().any(is_misplaced) && is_under_pressure(&self.shared.ctx.load).await {
                 balancers.values_mut().for_each(LeaderBalancer::postpone);
                 continue;
             }
@@ -233,18 +228,18 @@ impl RaftNode {
 
     /// Keeps the voters of each group that this node leads in line with the cluster map.
     async fn reconcile_memberships(self) {
-        let mut map = self.shared.0.ctx.map.clone();
+        let mut map = self.shared.ctx.map.clone();
         loop {
             tokio::select! {
                 biased;
-                () = self.shared.0.stopped.cancelled() => return,
+                () = self.shared.stopped.cancelled() => return,
                 changed = map.wait_for(|map| map.cutover > 0) => if changed.is_err() { return },
             }
             join_all(self.members.all().into_iter().map(reconcile_membership)).await;
-            self.shared.0.peers.retain_members(&map.borrow().clone());
+            self.shared.peers.retain_members(&map.borrow().clone());
             tokio::select! {
                 biased;
-                () = self.shared.0.stopped.cancelled() => return,
+                () = self.shared.stopped.cancelled() => return,
                 () = tokio::time::sleep(MEMBERSHIP_INTERVAL) => {}
             }
         }
@@ -252,12 +247,12 @@ impl RaftNode {
 
     async fn stop(self, stopped: impl Future<Output = ()> + Send) {
         stopped.await;
-        self.shared.0.stopped.cancel();
+        self.shared.stopped.cancel();
         for member in self.members.all() {
             let _ended = member.raft().shutdown().await;
         }
         self.members.clear();
-        self.shared.0.peers.close();
+        self.shared.peers.close();
     }
 
     async fn start_member(
@@ -270,12 +265,12 @@ impl RaftNode {
         }
         // A child token lets one group stop without stopping the others.
         let shared =
-            NodeResources { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
+            NodeResources { stopped: self.shared.stopped.child_token(), ..self.shared.as_ref().clone() };
         let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
-        self.shared.0.ctx.process.spawn("raft-early-commit", early_commit::run(member.clone()));
+        self.shared.ctx.process.spawn("raft-early-commit", early_commit::run(member.clone()));
         if !member.is_initialized() {
-            self.shared.0.ctx.process.spawn("raft-initialize", keep_initializing(member.clone()));
+            self.shared.ctx.process.spawn("raft-initialize", keep_initializing(member.clone()));
         }
         Ok(Arc::new(GroupHandle(member)))
     }
@@ -288,7 +283,7 @@ impl Consensus for RaftNode {
         machine: Box<dyn StateMachine>,
     ) -> BoxFuture<'static, Result<Arc<dyn Group>, ConsensusError>> {
         let node = self.clone();
-        let process = self.shared.0.ctx.process.clone();
+        let process = self.shared.ctx.process.clone();
         Box::pin(async move {
             // Start the group in a task of the `Process`, so that the tasks that openraft spawns belong to it
             // too.

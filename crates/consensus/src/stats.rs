@@ -1,6 +1,8 @@
 //! Per-group counters that are exported as metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
+
+use trunkline_types::MutexExt as _;
 
 /// Statistics of one Raft group on this voter, counted since the group was started here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,47 +24,34 @@ pub struct GroupStats {
 
 /// The live counters behind [`GroupStats`].
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    proposals: AtomicU64,
-    committed: AtomicU64,
-    raft_bytes: AtomicU64,
-    snapshots: AtomicU64,
-    leader_changes: AtomicU64,
-    early_commits: AtomicU64,
-}
+pub(crate) struct Counters(Mutex<GroupStats>);
 
 impl Counters {
     pub(crate) fn record_proposal(&self) {
-        self.proposals.fetch_add(1, Ordering::Relaxed);
+        self.0.locked().proposals += 1;
     }
 
     /// Counts an applied entry. `leader_bytes` is its encoded size if this voter proposed it as leader,
     /// otherwise `None`.
     pub(crate) fn record_applied(&self, leader_bytes: Option<usize>) {
-        self.committed.fetch_add(1, Ordering::Relaxed);
-        self.raft_bytes.fetch_add(leader_bytes.map_or(0, |bytes| bytes as u64), Ordering::Relaxed);
+        let mut stats = self.0.locked();
+        stats.committed += 1;
+        stats.raft_bytes += leader_bytes.map_or(0, |bytes| bytes as u64);
     }
 
     pub(crate) fn record_snapshot(&self) {
-        self.snapshots.fetch_add(1, Ordering::Relaxed);
+        self.0.locked().snapshots += 1;
     }
 
     pub(crate) fn record_leader_change(&self) {
-        self.leader_changes.fetch_add(1, Ordering::Relaxed);
+        self.0.locked().leader_changes += 1;
     }
 
     pub(crate) fn record_early_commit(&self) {
-        self.early_commits.fetch_add(1, Ordering::Relaxed);
+        self.0.locked().early_commits += 1;
     }
 
     pub(crate) fn stats(&self) -> GroupStats {
-        GroupStats {
-            proposals: self.proposals.load(Ordering::Relaxed),
-            committed: self.committed.load(Ordering::Relaxed),
-            raft_bytes: self.raft_bytes.load(Ordering::Relaxed),
-            snapshots: self.snapshots.load(Ordering::Relaxed),
-            leader_changes: self.leader_changes.load(Ordering::Relaxed),
-            early_commits: self.early_commits.load(Ordering::Relaxed),
-        }
+        *self.0.locked()
     }
 }

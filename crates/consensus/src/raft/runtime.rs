@@ -1,7 +1,6 @@
 //! Makes openraft spawn tasks and generate random numbers through the node's `Process`, so that simulations
 //! are deterministic.
 
-use std::fmt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -21,20 +20,13 @@ use trunkline_rpc::Process;
 pub(crate) struct Runtime(TokioRuntime);
 
 /// The reason why a task ended without a result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TaskError {
+    #[error("the task panicked")]
     Panicked,
     /// The task was dropped because its process ended.
+    #[error("the task ended with its process")]
     Dropped,
-}
-
-impl fmt::Display for TaskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Panicked => "the task panicked",
-            Self::Dropped => "the task ended with its process",
-        })
-    }
 }
 
 /// The join handle of a task that openraft has spawned.
