@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join;
 use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{self, CommittedOffset, GroupError};
-use trunkline_cluster::topics::TopicResolver;
+use trunkline_cluster::topics::{Reach, TopicResolver};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Budget, Caller, Cost, Guard as _};
 use trunkline_types::limits::{
@@ -40,8 +41,9 @@ pub(super) struct OffsetHandler {
 }
 
 impl OffsetHandler {
-    /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Linearizable
-    /// reads check that during the commit, because the cache misses a deletion while its voter is stalled.
+    /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Only the first commit
+    /// of an epoch checks that with a linearizable read, which takes longer than the commit itself. The others ask the nearest
+    /// voter first, because the cache misses a deletion while that voter is stalled.
     pub(super) async fn commit(
         &self,
         caller: &Caller,
@@ -52,7 +54,13 @@ impl OffsetHandler {
         let cached = resolve_topics(&self.shared, caller, &request.offsets, deadline).await?;
         let (written, confirmed) = join(
             self.write(caller, name, request.clone(), cached.clone(), deadline),
-            confirm_topics(&self.shared.topics, &cached, &request.offsets, deadline),
+            confirm_topics(
+                &self.shared.topics,
+                &cached,
+                &request.offsets,
+                request.commit_epoch == 0,
+                deadline,
+            ),
         )
         .await;
         let mut response = written?;
@@ -223,7 +231,7 @@ impl OffsetHandler {
             }));
         }
         let cached = resolve_topics(&self.shared, caller, &offsets, deadline).await?;
-        confirm_topics(&self.shared.topics, &cached, &offsets, deadline).await?;
+        confirm_topics(&self.shared.topics, &cached, &offsets, true, deadline).await?;
         let resolved = resolve_topics(&self.shared, caller, &offsets, deadline).await?;
         let change = Change::DeleteOffsets(RemoveOffsets { offsets: distinct(&resolved, offsets) });
         let response = self.change(caller, name, change, deadline).await?;
@@ -334,12 +342,13 @@ async fn resolve_topics(
     Ok(resolved.collect())
 }
 
-/// Checks the `resolved` topic IDs of `offsets` with linearizable reads, so that [`resolve_topics`] no longer returns a deleted one.
+/// Checks the `resolved` topic IDs of `offsets` at the voters, so that [`resolve_topics`] no longer returns a deleted one.
 /// It makes only one round of reads, to limit the delay. For further topics, that gives the change feed time to catch up.
 async fn confirm_topics(
     topics: &TopicResolver,
     resolved: &[Result<TopicId, GroupError>],
     offsets: &[CommittedOffset],
+    is_linearizable: bool,
     deadline: Instant,
 ) -> Result<(), PopError> {
     let (mut seen, mut checks) = (BTreeSet::new(), Vec::new());
@@ -349,7 +358,8 @@ async fn confirm_topics(
             && let Ok(name) = TopicName::new(offset.topic.as_str())
         {
             checks.push(async move {
-                if topics.confirm(&name, deadline).await? != Some(id) {
+                let needs_leader = is_linearizable || id_at_voter(topics, &name, deadline).await != Some(id);
+                if needs_leader && topics.confirm(&name, deadline).await? != Some(id) {
                     topics.mark_deleted(&name, id);
                 }
                 Ok::<(), PopError>(())
@@ -358,6 +368,13 @@ async fn confirm_topics(
     }
     checks.truncate(CONCURRENCY_MAX);
     try_all(checks).await.map(drop)
+}
+
+/// Returns the ID of the topic `name` at the nearest voter, unless that voter is slow.
+async fn id_at_voter(topics: &TopicResolver, name: &TopicName, deadline: Instant) -> Option<TopicId> {
+    const TIMEOUT: Duration = Duration::from_millis(250);
+    let found = topics.client().find(name, Reach::Cluster, deadline.min(Instant::now() + TIMEOUT)).await;
+    Some(TopicId(found.ok()?.topic?.topic_id))
 }
 
 /// Looks up a topic. The read is linearizable unless this server is current and knows `partition`.
