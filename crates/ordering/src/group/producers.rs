@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{
     GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX, RETENTION_AGE_MAX,
 };
@@ -25,7 +26,8 @@ const KAFKA_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(15 * 60);
 
 /// The deduplication state of one producer in one topic: the sequence numbers that it has used, and when it last
 /// pushed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+// The order of the fields is part of the format on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Producer {
     /// The producer's ID.
     pub id: ProducerId,
@@ -37,7 +39,8 @@ pub struct Producer {
 
 /// The time at which the Raft group that assigns message IDs last processed a push of a producer, even a duplicate. The
 /// producer's deduplication state expires relative to this time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// The order of the fields is part of the format on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastPush {
     /// The entry's Raft index.
     pub index: u64,
@@ -46,12 +49,15 @@ pub struct LastPush {
 }
 
 /// The producers of one topic.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+// The order of the fields is part of the format on disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TopicProducers {
     /// The last producer number assigned. Numbers are never reused.
     pub(super) last_number: u32,
     pub(super) by_number: BTreeMap<u32, Producer>,
+    #[serde(skip)]
     numbers: BTreeMap<ProducerId, u32>,
+    #[serde(skip)]
     counts: OwnerCounts,
 }
 

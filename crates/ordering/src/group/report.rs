@@ -83,7 +83,8 @@ pub struct TopicProgress {
 ///
 /// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
 /// numbers. They can belong to several [batches](crate#logs), unless `batch_continues` is set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// The order of the fields is part of the format on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The topic of the records.
     pub topic: TopicId,

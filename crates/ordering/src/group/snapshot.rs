@@ -1,25 +1,25 @@
 //! Snapshots of a group's state: a format version byte followed by postcard data. Two states are equal
 //! exactly if their snapshots are.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{
-    Bucket, DatacenterName, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence,
-    TopicId,
+    Bucket, DatacenterName, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId,
 };
 
 use super::commit_time::EntryTime;
 use super::encoding::log_id;
 use super::event::OrderEvent;
-use super::history::{DiscardTracker, EventHistory};
+use super::history::DiscardTracker;
 use super::logs::{LogDependency, LogTable, OpenLog};
-use super::producers::{LastPush, Producer, ProducerTable};
+use super::producers::TopicProducers;
 use super::replicas::GroupLayout;
 use super::report::Run;
-use super::retention::{AgeIndex, Retention};
-use super::topics::{CompactionState, LastWriter, Topic, TopicTable};
+use super::topics::{CompactionState, Topic};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
@@ -42,21 +42,24 @@ pub enum InvalidSnapshot {
 
 /// The stored form of a group's state. The order of the fields, here and in the nested types, is the format.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct Snapshot<'a> {
     pub(super) layout: GroupLayout,
     pub(super) applied: u64,
     pub(super) time: EntryTime,
-    pub(super) topics: StoredTopics,
+    pub(super) topic_counter: u64,
+    pub(super) topics: Vec<Topic>,
     pub(super) logs: StoredLogs,
-    pub(super) history: StoredHistory,
-    pub(super) producers: StoredProducers,
+    pub(super) history_from: u64,
+    /// (Raft index, commit time, events)
+    pub(super) history: Vec<(u64, u64, Vec<OrderEvent>)>,
+    pub(super) producers: Vec<(TopicId, Cow<'a, TopicProducers>)>,
     pub(super) discards: DiscardTracker,
     /// (map version, Raft index)
     pub(super) cutover: (u64, u64),
     pub(super) preferred: Option<DatacenterName>,
 }
 
-impl Snapshot {
+impl Snapshot<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![FORMAT]).expect("writing to memory cannot fail")
     }
@@ -82,13 +85,13 @@ impl Snapshot {
     fn field_out_of_range(&self) -> Option<&'static str> {
         let StoredLogs { last_number, open, .. } = &self.logs;
         let mut producer_seq = open.iter().filter_map(|log| log.last?.1);
-        let mut releases = self.topics.topics.iter().filter_map(|topic| topic.releases.as_deref());
+        let mut releases = self.topics.iter().filter_map(|topic| topic.releases.as_deref());
         let highest_counter = |of: &Releases| of.round.max(of.copied).max(of.cancelled_count);
-        let mut compactions = self.topics.topics.iter().filter_map(|topic| topic.compaction.as_deref());
+        let mut compactions = self.topics.iter().filter_map(|topic| topic.compaction.as_deref());
         let checks = [
             ("compaction", compactions.all(CompactionState::is_in_range)),
             ("releases", releases.all(|releases| highest_counter(releases) <= PEER_NUMBER_MAX)),
-            ("history.index", self.history.entries.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
+            ("history.index", self.history.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),
             ("logs.last", producer_seq.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
         ];
@@ -97,56 +100,13 @@ impl Snapshot {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct StoredTopics {
-    counter: u64,
-    topics: Vec<StoredTopic>,
-}
-
-#[derive(Serialize, Deserialize)]
 pub(super) struct StoredLogs {
     last_number: u32,
     open: Vec<StoredLog>,
-    closed: Vec<StoredClosed>,
+    /// By (bucket, node, lane). The sets hold `incarnation counter << 32 | ordinal`.
+    closed: Vec<((u16, u64, u8), IntervalSet)>,
     /// (node, counter below which its incarnations have ended, Raft index)
     ended: Vec<(u64, u32, u64)>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct StoredHistory {
-    first_index: u64,
-    /// (Raft index, commit time, events)
-    entries: Vec<(u64, u64, Vec<OrderEvent>)>,
-}
-
-/// (topic, last producer number, producers)
-#[derive(Serialize, Deserialize)]
-pub(super) struct StoredProducers(Vec<(TopicId, u32, Vec<StoredProducer>)>);
-
-#[derive(Serialize, Deserialize)]
-struct StoredTopic {
-    id: TopicId,
-    name: String,
-    options: Vec<u8>,
-    next_id: MessageId,
-    retention: Retention,
-    config_index: u64,
-    earliest_id: MessageId,
-    last_assigned_ms: u64,
-    ages: AgeIndex,
-    releases: Option<Box<Releases>>,
-    trim_below: MessageId,
-    last_writer: LastWriter,
-    compaction: Option<Box<CompactionState>>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredProducer {
-    number: u32,
-    id: ProducerId,
-    /// Half-open ranges of producer sequence numbers.
-    ranges: Vec<(u64, u64)>,
-    /// The last push's (Raft index, retention time).
-    last: (u64, u64),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -160,33 +120,16 @@ struct StoredLog {
     last: Option<(TopicId, Option<ProducerSeq>, MessageId)>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct StoredClosed {
-    /// (bucket, node, lane)
-    key: (u16, u64, u8),
-    /// Half-open ranges of `incarnation counter << 32 | ordinal`.
-    ranges: Vec<(u64, u64)>,
-}
-
-impl From<&TopicTable> for StoredTopics {
-    fn from(table: &TopicTable) -> Self {
-        Self { counter: table.counter(), topics: table.iter().map(StoredTopic::from).collect() }
-    }
-}
-
-impl StoredTopics {
-    pub(super) fn into_table(self, layout: GroupLayout) -> TopicTable {
-        TopicTable::from_parts(layout.partitions(), self.counter, self.topics.into_iter().map(Topic::from))
-    }
-}
-
 impl From<&LogTable> for StoredLogs {
     fn from(table: &LogTable) -> Self {
+        let closed = table.closed().intervals();
         let ended = table.ended_incarnations().map(|(node, (counter, index))| (node.0, counter, index));
         Self {
             last_number: table.last_number(),
             open: table.iter().map(|(number, log)| store_log(number, log)).collect(),
-            closed: table.closed().intervals().map(|(key, ranges)| store_closed(key, ranges)).collect(),
+            closed: closed
+                .map(|((bucket, node, lane), set)| ((bucket.0, node.0, lane.0), set.clone()))
+                .collect(),
             ended: ended.collect(),
         }
     }
@@ -195,92 +138,10 @@ impl From<&LogTable> for StoredLogs {
 impl From<StoredLogs> for LogTable {
     fn from(stored: StoredLogs) -> Self {
         let open = stored.open.into_iter().map(restore_log).collect();
-        let closed = ClosedLogs::from_intervals(stored.closed.into_iter().map(restore_closed).collect());
+        let typed = |((bucket, node, lane), set)| ((Bucket(bucket), NodeId(node), Lane(lane)), set);
+        let closed = ClosedLogs::from_intervals(stored.closed.into_iter().map(typed).collect());
         let ended = stored.ended.into_iter().map(|(node, counter, index)| (NodeId(node), (counter, index)));
         Self::from_parts(stored.last_number, open, closed, ended.collect())
-    }
-}
-
-impl From<&EventHistory> for StoredHistory {
-    fn from(history: &EventHistory) -> Self {
-        let entries = history.iter().map(|entry| (entry.index, entry.commit_time_ms, entry.events.to_vec()));
-        Self { first_index: history.first_index(), entries: entries.collect() }
-    }
-}
-
-impl From<StoredHistory> for EventHistory {
-    fn from(stored: StoredHistory) -> Self {
-        Self::from_parts(stored.first_index, stored.entries)
-    }
-}
-
-impl From<&ProducerTable> for StoredProducers {
-    fn from(producers: &ProducerTable) -> Self {
-        let store = |(&number, producer): (&u32, &Producer)| StoredProducer {
-            number,
-            id: producer.id,
-            ranges: ranges(&producer.sequences),
-            last: (producer.last.index, producer.last.retention_ms),
-        };
-        let topics = producers
-            .topics()
-            .map(|(topic, table)| (topic, table.last_number, table.by_number.iter().map(store).collect()));
-        Self(topics.collect())
-    }
-}
-
-impl From<StoredProducers> for ProducerTable {
-    fn from(stored: StoredProducers) -> Self {
-        let mut producers = Self::default();
-        for (topic, last_number, stored_producers) in stored.0 {
-            let restore = |stored: StoredProducer| {
-                let (index, retention_ms) = stored.last;
-                let sequences = stored.ranges.into_iter().map(|(start, end)| start..end).collect();
-                (stored.number, Producer { id: stored.id, sequences, last: LastPush { index, retention_ms } })
-            };
-            producers.restore(topic, last_number, stored_producers.into_iter().map(restore).collect());
-        }
-        producers
-    }
-}
-
-impl From<&Topic> for StoredTopic {
-    fn from(topic: &Topic) -> Self {
-        Self {
-            id: topic.id,
-            name: topic.name.to_string(),
-            options: topic.options.to_vec(),
-            next_id: topic.next_id,
-            retention: topic.retention,
-            config_index: topic.config_index,
-            earliest_id: topic.earliest_id,
-            last_assigned_ms: topic.last_assigned_ms,
-            ages: topic.ages.clone(),
-            releases: topic.releases.clone(),
-            trim_below: topic.trim_below,
-            last_writer: topic.last_writer,
-            compaction: topic.compaction.clone(),
-        }
-    }
-}
-
-impl From<StoredTopic> for Topic {
-    fn from(stored: StoredTopic) -> Self {
-        Self {
-            id: stored.id,
-            name: stored.name.into(),
-            options: stored.options.into(),
-            next_id: stored.next_id,
-            retention: stored.retention,
-            config_index: stored.config_index,
-            earliest_id: stored.earliest_id,
-            last_assigned_ms: stored.last_assigned_ms,
-            ages: stored.ages,
-            releases: stored.releases,
-            trim_below: stored.trim_below,
-            last_writer: stored.last_writer,
-            compaction: stored.compaction,
-        }
     }
 }
 
@@ -295,24 +156,10 @@ fn store_log(number: u32, log: &OpenLog) -> StoredLog {
     }
 }
 
-fn ranges(set: &IntervalSet) -> Vec<(u64, u64)> {
-    set.iter().map(|range| (range.start, range.end)).collect()
-}
-
 fn restore_log(stored: StoredLog) -> (u32, OpenLog) {
     let last = stored
         .last
         .map(|(topic, producer_seq, seen_below)| Run { seen_below, ..Run::single(topic, producer_seq) });
     let StoredLog { number, log_id, ordered, dependency, declared_end, .. } = stored;
     (number, OpenLog { log_id, first_unordered: ordered, dependency, declared_end, last })
-}
-
-fn store_closed((bucket, node, lane): (Bucket, NodeId, Lane), closed: &IntervalSet) -> StoredClosed {
-    StoredClosed { key: (bucket.0, node.0, lane.0), ranges: ranges(closed) }
-}
-
-fn restore_closed(stored: StoredClosed) -> ((Bucket, NodeId, Lane), IntervalSet) {
-    let (bucket, node, lane) = stored.key;
-    let ranges: IntervalSet = stored.ranges.into_iter().map(|(start, end)| start..end).collect();
-    ((Bucket(bucket), NodeId(node), Lane(lane)), ranges)
 }

@@ -1,6 +1,7 @@
 //! The replicated state machine of an ordering group. Applying an entry depends only on the state, the entry
 //! and its index, so all voters compute the same result.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use trunkline_types::compaction::Compaction;
@@ -17,7 +18,7 @@ use super::entry::{ApplyResult, CompactEntry, CompactionOutcome, Cutover, Entry,
 use super::event::{OrderEvent, OrderedRun};
 use super::history::{DiscardTracker, EventHistory, HistoryRead};
 use super::logs::{LogDependency, LogTable, OpenLog};
-use super::producers::{LastPush, ProducerTable, is_valid_range};
+use super::producers::{LastPush, ProducerTable, TopicProducers, is_valid_range};
 use super::replicas::GroupLayout;
 use super::report::Run;
 use super::retention::Retention;
@@ -83,29 +84,23 @@ impl GroupState {
     /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
     /// another group.
     pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let Snapshot {
-            layout,
-            applied,
-            time,
-            topics,
-            logs,
-            history,
-            producers,
-            discards,
-            cutover,
-            preferred,
-        } = Snapshot::decode(layout, snapshot)?;
+        let stored = Snapshot::decode(layout, snapshot)?;
+        let mut producers = ProducerTable::default();
+        for (topic, table) in stored.producers {
+            let TopicProducers { last_number, by_number, .. } = table.into_owned();
+            producers.restore(topic, last_number, by_number);
+        }
         Ok(Self {
             layout,
-            applied,
-            time,
-            topics: topics.into_table(layout),
-            logs: logs.into(),
-            producers: producers.into(),
-            history: history.into(),
-            discards,
-            cutover: AppliedCutover { map_version: cutover.0, index: cutover.1 },
-            preferred,
+            applied: stored.applied,
+            time: stored.time,
+            topics: TopicTable::from_parts(layout.partitions(), stored.topic_counter, stored.topics),
+            logs: stored.logs.into(),
+            producers,
+            history: EventHistory::from_parts(stored.history_from, stored.history),
+            discards: stored.discards,
+            cutover: AppliedCutover { map_version: stored.cutover.0, index: stored.cutover.1 },
+            preferred: stored.preferred,
         })
     }
 
@@ -117,10 +112,12 @@ impl GroupState {
             layout: *layout,
             applied: *applied,
             time: *time,
-            topics: topics.into(),
+            topic_counter: topics.counter(),
+            topics: topics.iter().cloned().collect(),
             logs: logs.into(),
-            history: history.into(),
-            producers: producers.into(),
+            history_from: history.first_index(),
+            history: history.iter().map(|at| (at.index, at.commit_time_ms, at.events.to_vec())).collect(),
+            producers: producers.topics().map(|(topic, table)| (topic, Cow::Borrowed(table))).collect(),
             discards: *discards,
             cutover: (cutover.map_version, cutover.index),
             preferred: preferred.clone(),

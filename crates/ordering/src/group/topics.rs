@@ -10,19 +10,22 @@ use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{Bucket, MessageId, NodeId, Partition, PartitionCount, PartitionLayout, TopicId};
 
-use super::encoding::node_id;
+use super::encoding::{node_id, shared};
 use super::entry::CompactionBounds;
 use super::event::OrderEvent;
 use super::retention::{AgeIndex, CompactionPolicy, Retention};
 
 /// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+// The order of the fields is part of the format on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topic {
     /// The partition's topic ID.
     pub id: TopicId,
     /// The topic's name. It is empty for a [hidden topic](TopicId::is_hidden).
+    #[serde(with = "shared")]
     pub name: Arc<str>,
     /// The encoded topic options. This crate only compares them bytewise.
+    #[serde(with = "shared")]
     pub options: Arc<[u8]>,
     /// The ID that the topic's next message gets.
     pub next_id: MessageId,
@@ -33,15 +36,15 @@ pub struct Topic {
     pub config_index: u64,
     /// The first ID that is neither expired nor compacted. Readers start at [`Self::first_readable_id`].
     pub earliest_id: MessageId,
-    /// A client has requested that the messages below this ID expire. In a compacted log, an abandoned compaction wrote them.
-    /// At most `next_id`.
-    pub(super) trim_below: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
     pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
     pub(super) ages: AgeIndex,
     /// The delayed messages that have been released so far. It is set exactly if this is a [delay log](crate#delays).
     pub releases: Option<Box<Releases>>,
+    /// A client has requested that the messages below this ID expire. In a compacted log, an abandoned compaction wrote them.
+    /// At most `next_id`.
+    pub(super) trim_below: MessageId,
     pub(super) last_writer: LastWriter,
     /// Set exactly if the partition has a compacted log.
     pub(super) compaction: Option<Box<CompactionState>>,

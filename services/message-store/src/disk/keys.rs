@@ -176,13 +176,11 @@ pub(crate) fn decode_producer_key(key: &[u8]) -> Option<(TopicId, ProducerId)> {
 
 /// Encodes a set of sequence numbers as half-open ranges.
 pub(crate) fn ranges_value(sequences: &IntervalSet) -> Bytes {
-    let ranges: Vec<(u64, u64)> = sequences.iter().map(|range| (range.start, range.end)).collect();
-    encode(&ranges)
+    encode(sequences)
 }
 
 pub(crate) fn decode_ranges(value: &[u8]) -> Option<IntervalSet> {
-    let ranges: Vec<(u64, u64)> = decode(value)?;
-    Some(ranges.into_iter().map(|(start, end)| start..end).collect())
+    decode(value)
 }
 
 pub(crate) fn sequence_key(topic: TopicId, dedup_key: &ProducerSeq) -> Bytes {
@@ -418,24 +416,13 @@ pub(crate) fn decode_batch(value: Bytes) -> Option<StoredBatch> {
 /// Encodes consecutive runs, each as its topic, count, first deduplication key, whether its batch continues, and
 /// its `seen_below`.
 pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
-    let runs: Vec<_> = runs
-        .iter()
-        .map(|run| (run.topic, run.count, run.producer_seq, run.batch_continues, run.seen_below))
-        .collect();
     encode(&runs)
 }
 
 pub(crate) fn decode_runs(value: &[u8]) -> Option<Vec<Run>> {
-    let runs: Vec<(TopicId, u64, Option<ProducerSeq>, bool, MessageId)> = decode(value)?;
-    let total = runs.iter().try_fold(0_u64, |total, (_, count, ..)| total.checked_add(*count))?;
-    let runs = runs.into_iter().map(|(topic, count, producer_seq, batch_continues, seen_below)| Run {
-        topic,
-        count,
-        producer_seq,
-        batch_continues,
-        seen_below,
-    });
-    (total <= NUMBER_MAX).then(|| runs.collect())
+    let runs: Vec<Run> = decode(value)?;
+    let total = runs.iter().try_fold(0_u64, |total, run| total.checked_add(run.count))?;
+    (total <= NUMBER_MAX).then_some(runs)
 }
 
 /// A row of `logs`.

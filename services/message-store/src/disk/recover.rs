@@ -14,7 +14,7 @@ use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
 use crate::disk::payloads;
-use crate::disk::rows::{PAGE_LIMIT, RowScanner};
+use crate::disk::rows::RowScanner;
 use crate::shared::error::StartError;
 use crate::shared::layout::Layout;
 
@@ -169,19 +169,12 @@ async fn recover_unsequenced(
     let mut unsequenced = UnsequencedPayloads::new();
     let logs = catalog.logs().all_unfinished().map(|log| (log, catalog.log(log)));
     for (log, state) in logs.filter(|(_, state)| state.log_id.lane == Lane::LARGE) {
-        let mut from = state.ordered_end();
-        loop {
-            let (first, end) = (keys::record_key(log, from), keys::log_end_key(log));
-            let rows = storage.scan(keys::PAYLOADS, first, end, PAGE_LIMIT).await?;
-            for (key, value) in &rows {
-                let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("payloads"))?;
-                let (payload, _) = keys::decode_payload(value).ok_or(StartError::Corrupt("payloads"))?;
-                unsequenced.insert((log, seq), payload);
-                from = seq + 1;
-            }
-            if rows.len() < PAGE_LIMIT.rows {
-                break;
-            }
+        let from = keys::record_key(log, state.ordered_end());
+        let mut rows = RowScanner::within(keys::PAYLOADS, from, keys::log_end_key(log));
+        while let Some((key, value)) = rows.next(storage).await? {
+            let (_, seq) = keys::decode_record_key(&key).ok_or(StartError::Corrupt("payloads"))?;
+            let (payload, _) = keys::decode_payload(&value).ok_or(StartError::Corrupt("payloads"))?;
+            unsequenced.insert((log, seq), payload);
         }
     }
     Ok(unsequenced)
