@@ -30,6 +30,7 @@ mod producers;
 mod replicas;
 mod report;
 mod retention;
+pub(crate) mod run_window;
 mod snapshot;
 mod state;
 mod topics;

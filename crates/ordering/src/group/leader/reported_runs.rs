@@ -1,142 +1,68 @@
 //! Run-length encoded descriptions of a log's unordered records. All replicas report the same content, so the
 //! leader keeps one copy per log.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use trunkline_types::Sequence;
 
 use crate::group::report::Run;
+use crate::group::run_window::RunWindow;
 
 /// The runs that stores have reported for one log, merged into contiguous pieces.
 ///
 /// There is normally one piece. Gaps occur briefly when stores with different event indexes start reporting.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ReportedRuns {
     /// The pieces, keyed by their first sequence.
-    pieces: BTreeMap<Sequence, Piece>,
-}
-
-/// Runs that cover the sequences `from..end` without a gap.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Piece {
-    from: Sequence,
-    end: Sequence,
-    runs: VecDeque<Run>,
+    pieces: BTreeMap<Sequence, RunWindow>,
 }
 
 impl ReportedRuns {
-    fn piece_at(&self, sequence: Sequence) -> Option<&Piece> {
+    fn piece_at(&self, sequence: Sequence) -> Option<&RunWindow> {
         self.pieces
             .range(..=sequence)
             .next_back()
             .map(|(_, piece)| piece)
-            .filter(|piece| sequence < piece.end)
+            .filter(|piece| sequence < piece.end())
     }
 
     /// Drops the records below `sequence`.
     pub(super) fn drop_below(&mut self, sequence: Sequence) {
-        while let Some(mut first) = self.pieces.first_entry().filter(|first| *first.key() < sequence) {
-            if first.get().end <= sequence {
-                first.remove();
-                continue;
+        while let Some(first) = self.pieces.first_entry().filter(|first| *first.key() < sequence) {
+            let mut piece = first.remove();
+            if piece.end() > sequence {
+                piece.drop_below(sequence);
+                self.pieces.insert(sequence, piece);
             }
-            let mut piece = std::mem::take(first.get_mut());
-            first.remove();
-            piece.drop_below(sequence);
-            self.pieces.insert(piece.from, piece);
         }
     }
 
     /// Merges reported runs that start at sequence `from`. Records that are already covered are ignored.
     pub(super) fn add(&mut self, from: Sequence, runs: &[Run]) {
-        let count = runs.iter().fold(0, |sum: u64, run| sum.saturating_add(run.count));
-        if count == 0 {
+        if runs.iter().all(|run| run.count == 0) {
             return;
         }
-        let before = self.pieces.range_mut(..=from).next_back().map(|(_, piece)| piece);
-        let begins_at = match before.filter(|piece| from <= piece.end) {
-            Some(piece) => {
-                piece.append(from, runs);
-                piece.from
-            }
-            None => {
-                let mut piece = Piece { from, end: from, runs: VecDeque::new() };
-                piece.append(from, runs);
-                self.pieces.insert(from, piece);
-                from
-            }
-        };
+        let before = self.pieces.range(..=from).next_back().filter(|(_, piece)| from <= piece.end());
+        let begins_at = before.map_or(from, |(start, _)| *start);
+        self.pieces.entry(begins_at).or_insert_with(|| RunWindow::new(from, usize::MAX)).extend(from, runs);
         self.join(begins_at);
     }
 
     /// Merges the later pieces that touch or overlap the piece starting at `from`.
     fn join(&mut self, from: Sequence) {
         while let Some(next) = self.pieces.range(from + 1..).next().map(|(&next, _)| next) {
-            if self.pieces[&from].end < next {
+            if self.pieces[&from].end() < next {
                 return;
             }
-            let mut later = self.pieces.remove(&next).expect("it was found above");
+            let later = self.pieces.remove(&next).expect("it was found above");
             let piece = self.pieces.get_mut(&from).expect("a piece starts at `from`");
-            piece.append(next, later.runs.make_contiguous());
+            piece.extend(next, &later.slice(next, later.end(), usize::MAX).0);
         }
     }
 
     /// Returns at most `runs_max` runs that cover `from..upto`, stopping at the first gap.
     pub(super) fn between(&self, from: Sequence, upto: Sequence, runs_max: usize) -> Vec<Run> {
-        self.piece_at(from).map(|piece| piece.between(from, upto, runs_max)).unwrap_or_default()
-    }
-}
-
-impl Piece {
-    fn drop_below(&mut self, sequence: Sequence) {
-        while self.from < sequence
-            && let Some(first) = self.runs.front_mut()
-        {
-            let dropped = first.count.min(sequence - self.from);
-            self.from += dropped;
-            if dropped == first.count {
-                self.runs.pop_front();
-            } else {
-                *first = first.skip(dropped);
-            }
-        }
-    }
-
-    /// Appends the records beyond the piece's end. `from` must not exceed `self.end`.
-    fn append(&mut self, from: Sequence, runs: &[Run]) {
-        let mut at = from;
-        for run in runs {
-            let next = at.saturating_add(run.count);
-            if next > self.end {
-                let fresh = run.skip(at.max(self.end) - at);
-                match self.runs.back_mut() {
-                    Some(last) if last.continues_with(&fresh) => last.count += fresh.count,
-                    _ => self.runs.push_back(fresh),
-                }
-                self.end = next;
-            }
-            at = next;
-        }
-    }
-
-    fn between(&self, from: Sequence, upto: Sequence, runs_max: usize) -> Vec<Run> {
-        let mut between = Vec::new();
-        let mut at = self.from;
-        for run in &self.runs {
-            let end = at + run.count;
-            let count = end.min(upto).saturating_since(at.max(from));
-            if count > 0 {
-                if between.len() == runs_max {
-                    break;
-                }
-                between.push(run.skip(at.max(from) - at).take(count));
-            }
-            at = end;
-            if at >= upto {
-                break;
-            }
-        }
-        between
+        self.piece_at(from).map(|piece| piece.slice(from, upto, runs_max).0).unwrap_or_default()
     }
 }
 
