@@ -7,7 +7,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_ordering::group::GroupState;
-use trunkline_ports::NodeContext;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_rpc::{CallContext, PauseDetector, Receiver, Responder};
 use trunkline_types::TopicId;
@@ -28,31 +27,23 @@ use trunkline_wire::internal::{
     ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
 };
 
-use crate::groups::member::Members;
 use crate::map::{MapGroup, Poller, changes, check_cluster, policy, upgrade};
-use crate::reports::forward::ForwardServer;
-use crate::reports::session::SessionServer;
-use crate::shared::clocks::Clocks;
+use crate::reports::{forward, session};
 use crate::shared::error::{MapError, PeerError};
-use crate::topics::Topics;
+use crate::shared::voter::Voter;
 use crate::topics::compaction::CompactionServer;
-use crate::topics::releases::ReleaseServer;
+use crate::topics::{Topics, releases};
 
 /// The components that serve requests. Only the handlers in this file use the fields.
 pub(crate) struct Server {
-    pub(crate) ctx: NodeContext,
+    pub(crate) voter: Voter,
     /// For the changes whose age the committed state does not reveal.
     pub(crate) pauses: Arc<PauseDetector>,
-    pub(crate) sessions: SessionServer,
-    pub(crate) forwards: ForwardServer,
     pub(crate) topics: Topics,
-    pub(crate) releases: ReleaseServer,
     pub(crate) compactions: CompactionServer,
-    pub(crate) members: Arc<Members>,
     /// `None` if this node is not a voter of group 0.
     pub(crate) map_group: Option<MapGroup>,
     pub(crate) poller: Poller,
-    pub(crate) clocks: Arc<Clocks>,
     /// The number of groups led here whose clocks have jumped.
     pub(crate) stalled_groups: Gauge,
 }
@@ -72,7 +63,7 @@ impl OrderService for Server {
         requests: Receiver<SessionRequests>,
         responses: Responder<SessionResponses>,
     ) -> Result<(), Status> {
-        self.sessions.serve(requests, responses).await.or_else(PeerError::into_response)
+        session::serve(&self.voter, requests, responses).await.or_else(PeerError::into_response)
     }
 
     async fn forward_reports(
@@ -81,7 +72,7 @@ impl OrderService for Server {
         requests: Receiver<ForwardReportsRequest>,
         responses: Responder<ForwardReportsResponse>,
     ) -> Result<(), Status> {
-        self.forwards.serve(requests, responses).await.or_else(PeerError::into_response)
+        forward::serve(&self.voter, requests, responses).await.or_else(PeerError::into_response)
     }
 
     async fn create_topic(
@@ -89,7 +80,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         let change = self.topics.create(response_deadline(&context), request);
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
@@ -99,7 +90,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderUpdateTopicRequest,
     ) -> Result<OrderUpdateTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         // `index_seen` does not reveal a later update that has only confirmed the options.
         let change = self.topics.update(response_deadline(&context), request);
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
@@ -110,7 +101,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderDeleteTopicRequest,
     ) -> Result<OrderDeleteTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.delete(response_deadline(&context), request).await?)
     }
 
@@ -119,7 +110,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderTrimPartitionRequest,
     ) -> Result<OrderTrimPartitionResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         let change = self.topics.request_trim(response_deadline(&context), request);
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
@@ -129,7 +120,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderFindTopicRequest,
     ) -> Result<OrderFindTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.find(response_deadline(&context), request).await?)
     }
 
@@ -138,7 +129,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderListTopicsRequest,
     ) -> Result<OrderListTopicsResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.list(response_deadline(&context), request).await?)
     }
 
@@ -147,7 +138,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderBeginRestoreRequest,
     ) -> Result<OrderCreateTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.begin_restore(response_deadline(&context), request).await?)
     }
 
@@ -156,7 +147,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderRestoreProducersRequest,
     ) -> Result<OrderRestoreProducersResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         self.topics.restore_producers(response_deadline(&context), request).await?;
         Ok(OrderRestoreProducersResponse {})
     }
@@ -166,7 +157,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderFinishRestoreRequest,
     ) -> Result<OrderUpdateTopicResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.finish_restore(response_deadline(&context), TopicId(request.topic_id)).await?)
     }
 
@@ -175,7 +166,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderListProducersRequest,
     ) -> Result<OrderListProducersResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.list_producers(response_deadline(&context), request).await?)
     }
 
@@ -184,8 +175,8 @@ impl OrderService for Server {
         context: CallContext,
         request: GetReleasesRequest,
     ) -> Result<GetReleasesResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.releases.get(response_deadline(&context), request).await?)
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(releases::get(&self.voter, response_deadline(&context), request).await?)
     }
 
     async fn release(
@@ -193,8 +184,8 @@ impl OrderService for Server {
         context: CallContext,
         request: ReleaseRequest,
     ) -> Result<ReleaseResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.releases.release(response_deadline(&context), request).await?)
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(releases::release(&self.voter, response_deadline(&context), request).await?)
     }
 
     async fn cancel_delayed(
@@ -202,8 +193,8 @@ impl OrderService for Server {
         context: CallContext,
         request: CancelDelayedRequest,
     ) -> Result<CancelDelayedResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
-        let change = self.releases.cancel(response_deadline(&context), request);
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        let change = releases::cancel(&self.voter, response_deadline(&context), request);
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
@@ -212,7 +203,7 @@ impl OrderService for Server {
         context: CallContext,
         request: CompactRequest,
     ) -> Result<CompactResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.compactions.compact(response_deadline(&context), request).await?)
     }
 
@@ -221,9 +212,9 @@ impl OrderService for Server {
         _: CallContext,
         request: ConfirmCommitTimeRequest,
     ) -> Result<ConfirmCommitTimeResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         let groups = u32::try_from(self.stalled_groups.get()).unwrap_or(0);
-        self.clocks.confirm();
+        self.voter.clocks.confirm();
         Ok(ConfirmCommitTimeResponse { groups })
     }
 
@@ -232,7 +223,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderDeclareDatacenterRequest,
     ) -> Result<OrderDeclareDatacenterResponse, Status> {
-        self.ctx.check_sender(request.envelope.as_ref())?;
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(changes::declare_lost(self.map_group()?, response_deadline(&context), request).await?)
     }
 }
@@ -296,7 +287,8 @@ impl MapService for Server {
         context: CallContext,
         request: ChangePolicyRequest,
     ) -> Result<ChangePolicyResponse, Status> {
-        let change = policy::change(self.map_group()?, &self.clocks, &request, response_deadline(&context));
+        let change =
+            policy::change(self.map_group()?, &self.voter.clocks, &request, response_deadline(&context));
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
     }
 
@@ -309,9 +301,9 @@ impl MapService for Server {
     }
 
     async fn get_fence(&self, _: CallContext, request: GetFenceRequest) -> Result<GetFenceResponse, Status> {
-        check_cluster(&self.ctx.map(), request.cluster)?;
+        check_cluster(&self.voter.ctx.map(), request.cluster)?;
         Ok(GetFenceResponse {
-            cutover: self.members.healthy_packed(request.group)?.read(GroupState::cutover_version),
+            cutover: self.voter.members.healthy_packed(request.group)?.read(GroupState::cutover_version),
         })
     }
 }

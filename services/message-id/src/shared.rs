@@ -6,3 +6,4 @@ pub(crate) mod error;
 pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod positions;
+pub(crate) mod voter;

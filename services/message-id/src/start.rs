@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use trunkline_cluster::metadata::Feed;
 use trunkline_ordering::group::GroupState;
 use trunkline_placement::{all_voters, required_voters};
@@ -26,18 +26,16 @@ use crate::grpc::Server;
 use crate::leader::LeaderDriver;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller, upgrade};
-use crate::reports::forward::ForwardServer;
 use crate::reports::link;
-use crate::reports::routing::ReportRouter;
-use crate::reports::session::SessionServer;
+use crate::reports::routing::{ReportRouter, RoutedReport};
 use crate::shared::clocks::Clocks;
 use crate::shared::convert;
 use crate::shared::error::StartError;
 use crate::shared::metrics::Metrics;
 use crate::shared::options::Options;
+use crate::shared::voter::Voter;
 use crate::topics::Topics;
 use crate::topics::compaction::CompactionServer;
-use crate::topics::releases::ReleaseServer;
 
 /// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
 #[derive(Debug)]
@@ -79,8 +77,11 @@ pub fn start(
         ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
         let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
         ctx.process.spawn("clock-offset", offset);
-        let (router, compactions) =
-            spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+        let mut router = ReportRouter::new(metrics.reports_dropped.clone());
+        let queues = members.iter().map(|member| router.add_group(member.number())).collect();
+        let voter = Voter { ctx, members, clocks, router: Arc::new(router), shutdown };
+        let compactions = spawn_ordering_tasks(&voter, queues, &options, &metrics);
+        let Voter { ctx, members, clocks, router, shutdown } = voter.clone();
         let poller = Poller::new(ctx.clone(), members.clone());
         let change_metrics = ChangeMetrics::register(registry, &committed_map);
         if let Some(group) = &map_group {
@@ -92,23 +93,12 @@ pub fn start(
         }
 
         let server = Arc::new(Server {
-            ctx: ctx.clone(),
             pauses: ctx.process.pauses(),
-            sessions: SessionServer::new(ctx.clone(), members.clone(), router.clone(), shutdown.clone()),
-            forwards: ForwardServer::new(
-                ctx.clone(),
-                members.clone(),
-                router.clone(),
-                clocks.clone(),
-                shutdown.clone(),
-            ),
-            topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
-            releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone()),
+            topics: Topics::new(voter.clone(), options.topics_per_group_max),
+            voter,
             compactions,
-            members: members.clone(),
             map_group: map_group.clone(),
             poller,
-            clocks: clocks.clone(),
             stalled_groups: metrics.commit_clock_stalled.clone(),
         });
         register_gauges(registry, &members, router);
@@ -169,22 +159,16 @@ fn publish_commit_time(feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
     feed.attach_commit_time(group, move || Some(clocks.range(group)?.at_least(view.commit_ms_min())));
 }
 
-/// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
-/// through which reports enter, and the server for compaction steps.
+/// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. `queues` has the
+/// reports of each group. Returns the server for compaction steps.
 fn spawn_ordering_tasks(
-    ctx: &NodeContext,
-    members: &Arc<Members>,
-    clocks: &Arc<Clocks>,
+    voter: &Voter,
+    queues: Vec<mpsc::Receiver<RoutedReport>>,
     options: &Options,
     metrics: &Metrics,
-    shutdown: &Shutdown,
-) -> (Arc<ReportRouter>, CompactionServer) {
-    let mut router = ReportRouter::new(metrics.reports_dropped.clone());
-    let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
-    let router = Arc::new(router);
-    let groups = members.iter().map(|member| member.id()).collect();
-    let links = link::maintain_all(ctx.clone(), router.clone(), clocks.clone(), groups, shutdown.clone());
-    ctx.process.spawn("links", links);
+) -> CompactionServer {
+    let Voter { ctx, members, clocks, router, shutdown } = voter;
+    ctx.process.spawn("links", link::maintain_all(voter.clone()));
     let mut drivers = BTreeMap::new();
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
@@ -203,7 +187,7 @@ fn spawn_ordering_tasks(
         drivers.insert(member.number(), driver.compaction_queue());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    (router, CompactionServer::new(ctx.clone(), members.clone(), clocks.clone(), drivers))
+    CompactionServer::new(voter.clone(), drivers)
 }
 
 /// Adds the gauges that are computed whenever `registry` is read.

@@ -26,11 +26,11 @@ use trunkline_wire::internal::{
     OrderUpdateTopicResponse, PartitionRange, Range, TopicQuery,
 };
 
-use crate::groups::member::{Member, Members};
-use crate::shared::clocks::Clocks;
+use crate::groups::member::Member;
 use crate::shared::convert::{options_bytes, partition_options_bytes, retention, topic, topic_message};
 use crate::shared::error::{GroupError, InvalidField, TopicError};
 use crate::shared::positions::acknowledged;
+use crate::shared::voter::Voter;
 
 /// Number of attempts at a deletion, which is retried if the topic was deleted concurrently and may have been
 /// created again.
@@ -43,20 +43,13 @@ const APPLY_WAIT: Duration = Duration::from_millis(200);
 /// Serves the topic requests for the ordering groups of this node. A change that fails for lack of a quorum
 /// may still take effect.
 pub(crate) struct Topics {
-    ctx: NodeContext,
-    members: Arc<Members>,
-    clocks: Arc<Clocks>,
+    voter: Voter,
     topics_per_group_max: usize,
 }
 
 impl Topics {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        members: Arc<Members>,
-        clocks: Arc<Clocks>,
-        topics_per_group_max: usize,
-    ) -> Self {
-        Self { ctx, members, clocks, topics_per_group_max }
+    pub(crate) fn new(voter: Voter, topics_per_group_max: usize) -> Self {
+        Self { voter, topics_per_group_max }
     }
 
     /// Creates a topic, or returns the existing one. Its options must match, unless the creation is automatic.
@@ -234,7 +227,7 @@ impl Topics {
             let Some((topic, config_index)) = found else { continue };
             check_seen(&request.name, config_index, request.index_seen)?;
             if request.if_drained {
-                match Box::pin(has_backlog(&self.ctx, member, topic, deadline)).await {
+                match Box::pin(has_backlog(&self.voter.ctx, member, topic, deadline)).await {
                     Some(false) => {}
                     Some(true) => return Err(TopicError::HasBacklog(request.name)),
                     None => return Err(TopicError::BacklogUnknown(request.name)),
@@ -257,7 +250,7 @@ impl Topics {
         request: OrderTrimPartitionRequest,
     ) -> Result<OrderTrimPartitionResponse, TopicError> {
         let id = TopicId(request.topic_id);
-        let member = self.member_for_id(id)?;
+        let member = self.voter.member_for_id(id)?;
         member.confirm(deadline).await?;
         let found = member.read(|state| {
             let found = state.topics().get(id).filter(|_| !id.is_hidden())?;
@@ -286,7 +279,7 @@ impl Topics {
     ) -> Result<OrderFindTopicResponse, TopicError> {
         let id = TopicId(request.topic_id);
         let member = if request.name.is_empty() {
-            self.member_for_id(id)?
+            self.voter.member_for_id(id)?
         } else {
             self.member_for_topic(&request.name)?
         };
@@ -301,8 +294,8 @@ impl Topics {
             compaction: existing.and_then(Topic::compacted).map(Into::into),
             ..OrderFindTopicResponse::default()
         };
-        let commit_time_ms = self.clocks.range(member.id()).map_or(0, |range| {
-            range.at_least(member.view().commit_ms_min()).estimate_ms(self.clocks.own_ms())
+        let commit_time_ms = self.voter.clocks.range(member.id()).map_or(0, |range| {
+            range.at_least(member.view().commit_ms_min()).estimate_ms(self.voter.clocks.own_ms())
         });
         Ok(member.read(|state| {
             let response = match request.name.as_str() {
@@ -336,7 +329,7 @@ impl Topics {
         deadline: Instant,
         request: OrderListTopicsRequest,
     ) -> Result<OrderListTopicsResponse, TopicError> {
-        let member = self.members.healthy_packed(request.group)?;
+        let member = self.voter.members.healthy_packed(request.group)?;
         if request.confirmed {
             member.confirm(deadline).await?;
         }
@@ -366,10 +359,10 @@ impl Topics {
     /// an entry first. For a voter without a leader, only the time of its last applied entry is known.
     fn as_of_ms(&self, member: &Member) -> u64 {
         let applied_at = member.view().applied_at_ms();
-        let now = self.ctx.process.wall_clock_ms();
+        let now = self.voter.ctx.process.wall_clock_ms();
         if member.leadership().leader.is_some() {
             applied_at.max(now.saturating_sub(
-                u64::try_from(self.ctx.process.failure_timeout().as_millis()).unwrap_or(u64::MAX),
+                u64::try_from(self.voter.ctx.process.failure_timeout().as_millis()).unwrap_or(u64::MAX),
             ))
         } else {
             applied_at
@@ -379,13 +372,8 @@ impl Topics {
     /// Returns the member of the ordering group that owns the topic `name`.
     fn member_for_topic(&self, name: &str) -> Result<&Arc<Member>, TopicError> {
         let name = TopicName::new(name).map_err(|invalid| InvalidField::new("topic", invalid.to_string()))?;
-        let map = self.ctx.map();
-        Ok(self.members.healthy(map.ordering_group(name.bucket(map.buckets)))?)
-    }
-
-    /// Returns the member of the ordering group that owns the topic `id`.
-    fn member_for_id(&self, id: TopicId) -> Result<&Arc<Member>, GroupError> {
-        self.members.healthy(self.ctx.map().ordering_group(id.bucket()))
+        let map = self.voter.ctx.map();
+        Ok(self.voter.members.healthy(map.ordering_group(name.bucket(map.buckets)))?)
     }
 }
 

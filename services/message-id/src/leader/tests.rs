@@ -25,7 +25,7 @@ async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::
     let member = Arc::new(Member::new(0, group, view));
     let (clocks, options) = (Arc::new(Clocks::new(ctx.clone())), Options::default());
     let frame = ForwardedReport::default();
-    while reports.try_send(RoutedReport { path: ReturnPath::new(1).0, frame: frame.clone() }).is_ok() {}
+    while reports.try_send(RoutedReport { path: ReturnPath::new().0, frame: frame.clone() }).is_ok() {}
     (LeaderDriver::new(ctx, member, clocks, &options, metrics, Shutdown::new()), reports, queue)
 }
 

@@ -2,14 +2,11 @@
 //! voter leads or whose leader it reaches directly.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use trunkline_cluster::stream::{self, Inbound, Outbound, standby_timeout};
-use trunkline_ports::NodeContext;
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Receiver, Responder};
-use trunkline_runtime::Shutdown;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::forwarded_report::Kind;
@@ -17,76 +14,55 @@ use trunkline_wire::internal::{
     ClockReading, Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
 };
 
-use crate::groups::member::Members;
 use crate::groups::topology::check_role;
 use crate::reports::routing::{
-    ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, group_of, session_ended_frame,
+    RestartRequest, ReturnPath, Route, RoutedReport, Routes, group_of, session_ended_frame,
 };
-use crate::shared::clocks::{ClockExchange, Clocks};
+use crate::shared::clocks::ClockExchange;
 use crate::shared::error::PeerError;
+use crate::shared::voter::Voter;
 
-/// Serves the forwarding streams of other voters.
-pub(crate) struct ForwardServer {
-    ctx: NodeContext,
-    members: Arc<Members>,
-    router: Arc<ReportRouter>,
-    clocks: Arc<Clocks>,
-    shutdown: Shutdown,
+/// Serves the stream of one voter until it ends.
+pub(crate) async fn serve(
+    voter: &Voter,
+    requests: Receiver<ForwardReportsRequest>,
+    responses: Responder<ForwardReportsResponse>,
+) -> Result<(), PeerError> {
+    let (mut outbound, inbound, first) = stream::accept(requests, responses).await?;
+    voter.ctx.check_sender(first.hello.as_ref()).map_err(PeerError::Envelope)?;
+    let peer = NodeId(first.hello.unwrap_or_default().node);
+    check_role(&voter.ctx.map(), peer, Role::MessageId)?;
+    let mut exchange = ClockExchange::new(&voter.clocks);
+    exchange.record(peer, first.clock);
+    // Subscribe before the hello is built, so that the peer learns of every later change.
+    let route_changes = voter.router.routes();
+    let routes = route_changes.borrow().clone();
+    outbound.send(&response(voter, Some(voter.ctx.envelope()), Vec::new(), exchange.reading())).await?;
+    let (path, restarts) = ReturnPath::new();
+    let upstream = UpstreamStores { voter, path, stores: BTreeMap::new() };
+    InboundStream { voter, peer, exchange, upstream, restarts, outbound, routes }
+        .run(inbound, route_changes)
+        .await
 }
 
-impl ForwardServer {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        members: Arc<Members>,
-        router: Arc<ReportRouter>,
-        clocks: Arc<Clocks>,
-        shutdown: Shutdown,
-    ) -> Self {
-        Self { ctx, members, router, clocks, shutdown }
-    }
-
-    /// Serves the stream of one voter until it ends.
-    pub(crate) async fn serve(
-        &self,
-        requests: Receiver<ForwardReportsRequest>,
-        responses: Responder<ForwardReportsResponse>,
-    ) -> Result<(), PeerError> {
-        let (mut outbound, inbound, first) = stream::accept(requests, responses).await?;
-        self.ctx.check_sender(first.hello.as_ref()).map_err(PeerError::Envelope)?;
-        let peer = NodeId(first.hello.unwrap_or_default().node);
-        check_role(&self.ctx.map(), peer, Role::MessageId)?;
-        let mut exchange = ClockExchange::new(&self.clocks);
-        exchange.record(peer, first.clock);
-        // Subscribe before the hello is built, so that the peer learns of every later change.
-        let route_changes = self.router.routes();
-        let routes = route_changes.borrow().clone();
-        outbound.send(&self.response(Some(self.ctx.envelope()), Vec::new(), exchange.reading())).await?;
-        let (path, restarts) = self.router.new_path();
-        let upstream = UpstreamStores { server: self, path, stores: BTreeMap::new() };
-        InboundStream { server: self, peer, exchange, upstream, restarts, outbound, routes }
-            .run(inbound, route_changes)
-            .await
-    }
-
-    /// Builds a response. Every response lists the groups whose reports this voter can deliver.
-    fn response(
-        &self,
-        hello: Option<Envelope>,
-        restarts: Vec<ForwardedRestart>,
-        clock: ClockReading,
-    ) -> ForwardReportsResponse {
-        ForwardReportsResponse {
-            hello,
-            restarts,
-            reachable_groups: self.router.reachable_groups(),
-            clock: Some(clock),
-        }
+/// Builds a response. Every response lists the groups whose reports this voter can deliver.
+fn response(
+    voter: &Voter,
+    hello: Option<Envelope>,
+    restarts: Vec<ForwardedRestart>,
+    clock: ClockReading,
+) -> ForwardReportsResponse {
+    ForwardReportsResponse {
+        hello,
+        restarts,
+        reachable_groups: voter.router.reachable_groups(),
+        clock: Some(clock),
     }
 }
 
 /// The state of an incoming forwarding stream.
 struct InboundStream<'a> {
-    server: &'a ForwardServer,
+    voter: &'a Voter,
     peer: NodeId,
     exchange: ClockExchange<'a>,
     upstream: UpstreamStores<'a>,
@@ -108,7 +84,7 @@ impl InboundStream<'_> {
             let silence_max = if is_standby { standby_timeout() } else { failure_timeout() };
             tokio::select! {
                 biased;
-                () = self.server.shutdown.stopped() => return Err(PeerError::ShuttingDown),
+                () = self.voter.shutdown.stopped() => return Err(PeerError::ShuttingDown),
                 _ = route_changes.changed() => {
                     restarts = self.routes_changed(&route_changes.borrow_and_update().clone());
                 }
@@ -129,7 +105,7 @@ impl InboundStream<'_> {
                     }
                 }
             }
-            self.outbound.send(&self.server.response(None, restarts, self.exchange.reading())).await?;
+            self.outbound.send(&response(self.voter, None, restarts, self.exchange.reading())).await?;
         }
     }
 
@@ -156,7 +132,7 @@ fn encode_restart(RestartRequest { group, store }: RestartRequest) -> ForwardedR
 /// The stores whose reports arrive over one stream. Dropping it notifies the leaders that these report
 /// sessions have ended.
 struct UpstreamStores<'a> {
-    server: &'a ForwardServer,
+    voter: &'a Voter,
     path: ReturnPath,
     /// The latest report session of each (group, store).
     stores: BTreeMap<(u16, NodeId), ReportSession>,
@@ -175,7 +151,7 @@ impl UpstreamStores<'_> {
     }
 
     fn forward(&mut self, frame: ForwardedReport) {
-        let Some(Ok(member)) = group_of(&frame).map(|group| self.server.members.healthy_packed(group)) else {
+        let Some(Ok(member)) = group_of(&frame).map(|group| self.voter.members.healthy_packed(group)) else {
             return;
         };
         let key = (member.number(), NodeId(frame.store));
@@ -188,7 +164,7 @@ impl UpstreamStores<'_> {
             Some(Kind::Disconnected(_)) => drop(self.stores.remove(&key)),
             Some(Kind::Progress(_) | Kind::Digest(_)) | None => {}
         }
-        self.server.router.forward(member.number(), RoutedReport { path: self.path.clone(), frame });
+        self.voter.router.forward(member.number(), RoutedReport { path: self.path.clone(), frame });
     }
 }
 
@@ -202,7 +178,7 @@ impl Drop for UpstreamStores<'_> {
                 session.session,
                 session.hops,
             );
-            self.server.router.forward(group, RoutedReport { path: self.path.clone(), frame });
+            self.voter.router.forward(group, RoutedReport { path: self.path.clone(), frame });
         }
     }
 }

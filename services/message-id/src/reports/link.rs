@@ -29,26 +29,25 @@ use trunkline_wire::internal::{
 
 use crate::reports::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
 use crate::shared::clocks::{ClockExchange, Clocks};
+use crate::shared::voter::Voter;
 
 /// A stream on standby sends this node's wall clock early if it has jumped by more than this many milliseconds.
 const CLOCK_JUMP_MS: u128 = 100;
 
-/// Maintains a link to every voter that shares one of `groups` with this node, in either placement of the
+/// Maintains a link to every voter that shares an ordering group with this node, in either placement of the
 /// cluster map. Runs until shutdown.
-pub(crate) async fn maintain_all(
-    ctx: NodeContext,
-    router: Arc<ReportRouter>,
-    clocks: Arc<Clocks>,
-    groups: Vec<GroupId>,
-    shutdown: Shutdown,
-) {
+pub(crate) async fn maintain_all(voter: Voter) {
+    let Voter { ctx, members, router, shutdown, .. } = &voter;
     let mut map = ctx.map.clone();
     loop {
         let current = map.borrow_and_update().clone();
-        let voters = groups.iter().flat_map(|&group| all_voters(&current, group)).map(|node| node.id);
-        let peers = voters.filter(|node| *node != ctx.identity.node).collect();
+        let mut peers = BTreeSet::new();
+        for member in members.iter() {
+            peers.extend(all_voters(&current, member.id()).iter().map(|node| node.id));
+        }
+        peers.remove(&ctx.identity.node);
         router.set_peers(&peers, |peer, queue| {
-            let link = Link { ctx: ctx.clone(), router: router.clone(), clocks: clocks.clone(), peer };
+            let link = Link { ctx: ctx.clone(), router: router.clone(), clocks: voter.clocks.clone(), peer };
             ctx.process.spawn("link", link.maintain(queue, shutdown.clone()));
         });
         tokio::select! {

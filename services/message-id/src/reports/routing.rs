@@ -7,7 +7,6 @@ mod route;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, watch};
@@ -38,8 +37,6 @@ pub(crate) struct ReportRouter {
     /// The queue of the link to each other voter. The set of voters follows the cluster map.
     link_queues: watch::Sender<BTreeMap<NodeId, mpsc::Sender<OutgoingReport>>>,
     links: watch::Sender<LinkStates>,
-    /// The ID of the most recently created return path.
-    last_path_id: AtomicU64,
     reports_dropped: Counter,
 }
 
@@ -51,7 +48,6 @@ impl ReportRouter {
             leader_queues: BTreeMap::new(),
             link_queues: watch::Sender::default(),
             links: watch::Sender::default(),
-            last_path_id: AtomicU64::new(0),
             reports_dropped,
         }
     }
@@ -61,11 +57,6 @@ impl ReportRouter {
         let (sender, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
         self.leader_queues.insert(group, sender);
         queue
-    }
-
-    /// Creates the return path for a new incoming stream, and the receiver of its restart requests.
-    pub(crate) fn new_path(&self) -> (ReturnPath, mpsc::Receiver<RestartRequest>) {
-        ReturnPath::new(self.last_path_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Forwards a store's message one hop towards the leader of its group.
@@ -221,14 +212,13 @@ pub(crate) struct RestartRequest {
 /// The channel back to the stream on which a store's report arrived. It carries restart requests.
 #[derive(Clone, Debug)]
 pub(crate) struct ReturnPath {
-    id: u64,
     restarts: mpsc::Sender<RestartRequest>,
 }
 
 impl ReturnPath {
-    pub(crate) fn new(id: u64) -> (Self, mpsc::Receiver<RestartRequest>) {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<RestartRequest>) {
         let (restarts, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
-        (Self { id, restarts }, receiver)
+        (Self { restarts }, receiver)
     }
 
     /// Sends a restart request. It is dropped if the queue is full, because the next digest triggers it
@@ -240,7 +230,7 @@ impl ReturnPath {
 
 impl PartialEq for ReturnPath {
     fn eq(&self, other: &Self) -> bool {
-        self.id == other.id
+        self.restarts.same_channel(&other.restarts)
     }
 }
 

@@ -16,10 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::stream::{self, Inbound, StreamError};
 use trunkline_ordering::group::GroupState;
-use trunkline_ports::NodeContext;
 use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Receiver, Responder};
-use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Bucket, GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;
@@ -33,78 +31,57 @@ use trunkline_wire::internal::{
 use self::responses::ResponseBatcher;
 use crate::groups::member::{Member, Members, unpack};
 use crate::groups::topology::check_role;
-use crate::reports::routing::{
-    ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, session_ended_frame,
-};
+use crate::reports::routing::{RestartRequest, ReturnPath, Route, RoutedReport, Routes, session_ended_frame};
 use crate::shared::error::{GroupError, InvalidField, PeerError};
+use crate::shared::voter::Voter;
 
-/// Serves the sessions of stores.
-pub(crate) struct SessionServer {
-    ctx: NodeContext,
-    members: Arc<Members>,
-    router: Arc<ReportRouter>,
-    shutdown: Shutdown,
-}
-
-impl SessionServer {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        members: Arc<Members>,
-        router: Arc<ReportRouter>,
-        shutdown: Shutdown,
-    ) -> Self {
-        Self { ctx, members, router, shutdown }
-    }
-
-    /// Serves one store's session, and returns the reason why it has ended. The store then opens a new one.
-    pub(crate) async fn serve(
-        &self,
-        requests: Receiver<SessionRequests>,
-        responses: Responder<SessionResponses>,
-    ) -> Result<(), PeerError> {
-        let (outbound, inbound, first) = stream::accept(requests, responses).await?;
-        let mut first = first.requests.into_iter();
-        let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
-            return Err(Malformed("the first message must be a hello").into());
-        };
-        self.ctx.check_sender(hello.envelope.as_ref()).map_err(PeerError::Envelope)?;
-        let envelope = hello.envelope.unwrap_or_default();
-        let store = NodeId(envelope.node);
-        check_role(&self.ctx.map(), store, Role::MessageStore)?;
-        let requested = requested_groups(&self.members, hello)?;
-        let welcome = SessionWelcome { envelope: Some(self.ctx.envelope()) };
-        let (sender, sending) = ResponseBatcher::new(outbound, self.ctx.batching.clone());
-        sender.send(session_response::Kind::Welcome(welcome)).await?;
-        let (path, restarts) = self.router.new_path();
-        let groups =
-            requested.iter().map(|(member, _)| (member.number(), GroupReporting::default())).collect();
-        let is_store_congested = &AtomicBool::new(false);
-        let reports = ReportReceiver {
-            is_store_congested,
-            server: self,
-            store,
-            incarnation: envelope.incarnation(),
-            path,
-            groups,
-            sender: sender.clone(),
-        };
-        let streams: FuturesUnordered<_> = requested
-            .into_iter()
-            .map(|(member, cursor)| {
-                events::stream(&self.ctx, is_store_congested, member, store, cursor, sender.clone())
-            })
-            .collect();
-        let mut map_changes = self.ctx.map.clone();
-        let retired = map_changes.wait_for(|map| map.member(store).is_none());
-        tokio::select! {
-            biased;
-            () = self.shutdown.draining() => Err(PeerError::ShuttingDown),
-            Ok(_) = retired => Err(PeerError::StoreRetired),
-            ended = reports.run(first, inbound, restarts) => ended,
-            ended = first_stream_error(streams) => Ok(ended?),
-            // Polled last, so that one batch includes all output of the other branches.
-            ended = sending => Ok(ended?),
-        }
+/// Serves one store's session, and returns the reason why it has ended. The store then opens a new one.
+pub(crate) async fn serve(
+    voter: &Voter,
+    requests: Receiver<SessionRequests>,
+    responses: Responder<SessionResponses>,
+) -> Result<(), PeerError> {
+    let (outbound, inbound, first) = stream::accept(requests, responses).await?;
+    let mut first = first.requests.into_iter();
+    let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
+        return Err(Malformed("the first message must be a hello").into());
+    };
+    voter.ctx.check_sender(hello.envelope.as_ref()).map_err(PeerError::Envelope)?;
+    let envelope = hello.envelope.unwrap_or_default();
+    let store = NodeId(envelope.node);
+    check_role(&voter.ctx.map(), store, Role::MessageStore)?;
+    let requested = requested_groups(&voter.members, hello)?;
+    let welcome = SessionWelcome { envelope: Some(voter.ctx.envelope()) };
+    let (sender, sending) = ResponseBatcher::new(outbound, voter.ctx.batching.clone());
+    sender.send(session_response::Kind::Welcome(welcome)).await?;
+    let (path, restarts) = ReturnPath::new();
+    let groups = requested.iter().map(|(member, _)| (member.number(), GroupReporting::default())).collect();
+    let is_store_congested = &AtomicBool::new(false);
+    let reports = ReportReceiver {
+        is_store_congested,
+        voter,
+        store,
+        incarnation: envelope.incarnation(),
+        path,
+        groups,
+        sender: sender.clone(),
+    };
+    let streams: FuturesUnordered<_> = requested
+        .into_iter()
+        .map(|(member, cursor)| {
+            events::stream(&voter.ctx, is_store_congested, member, store, cursor, sender.clone())
+        })
+        .collect();
+    let mut map_changes = voter.ctx.map.clone();
+    let retired = map_changes.wait_for(|map| map.member(store).is_none());
+    tokio::select! {
+        biased;
+        () = voter.shutdown.draining() => Err(PeerError::ShuttingDown),
+        Ok(_) = retired => Err(PeerError::StoreRetired),
+        ended = reports.run(first, inbound, restarts) => ended,
+        ended = first_stream_error(streams) => Ok(ended?),
+        // Polled last, so that one batch includes all output of the other branches.
+        ended = sending => Ok(ended?),
     }
 }
 
@@ -146,7 +123,7 @@ async fn first_stream_error<F: Future<Output = Result<(), StreamError>>>(
 /// The half of a session that receives the store's reports. Dropping it notifies the leaders that these
 /// report sessions have ended.
 struct ReportReceiver<'a> {
-    server: &'a SessionServer,
+    voter: &'a Voter,
     is_store_congested: &'a AtomicBool,
     store: NodeId,
     incarnation: Incarnation,
@@ -173,7 +150,7 @@ impl ReportReceiver<'_> {
         mut inbound: Inbound<SessionRequests>,
         mut restarts: mpsc::Receiver<RestartRequest>,
     ) -> Result<(), PeerError> {
-        let mut routes = self.server.router.routes();
+        let mut routes = self.voter.router.routes();
         self.update_routes(&routes.borrow_and_update().clone());
         // Heartbeats are sent even between other responses, because they report whether this voter is stalled.
         let mut heartbeat = std::pin::pin!(sleep_until(Instant::now()));
@@ -192,7 +169,7 @@ impl ReportReceiver<'_> {
                 Some(restart) = restarts.recv() => self.request_restart(restart.group).await?,
                 () = &mut heartbeat => {
                     heartbeat.as_mut().reset(align_timer(Instant::now() + HEARTBEAT_INTERVAL));
-                    let mut members = self.server.members.iter().filter(|member| self.groups.contains_key(&member.number()));
+                    let mut members = self.voter.members.iter().filter(|member| self.groups.contains_key(&member.number()));
                     let is_stalled = members.any(|member| !member.keeps_up());
                     // Report a stall only at the second consecutive heartbeat, so that an election does not
                     // make the store switch voters.
@@ -298,7 +275,7 @@ impl ReportReceiver<'_> {
     }
 
     fn forward(&self, packed: u32, kind: forwarded_report::Kind) {
-        let Ok(member) = self.server.members.healthy_packed(packed) else { return };
+        let Ok(member) = self.voter.members.healthy_packed(packed) else { return };
         let frame = ForwardedReport {
             store: self.store.0,
             incarnation: Some(self.incarnation.into()),
@@ -306,7 +283,7 @@ impl ReportReceiver<'_> {
             hops: 0,
             alias: 0,
         };
-        self.server.router.forward(member.number(), RoutedReport { path: self.path.clone(), frame });
+        self.voter.router.forward(member.number(), RoutedReport { path: self.path.clone(), frame });
     }
 }
 
@@ -320,7 +297,7 @@ impl Drop for ReportReceiver<'_> {
                 group.session,
                 0,
             );
-            self.server.router.forward(number, RoutedReport { path: self.path.clone(), frame });
+            self.voter.router.forward(number, RoutedReport { path: self.path.clone(), frame });
         }
     }
 }

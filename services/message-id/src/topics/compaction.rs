@@ -1,40 +1,31 @@
 //! Serves the steps of the compactions that stores write.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_ordering::group::{
     ApplyResult, CompactionBounds, CompactionOutcome, CompactionStep, WrittenCopies,
 };
-use trunkline_ports::NodeContext;
 use trunkline_types::{MessageId, NodeId, TopicId};
 use trunkline_wire::internal::compact_request::Step;
 use trunkline_wire::internal::{CompactRequest, CompactResponse, CompactionPlan};
 
-use crate::groups::member::{Member, Members};
+use crate::groups::member::Member;
 use crate::leader::CompactionQuery;
-use crate::shared::clocks::Clocks;
 use crate::shared::error::{GroupError, InvalidField};
+use crate::shared::voter::Voter;
 
 /// Serves the `Compact` requests for this node's ordering groups.
 pub(crate) struct CompactionServer {
-    ctx: NodeContext,
-    members: Arc<Members>,
-    clocks: Arc<Clocks>,
+    voter: Voter,
     /// The queue of each group's leader driver, by group number.
     drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>,
 }
 
 impl CompactionServer {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        members: Arc<Members>,
-        clocks: Arc<Clocks>,
-        drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>,
-    ) -> Self {
-        Self { ctx, members, clocks, drivers }
+    pub(crate) fn new(voter: Voter, drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>) -> Self {
+        Self { voter, drivers }
     }
 
     /// Answers a plan from this voter's state, or commits a step. A voter that is not the leader only names the leader.
@@ -45,7 +36,7 @@ impl CompactionServer {
     ) -> Result<CompactResponse, GroupError> {
         let topic = TopicId(request.topic_id);
         let store = NodeId(request.envelope.as_ref().map_or(0, |envelope| envelope.node));
-        let member = self.members.healthy(self.ctx.map().ordering_group(topic.bucket()))?;
+        let member = self.voter.member_for_id(topic)?;
         let is_finish = matches!(request.step, Some(Step::Finish(_)));
         let outcome = match request.step.ok_or_else(|| InvalidField::new("step", "must be set"))? {
             Step::Plan(_) => {
@@ -76,7 +67,7 @@ impl CompactionServer {
         };
         let plan = match outcome {
             CompactionOutcome::Begun { bounds, first_number } => {
-                Some(plan(bounds, first_number, member.reached_ms(&self.clocks)))
+                Some(plan(bounds, first_number, member.reached_ms(&self.voter.clocks)))
             }
             CompactionOutcome::Finished | CompactionOutcome::Waiting | CompactionOutcome::Refused => None,
         };

@@ -43,7 +43,7 @@ impl Topics {
         let entry = Entry::RestoreTopic {
             name: request.name.clone(),
             partitions: rows.iter().map(|row| (options_bytes(row), row.first_id())).collect(),
-            counter_min: counter_min(&restore, self.ctx.map().cluster),
+            counter_min: counter_min(&restore, self.voter.ctx.map().cluster),
             compactions: options
                 .restored_ranges()
                 .into_iter()
@@ -69,7 +69,7 @@ impl Topics {
         request: OrderRestoreProducersRequest,
     ) -> Result<(), TopicError> {
         let topic = TopicId(request.topic_id);
-        let member = self.member_for_id(topic)?;
+        let member = self.voter.member_for_id(topic)?;
         if request.producers.iter().map(|saved| saved.sequences.len().max(1)).sum::<usize>()
             > RESTORE_RANGES_MAX
         {
@@ -94,7 +94,7 @@ impl Topics {
         deadline: Instant,
         topic: TopicId,
     ) -> Result<OrderUpdateTopicResponse, TopicError> {
-        let member = self.member_for_id(topic)?;
+        let member = self.voter.member_for_id(topic)?;
         let response = |name: &str, options: &[u8], index| OrderUpdateTopicResponse {
             topic: Some(topic_message(topic, name, options)),
             group: member.id().to_u32(),
@@ -136,7 +136,7 @@ impl Topics {
         request: OrderListProducersRequest,
     ) -> Result<OrderListProducersResponse, TopicError> {
         let topic = TopicId(request.topic_id);
-        let member = self.member_for_id(topic)?;
+        let member = self.voter.member_for_id(topic)?;
         member.confirm(deadline).await?;
         member.read(|state| {
             state.topics().get(topic).ok_or_else(|| not_found(topic))?;
