@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
 use trunkline_api::batch::{StoppedBatches, Summary};
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushResult, PushStreamRequest};
+use trunkline_api::v1::{AckLevel, Compression, EncodedBatch, PushResult, PushStreamRequest};
 use trunkline_kafka_wire::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest, ProduceResponse,
     ProduceResult,
@@ -34,7 +34,7 @@ pub(crate) use self::slow::SlowProducers;
 use self::stream::{BatchStream, LIFETIME, PendingResult};
 use crate::call::{Call, millis};
 use crate::error::{Failure, Operation};
-use crate::topics::Topics;
+use crate::topics::{KnownTopic, Topics};
 
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The base offset of a batch that has none yet. Clients add each record's position to it, so -1 would not stay negative.
@@ -119,22 +119,11 @@ impl Producer {
         topics: &Topics,
         request: ProduceRequest,
     ) -> ProduceResponse {
-        let find = move |name: String| async move {
-            let known = topics.find(call, &name).await?;
-            let (local_acks, bytes_max, rules) = (known.local_acks, known.batch_bytes_max, known.rules);
-            Ok::<_, Status>(Destination {
-                partitions: known.partitions,
-                local_acks,
-                everywhere: known.everywhere,
-                conditional: known.conditional,
-                bytes_max,
-                rules,
-            })
-        };
+        let find = move |name: String| async move { topics.find(call, &name).await };
         self.produce_with(call, request, find).await
     }
 
-    async fn produce_with<F: Future<Output = Result<Destination, Status>>>(
+    async fn produce_with<F: Future<Output = Result<KnownTopic, Status>>>(
         &self,
         call: &Call,
         request: ProduceRequest,
@@ -145,7 +134,7 @@ impl Producer {
         let (mut started, timeout) =
             (Instant::now(), millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX));
         let (refusal, acks) = (refusal(call, &request), request.acks);
-        let mut destinations: Vec<Result<Destination, Failure>> = if let Some(refusal) = refusal {
+        let mut destinations: Vec<Result<KnownTopic, Failure>> = if let Some(refusal) = refusal {
             vec![Err(refusal); request.topics.len()]
         } else {
             let (mut found, mut lookups) = (Vec::with_capacity(request.topics.len()), FuturesOrdered::new());
@@ -318,20 +307,7 @@ fn to_result(index: i32, result: Result<PushResult, Failure>) -> ProduceResult {
 /// The first version of Produce that allows Zstandard (KIP-110).
 const ZSTD_VERSION: i16 = 7;
 
-/// The settings of a topic that concern producers.
-#[derive(Clone, Copy, Debug)]
-struct Destination {
-    /// The cached number of partitions, which can be too low.
-    partitions: u32,
-    local_acks: bool,
-    everywhere: bool,
-    conditional: bool,
-    /// `max.message.bytes`, which limits the compressed batch.
-    bytes_max: usize,
-    rules: BatchRules,
-}
-
-impl Destination {
+impl KnownTopic {
     /// Returns the error of a batch that was not sent. As in Kafka, a missing partition takes precedence over the size, the
     /// codec and an earlier failure. Only the push server can confirm that it is missing, so this alone rejects no batch.
     fn refine(self, partition: i32, failure: Failure) -> Failure {
@@ -370,8 +346,9 @@ impl Destination {
             let message = format!("zstd needs version {ZSTD_VERSION} of Produce");
             return Err(Failure::new(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, message));
         }
-        if bytes > self.bytes_max {
-            let message = format!("the batch has {bytes} bytes, and max.message.bytes is {}", self.bytes_max);
+        if bytes > self.batch_bytes_max {
+            let message =
+                format!("the batch has {bytes} bytes, and max.message.bytes is {}", self.batch_bytes_max);
             return Err(Failure::new(ErrorCode::MESSAGE_TOO_LARGE, message));
         }
         let mut batch = EncodedBatch {

@@ -1,7 +1,7 @@
 //! Looks up topics, and caches the facts that Produce needs.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use lru::LruCache;
@@ -32,7 +32,7 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const REPLICATION_FACTOR_MAX: usize = 16;
 
 /// A topic as it was at most a few seconds ago, unless lookups fail.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct KnownTopic {
     pub(crate) partitions: u32,
     /// Whether producers are acknowledged at LOCAL.
@@ -96,7 +96,7 @@ pub(crate) struct Topics {
     /// Whether a broker that is cut off may also lead the topics without local acks.
     pub(crate) lead_when_cut_off: bool,
     /// Each topic with the time at which its last lookup started or ended.
-    cache: Mutex<LruCache<String, (Arc<KnownTopic>, Instant)>>,
+    cache: Mutex<LruCache<String, (KnownTopic, Instant)>>,
     /// One lock for each topic whose settings are being changed.
     locks: CreationLocks,
 }
@@ -121,7 +121,7 @@ impl Topics {
 
     /// Returns a topic on which the client has any permission, from the cache if possible. One caller refreshes an old
     /// entry, while the others use it.
-    pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<Arc<KnownTopic>, Status> {
+    pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<KnownTopic, Status> {
         visible_name(call, name)?;
         let now = Instant::now();
         let cached = self.cache.locked().get_mut(name).map(|(topic, checked_at)| {
@@ -129,15 +129,15 @@ impl Topics {
             if !is_fresh {
                 *checked_at = now;
             }
-            (topic.clone(), is_fresh)
+            (*topic, is_fresh)
         });
         let timeout = match &cached {
-            Some((topic, true)) => return Ok(topic.clone()),
+            Some((topic, true)) => return Ok(*topic),
             Some(_) => REFRESH_AFTER,
             None => LOOKUP_TIMEOUT,
         };
         match (self.load(call, name, now + timeout).await, cached) {
-            (Ok(topic), _) => Ok(Arc::new(KnownTopic::new(&topic))),
+            (Ok(topic), _) => Ok(KnownTopic::new(&topic)),
             (Err(error), Some((topic, _))) if error.code() != Code::NotFound => Ok(topic),
             (Err(error), _) => Err(error),
         }
@@ -158,8 +158,7 @@ impl Topics {
         }
         match &result {
             Ok(topic) => {
-                let known = Arc::new(KnownTopic::new(topic));
-                self.cache.locked().put(name.to_owned(), (known, Instant::now()));
+                self.cache.locked().put(name.to_owned(), (KnownTopic::new(topic), Instant::now()));
             }
             Err(error) if error.code() == Code::NotFound => self.evict(name),
             Err(_) => {}

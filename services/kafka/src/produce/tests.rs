@@ -74,12 +74,12 @@ impl Fixture {
     async fn respond(&self, call: &Call, request: ProduceRequest, lookup: Duration) -> ProduceResult {
         let find = move |name: String| async move {
             sleep(lookup).await;
-            let destination = Destination {
+            let destination = KnownTopic {
                 partitions: 1,
                 local_acks: name == "local",
                 everywhere: name == "everywhere",
                 conditional: name == "compacted",
-                bytes_max: 500,
+                batch_bytes_max: 500,
                 rules: BatchRules::default(),
             };
             if name == "missing" { Err(status::not_found("")) } else { Ok(destination) }
