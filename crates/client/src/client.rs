@@ -3,15 +3,16 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
-use trunkline_api::method::Unary;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::retry::{ErrorClass, FailedAttempts, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::trace::TraceContext;
 use trunkline_api::v1::{Compression, consumer_group_service, pop_service, topic_service};
 use trunkline_api::{Code, Message, Status};
-use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Process, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
 use trunkline_types::{MutexExt as _, Partition};
 
@@ -269,6 +270,25 @@ impl Client {
         best.expect("there is an endpoint")
     }
 
+    /// Returns the parameters of an idempotent call for which the server may wait up to `wait`.
+    pub(crate) fn idempotent(&self, class: TrafficClass, wait: Duration) -> CallParams {
+        CallParams { class, kind: IDEMPOTENT, deadline: self.deadline(wait), wait }
+    }
+
+    /// Opens a stream to `endpoint`. `deadline` limits only the opening.
+    pub(crate) async fn open<Q: Message, A: Message + Default>(
+        &self,
+        endpoint: usize,
+        class: TrafficClass,
+        method: Streaming<Q, A>,
+        deadline: Instant,
+    ) -> Result<(Sender<Q>, Receiver<A>), Status> {
+        let peer = self.inner.peer(endpoint, class);
+        let opened =
+            timeout_at(deadline, self.inner.network.open(&peer, method, self.call_options(None))).await;
+        opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))
+    }
+
     pub(crate) fn producer(&self) -> MutexGuard<'_, Producer> {
         self.producer.locked()
     }
@@ -457,3 +477,19 @@ fn most_informative_error(server_error: Option<Status>, last: Status, kind: Retr
 
 /// The retry safety of calls that can be repeated without further effect.
 pub(crate) const IDEMPOTENT: RetrySafety = RetrySafety::Idempotent;
+
+/// Awaits `work`, or waits forever if it is `None`.
+pub(crate) async fn await_or_forever<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
+    match work {
+        Some(work) => work.await,
+        None => futures::future::pending().await,
+    }
+}
+
+/// Sleeps until `when`, or forever if it is `None`.
+pub(crate) async fn sleep_until_or_forever(when: Option<Instant>) {
+    match when {
+        Some(when) => sleep_until(when).await,
+        None => futures::future::pending().await,
+    }
+}

@@ -204,11 +204,8 @@ impl Fetch {
     async fn open(&mut self) -> Result<(usize, Receiver<FetchResponse>), (usize, Status)> {
         let endpoint =
             self.client.select_endpoint(&self.attempts, self.client.deadline(Duration::ZERO)).await;
-        let peer = self.client.inner.peer(endpoint, TrafficClass::Payloads);
-        let options = self.client.call_options(None);
-        let opening = self.client.inner.network.open(&peer, pop_service::FETCH, options);
-        let opened = timeout(IDLE_TIMEOUT, opening).await;
-        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")));
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        let opened = self.client.open(endpoint, TrafficClass::Payloads, pop_service::FETCH, deadline).await;
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
         let (consumer, token) = self.delivery.clone();

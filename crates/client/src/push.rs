@@ -16,7 +16,7 @@ use trunkline_rpc::TrafficClass;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 
 use crate::batch;
-use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
+use crate::client::{CallParams, Client, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
 use crate::producer::{Outgoing, assumed_partitions};
@@ -320,13 +320,7 @@ impl Client {
     /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
         let request = GetReceiptRequest { receipt: receipt.to_owned(), offset: 0 };
-        let params = CallParams {
-            class: TrafficClass::Calls,
-            kind: IDEMPOTENT,
-            deadline: self.deadline(Duration::ZERO),
-            wait: Duration::ZERO,
-        };
-        self.call(push_service::GET_RECEIPT, &request, params).await
+        self.call_idempotent(push_service::GET_RECEIPT, &request).await
     }
 }
 

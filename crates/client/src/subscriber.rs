@@ -9,8 +9,8 @@ use trunkline_api::v1::{PopRequest, PopResponse, pop_service};
 use trunkline_rpc::TrafficClass;
 use trunkline_types::limits::TOKENS_MAX;
 
-use crate::client::{CallParams, Client, IDEMPOTENT};
-use crate::subscriptions::{clamp_wait, wait_to_proto};
+use crate::client::Client;
+use crate::subscriptions::{WAIT_MAX, wait_to_proto};
 
 /// A polling client of one subscription.
 ///
@@ -86,20 +86,17 @@ impl Subscriber {
     }
 
     async fn pop_once(&mut self, max_messages: u32, wait: Duration) -> Result<PopResponse, Status> {
-        let wait = clamp_wait(wait);
+        let wait = wait.min(WAIT_MAX);
         let request = PopRequest {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
             client_id: self.client_id.clone(),
             ack_tokens: self.previous.iter().chain(&self.expired_range_tokens).cloned().collect(),
             max_messages,
-            max_bytes: 0,
             wait: wait_to_proto(wait),
-            key_shard: None,
             ..Default::default()
         };
-        let deadline = self.client.deadline(wait);
-        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        let params = self.client.idempotent(TrafficClass::Records, wait);
         let response = loop {
             match self.client.call(pop_service::POP, &request, params).await {
                 // An earlier attempt of this subscriber reached the server late, and replaced the current one.

@@ -5,6 +5,7 @@ use std::mem;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use bytes::Bytes;
 use trunkline_api::Status;
 use trunkline_api::convert::duration;
 use trunkline_api::status::invalid;
@@ -21,11 +22,11 @@ use trunkline_types::limits::{
     ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, NACK_ERROR_BYTES_MAX, PAGE_SIZE_MAX, RETRY_DELAY_MAX,
 };
 
-use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::client::Client;
 use crate::retry::with_progress;
 
 /// The longest long-poll wait. It leaves time for retries within the 60 s limit of a call.
-const WAIT_MAX: Duration = Duration::from_secs(50);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(50);
 
 impl Client {
     /// Creates a subscription, or returns the existing one, unchanged. A program can call this at every start: only the
@@ -115,7 +116,7 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
     /// deliveries.
-    pub async fn ack(&self, topic: &str, consumer: &str, tokens: Vec<bytes::Bytes>) -> Result<(), Status> {
+    pub async fn ack(&self, topic: &str, consumer: &str, tokens: Vec<Bytes>) -> Result<(), Status> {
         let request = AckRequest {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
@@ -135,7 +136,7 @@ impl Client {
         &self,
         topic: &str,
         consumer: &str,
-        tokens: Vec<bytes::Bytes>,
+        tokens: Vec<Bytes>,
         delay: Option<Duration>,
     ) -> Result<(), Status> {
         self.nack_with_error(topic, consumer, tokens, delay, "").await
@@ -150,7 +151,7 @@ impl Client {
         &self,
         topic: &str,
         consumer: &str,
-        tokens: Vec<bytes::Bytes>,
+        tokens: Vec<Bytes>,
         delay: Option<Duration>,
         error: &str,
     ) -> Result<(), Status> {
@@ -167,12 +168,7 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
     /// deliveries.
-    pub async fn release(
-        &self,
-        topic: &str,
-        consumer: &str,
-        tokens: Vec<bytes::Bytes>,
-    ) -> Result<(), Status> {
+    pub async fn release(&self, topic: &str, consumer: &str, tokens: Vec<Bytes>) -> Result<(), Status> {
         let request = ReleaseRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
         self.call_idempotent(pop_service::RELEASE, &request).await.map(drop)
     }
@@ -187,7 +183,7 @@ impl Client {
         &self,
         topic: &str,
         consumer: &str,
-        tokens: Vec<bytes::Bytes>,
+        tokens: Vec<Bytes>,
         by: Option<Duration>,
     ) -> Result<(), Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
@@ -286,9 +282,7 @@ impl Client {
         let wait = wait.min(WAIT_MAX);
         let request =
             ReadRequest { wait: wait_to_proto(wait), partition: self.partition_number(), ..request };
-        let deadline = self.deadline(wait);
-        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
-        self.call(pop_service::READ, &request, params).await
+        self.call(pop_service::READ, &request, self.idempotent(TrafficClass::Records, wait)).await
     }
 
     /// Returns the next dead letters of a subscription, oldest first. The page is empty only if it is the last one.
@@ -336,8 +330,7 @@ impl Client {
             request.ids = chunk.to_vec();
             while !request.ids.is_empty() {
                 // The server may have to copy a large payload, which takes longer than an ordinary call.
-                let (wait, deadline) = (WAIT_MAX, self.deadline(WAIT_MAX));
-                let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+                let params = self.idempotent(TrafficClass::Records, WAIT_MAX);
                 let response = self.call(pop_service::REDRIVE_DEAD_LETTERS, &request, params).await;
                 let mut response = response
                     .map_err(|error| with_progress(error, "redriven", total.redriven.len() as u64))?;
@@ -419,8 +412,4 @@ fn missing_subscription() -> Status {
 /// Converts a wait to its protobuf form, in which zero is `None`.
 pub(crate) fn wait_to_proto(wait: Duration) -> Option<prost_types::Duration> {
     if wait.is_zero() { None } else { prost_types::Duration::try_from(wait).ok() }
-}
-
-pub(crate) fn clamp_wait(wait: Duration) -> Duration {
-    wait.min(WAIT_MAX)
 }

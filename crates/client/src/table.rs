@@ -19,7 +19,7 @@ use trunkline_rpc::{Process, TrafficClass};
 
 use self::follower::Follower;
 use self::state::State;
-use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::client::Client;
 
 /// A copy in memory of the current value of each key in a compacted topic, created by [`Client::table`].
 ///
@@ -124,8 +124,7 @@ impl Client {
 
     /// Returns the ID for each query. The failure of one is retried like that of a whole call.
     async fn find_ids(&self, request: &FindIdsRequest) -> Result<Vec<u64>, Status> {
-        let (deadline, wait) = (self.deadline(Duration::ZERO), Duration::ZERO);
-        let params = CallParams { class: TrafficClass::Calls, kind: IDEMPOTENT, deadline, wait };
+        let params = self.idempotent(TrafficClass::Calls, Duration::ZERO);
         self.call_and_convert(log_service::FIND_IDS, request, params, found_ids).await
     }
 }

@@ -14,7 +14,7 @@ use trunkline_rpc::TrafficClass;
 use trunkline_types::limits::CANCEL_IDS_MAX;
 use trunkline_types::{Partition, PartitionCount};
 
-use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::client::Client;
 use crate::retry::with_progress;
 
 impl Client {
@@ -182,13 +182,7 @@ impl Client {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        let (deadline, wait) = (self.deadline(Duration::ZERO), Duration::ZERO);
-        self.call(
-            method,
-            request,
-            CallParams { class: TrafficClass::Calls, kind: IDEMPOTENT, deadline, wait },
-        )
-        .await
+        self.call(method, request, self.idempotent(TrafficClass::Calls, Duration::ZERO)).await
     }
 
     /// Repeats a list call until a page has items or is the last one. `contents` returns a page's number of items and its

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, DeliveryOptions, pop_service};
 use trunkline_api::{Status, check};
 use trunkline_rpc::{Receiver, Sender, StreamClosed, TrafficClass};
@@ -15,7 +15,7 @@ use trunkline_rpc::{Receiver, Sender, StreamClosed, TrafficClass};
 use super::outstanding::Outstanding;
 use super::shared::Shared;
 use crate::batch;
-use crate::client::{Client, IDEMPOTENT};
+use crate::client::{Client, IDEMPOTENT, await_or_forever, sleep_until_or_forever};
 use crate::options::ConsumeOptions;
 use crate::retry::{RetryDecision, retry_decision};
 
@@ -269,14 +269,6 @@ fn retry_delay(client: &Client, status: &Status, endpoint: usize, attempts: &mut
     (!is_final).then_some(Duration::ZERO)
 }
 
-/// Sleeps until `when`, or forever if it is `None`.
-async fn sleep_until_or_forever(when: Option<Instant>) {
-    match when {
-        Some(when) => sleep_until(when).await,
-        None => std::future::pending().await,
-    }
-}
-
 // One `Consume` stream, with a queue of outgoing requests so that sending never blocks receiving.
 
 pub(super) struct ConsumeStream {
@@ -289,11 +281,8 @@ pub(super) struct ConsumeStream {
 
 impl ConsumeStream {
     pub(super) async fn open(client: &Client, endpoint: usize, deadline: Instant) -> Result<Self, Status> {
-        let peer = client.inner.peer(endpoint, TrafficClass::Records);
-        let opening = client.inner.network.open(&peer, pop_service::CONSUME, client.call_options(None));
-        let opened = timeout_at(deadline, opening).await;
         let (sender, receiver) =
-            opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
+            client.open(endpoint, TrafficClass::Records, pop_service::CONSUME, deadline).await?;
         Ok(Self { sender, receiver, sending: None, queued: VecDeque::new() })
     }
 
@@ -325,7 +314,7 @@ impl ConsumeStream {
                 response = self.receiver.next() => {
                     return response?.ok_or_else(|| Status::unavailable("the server closed the stream"));
                 }
-                sent = send_completed(&mut self.sending) => {
+                sent = await_or_forever(&mut self.sending) => {
                     self.sending = None;
                     if sent.is_err() {
                         return self.receive_after_send_failure().await;
@@ -353,15 +342,5 @@ impl ConsumeStream {
         let until = Instant::now() + Duration::from_secs(5);
         let ended = || Status::unavailable("the server closed the stream");
         timeout_at(until, self.receiver.next()).await.map_err(|_| ended())??.ok_or_else(ended)
-    }
-}
-
-/// Resolves when the current send completes. Never resolves if nothing is being sent.
-async fn send_completed(
-    sending: &mut Option<BoxFuture<'static, Result<(), StreamClosed>>>,
-) -> Result<(), StreamClosed> {
-    match sending {
-        Some(sending) => sending.await,
-        None => std::future::pending().await,
     }
 }

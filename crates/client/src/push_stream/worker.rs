@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use trunkline_api::cause::Cause;
 use trunkline_api::check::size;
 use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason, reason_of, throttle_delay};
@@ -20,7 +20,7 @@ use trunkline_types::PartitionCount;
 use trunkline_types::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX};
 
 use crate::batch;
-use crate::client::Client;
+use crate::client::{Client, await_or_forever, sleep_until_or_forever};
 use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
 use crate::producer::{AssignmentRules, Outgoing, Producer, assumed_partitions};
@@ -313,12 +313,8 @@ impl Worker {
     }
 
     async fn open(&self, endpoint: usize, deadline: Instant) -> Result<OpenStream, Status> {
-        let peer = self.client.inner.peer(endpoint, TrafficClass::Records);
-        let options = self.client.call_options(None);
-        let opening = self.client.inner.network.open(&peer, push_service::PUSH_STREAM, options);
-        let opened = tokio::time::timeout_at(deadline, opening).await;
         let (sender, receiver) =
-            opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
+            self.client.open(endpoint, TrafficClass::Records, push_service::PUSH_STREAM, deadline).await?;
         Ok(OpenStream {
             sender,
             receiver,
@@ -688,20 +684,4 @@ fn unknown_outcome(status: &Status) -> PushError {
         if is_not_stored(status) { Status::new(status.code(), status.message()) } else { status.clone() };
     tracing::debug!(reason = reason_of(&status), "a push's outcome is unknown");
     status.into()
-}
-
-/// Awaits `work`, or waits forever if it is `None`.
-async fn await_or_forever<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
-    match work {
-        Some(work) => work.await,
-        None => futures::future::pending().await,
-    }
-}
-
-/// Sleeps until `when`, or forever if it is `None`.
-async fn sleep_until_or_forever(when: Option<Instant>) {
-    match when {
-        Some(when) => sleep_until(when).await,
-        None => futures::future::pending().await,
-    }
 }

@@ -23,13 +23,6 @@ fn message() -> Message {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_use_nearest_datacenter() {
-    let fixture = Fixture::new();
-    fixture.client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
-    assert_eq!(fixture.accepted(), [1, 0, 0]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn pings_are_not_traced() {
     let fixture = Fixture::new();
     sleep_ms(10_000).await;

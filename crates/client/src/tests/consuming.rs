@@ -12,10 +12,10 @@ use super::{Fixture, sleep_ms};
 use crate::{ConsumeOptions, Consumer, Event};
 
 /// Makes all servers serve one new subscription.
-fn subscribe(fixture: &Fixture) -> FakeSubscription {
-    let subscription = FakeSubscription::default();
+fn subscribed() -> (Fixture, FakeSubscription) {
+    let (fixture, subscription) = (Fixture::new(), FakeSubscription::default());
     fixture.servers.iter().for_each(|server| server.add_routes(&fixture.network, subscription.router()));
-    subscription
+    (fixture, subscription)
 }
 
 fn token(id: u8) -> Bytes {
@@ -45,8 +45,7 @@ fn push_keyed(subscription: &FakeSubscription, keys: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn message_that_keeps_failing_does_not_overtake_buffered_ones() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.with(|state| state.attempts = [(1, 4), (2, 3)].into());
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     for id in [3, 2, 1] {
@@ -62,8 +61,7 @@ async fn message_that_keeps_failing_does_not_overtake_buffered_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn settling_messages_replenishes_credit() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=10);
     let options = ConsumeOptions { messages_max: 4, ..ConsumeOptions::default() };
     let mut consumer = fixture.client.consume("t", "c", options);
@@ -87,8 +85,7 @@ async fn settling_messages_replenishes_credit() {
 
 #[tokio::test(start_paused = true)]
 async fn only_unsettled_deliveries_are_renewed() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=2);
     let options =
         ConsumeOptions { processing_time_max: Duration::from_secs(10), ..ConsumeOptions::default() };
@@ -107,8 +104,7 @@ async fn only_unsettled_deliveries_are_renewed() {
 
 #[tokio::test(start_paused = true)]
 async fn renewals_stop_at_the_subscriptions_limit() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.with(|state| state.limits_extensions = true);
     subscription.push([1]);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
@@ -120,8 +116,7 @@ async fn renewals_stop_at_the_subscriptions_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn renewals_follow_shortened_deadline() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.with(|state| state.ack_deadline = 30);
     subscription.push([1]);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
@@ -139,8 +134,7 @@ async fn renewals_follow_shortened_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn reconnect_resends_unconfirmed_acks() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=3);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let (first, second) = (next(&mut consumer).await, next(&mut consumer).await);
@@ -164,8 +158,7 @@ async fn reconnect_resends_unconfirmed_acks() {
 
 #[tokio::test(start_paused = true)]
 async fn drop_releases_only_prefetched_messages() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=3);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let first = next(&mut consumer).await;
@@ -184,8 +177,7 @@ async fn drop_releases_only_prefetched_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn final_error_reaches_application() {
-    let fixture = Fixture::new();
-    let _subscription = subscribe(&fixture);
+    let (fixture, _subscription) = subscribed();
     let mut consumer = fixture.client.consume("t", "nobody", ConsumeOptions::default());
     let error = consumer.next().await.expect("an event").expect_err("an error");
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -194,8 +186,7 @@ async fn final_error_reaches_application() {
 
 #[tokio::test(start_paused = true)]
 async fn close_releases_prefetched_messages() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=4);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     drop(next(&mut consumer).await);
@@ -207,8 +198,7 @@ async fn close_releases_prefetched_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_consumer_gives_up_on_unreachable_servers() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=3);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let first = next(&mut consumer).await;
@@ -220,8 +210,7 @@ async fn dropped_consumer_gives_up_on_unreachable_servers() {
 
 #[tokio::test(start_paused = true)]
 async fn delivery_can_be_acked_long_after_drop() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push([1]);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let first = next(&mut consumer).await;
@@ -232,8 +221,7 @@ async fn delivery_can_be_acked_long_after_drop() {
 
 #[tokio::test(start_paused = true)]
 async fn key_waits_for_its_ack_and_is_released_after_a_nack() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     push_keyed(&subscription, "aaabb");
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let (a, b) = (next(&mut consumer).await, next(&mut consumer).await);
@@ -250,8 +238,8 @@ async fn key_waits_for_its_ack_and_is_released_after_a_nack() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_do_not_wait_on_request() {
-    let fixture = Fixture::new();
-    push_keyed(&subscribe(&fixture), "aa");
+    let (fixture, subscription) = subscribed();
+    push_keyed(&subscription, "aa");
     let options = ConsumeOptions { one_per_key: false, ..ConsumeOptions::default() };
     let mut consumer = fixture.client.consume("t", "c", options);
     let both = [next(&mut consumer).await, next(&mut consumer).await];
@@ -260,8 +248,7 @@ async fn keys_do_not_wait_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn buffered_message_is_released_after_its_ttl() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.with(|state| {
         state.terms.time = Some(from_ms(50_000));
         state.expire_times = [(2, 52_000), (3, 60_000)].into();
@@ -286,8 +273,7 @@ async fn buffer_is_released_before_its_deliveries_end() {
         (|state| (state.silent, state.terms.acknowledged) = (true, true), true),
     ];
     for (index, (change, is_safe)) in cases.into_iter().enumerate() {
-        let fixture = Fixture::new();
-        let subscription = subscribe(&fixture);
+        let (fixture, subscription) = subscribed();
         subscription.with(change);
         subscription.push(1..=2);
         let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
@@ -301,8 +287,7 @@ async fn buffer_is_released_before_its_deliveries_end() {
 
 #[tokio::test(start_paused = true)]
 async fn first_buffered_message_is_probed_twice_per_second() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.with(|state| state.ack_deadline = 600);
     subscription.push(1..=3);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
@@ -313,8 +298,7 @@ async fn first_buffered_message_is_probed_twice_per_second() {
 
 #[tokio::test(start_paused = true)]
 async fn failover_repeats_no_running_job_but_a_seek_does() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     subscription.push(1..=3);
     let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let (first, second) = (next(&mut consumer).await, next(&mut consumer).await);
@@ -331,8 +315,7 @@ async fn failover_repeats_no_running_job_but_a_seek_does() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_arguments_fail_without_a_server() {
-    let fixture = Fixture::new();
-    let subscription = subscribe(&fixture);
+    let (fixture, subscription) = subscribed();
     let defaults = ConsumeOptions::default();
     for (name, options, expected) in [
         ("", defaults, "consumer must not be empty"),

@@ -1,41 +1,21 @@
 //! Tests that messages with producer IDs are retried safely after any failure.
 
-use futures::future::join_all;
 use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, not_stored, producer_limit, reason, reason_of, unavailable};
 use trunkline_api::v1::{AckLevel, Message};
 
+use super::streams::{message, outcomes, reopening, send};
 use super::{Fixture, sleep_ms};
-use crate::{PendingPush, PushOutcome, PushStream, StreamOptions};
-
-fn message(text: &str) -> Message {
-    Message { payload: text.as_bytes().to_vec().into(), ..Message::default() }
-}
+use crate::StreamOptions;
 
 fn lost() -> Status {
     unavailable(reason::UNREACHABLE, "the primary was lost")
-}
-
-async fn send(stream: &PushStream, numbers: std::ops::Range<usize>) -> Vec<PendingPush> {
-    let mut all = Vec::new();
-    for n in numbers {
-        all.push(stream.send(message(&n.to_string())).await.expect("the stream is open"));
-    }
-    all
-}
-
-async fn outcomes(pending: Vec<PendingPush>) -> Vec<PushOutcome> {
-    join_all(pending.into_iter().map(PendingPush::outcome)).await
 }
 
 /// Waits until the client has measured all datacenters.
 async fn measured(fixture: Fixture) -> Fixture {
     sleep_ms(500).await;
     fixture
-}
-
-fn reopening() -> StreamOptions {
-    StreamOptions { reopen: true, ..StreamOptions::default() }
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,11 +11,15 @@ use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use super::{Fixture, sleep_ms};
 use crate::{PendingPush, PushOutcome, PushStream, StreamOptions};
 
-fn message(text: &str) -> Message {
+pub(super) fn message(text: &str) -> Message {
     Message { payload: text.as_bytes().to_vec().into(), ..Message::default() }
 }
 
-async fn send(stream: &PushStream, texts: std::ops::Range<usize>) -> Vec<PendingPush> {
+pub(super) fn reopening() -> StreamOptions {
+    StreamOptions { reopen: true, ..StreamOptions::default() }
+}
+
+pub(super) async fn send(stream: &PushStream, texts: std::ops::Range<usize>) -> Vec<PendingPush> {
     let mut all = Vec::new();
     for n in texts {
         all.push(stream.send(message(&n.to_string())).await.expect("the stream is open"));
@@ -23,7 +27,7 @@ async fn send(stream: &PushStream, texts: std::ops::Range<usize>) -> Vec<Pending
     all
 }
 
-async fn outcomes(pending: Vec<PendingPush>) -> Vec<PushOutcome> {
+pub(super) async fn outcomes(pending: Vec<PendingPush>) -> Vec<PushOutcome> {
     join_all(pending.into_iter().map(PendingPush::outcome)).await
 }
 
@@ -78,7 +82,7 @@ async fn stream_closes_without_reopen() {
 async fn reopen_resends_unstored_messages() {
     let fixture = Fixture::new();
     fixture.server("nyc").end_streams_after(2, Some(order_not_kept(2)));
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", reopening());
     let all = outcomes(send(&stream, 0..4).await).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
     let mut everywhere: Vec<_> =
@@ -91,7 +95,7 @@ async fn reopen_resends_unstored_messages() {
 async fn unknown_outcome_needs_producer_to_resend() {
     let fixture = Fixture::without_producers();
     fixture.server("nyc").end_streams_after(2, Some(unavailable(reason::UNREACHABLE, "reset")));
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", reopening());
     let all = outcomes(send(&stream, 0..4).await).await;
     assert!(
         all[2..].iter().all(|outcome| outcome.as_ref().is_err_and(|error| !is_not_stored(&error.status)))
@@ -107,7 +111,7 @@ async fn reopen_resends_rejected_messages() {
     let fixture = Fixture::new();
     let rejected = not_stored(&unavailable(reason::UNREACHABLE, "not handed over"));
     fixture.server("nyc").reject_messages([rejected.clone(), rejected.clone()]);
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", reopening());
     assert!(outcomes(send(&stream, 0..4).await).await.iter().all(Result::is_ok));
     let mut payloads = fixture.server("nyc").payloads();
     payloads.sort();
@@ -122,7 +126,7 @@ async fn reopen_resends_rejected_messages() {
 #[tokio::test(start_paused = true)]
 async fn reopen_leaves_server_without_stores() {
     let fixture = Fixture::new();
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", reopening());
     assert!(outcomes(send(&stream, 0..2).await).await.iter().all(Result::is_ok));
     let cut_off = not_stored(&unavailable(reason::UNREACHABLE, "no store can be reached"));
     fixture.server("nyc").reject_messages(std::iter::repeat_n(cut_off, 100));
@@ -141,7 +145,7 @@ fn retries_continue_after_handle_drop() {
         nyc.set_delay(Duration::from_millis(100));
         let rejected = not_stored(&unavailable(reason::UNREACHABLE, "not handed over"));
         nyc.reject_messages([rejected.clone(), rejected]);
-        let options = StreamOptions { reopen: true, ..StreamOptions::default() };
+        let options = reopening();
         let stream = fixture.client.push_stream("t", options);
         let pending = send(&stream, 0..4).await;
         drop(stream);
@@ -157,13 +161,4 @@ fn retries_continue_after_handle_drop() {
     };
     std::thread::Builder::new().spawn(work).expect("a thread can be started");
     ended.recv_timeout(Duration::from_secs(20)).expect("all messages complete and the task does not spin");
-}
-
-#[tokio::test(start_paused = true)]
-async fn sent_messages_complete_after_drop() {
-    let fixture = Fixture::new();
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
-    let pending = send(&stream, 0..10).await;
-    drop(stream);
-    assert!(outcomes(pending).await.iter().all(Result::is_ok));
 }
