@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use trunkline_consensus::Options;
 use trunkline_ports::ProposeError;
 use trunkline_testkit::network::Side;
-use trunkline_testkit::{FaultyStorage, MapBuilder, MemoryStorage};
+use trunkline_testkit::{MapBuilder, MemoryStorage};
 use trunkline_types::{ByteSize, Role};
 
 use nodes::{Cluster, GROUP, Voter, converge, leader, within};
@@ -446,11 +446,11 @@ async fn acknowledged_proposals_survive_leader_changes() {
 #[tokio::test(start_paused = true)]
 async fn failed_write_stops_the_process() {
     let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["home"]), no_balancing());
-    let (storage, faults) = FaultyStorage::new(MemoryStorage::new());
+    let storage = MemoryStorage::new();
     let id = cluster.ids()[0];
-    let voter = cluster.start_on(id, Some(std::sync::Arc::new(storage))).await;
+    let voter = cluster.start_on(id, Some(std::sync::Arc::new(storage.clone()))).await;
     propose(&voter, 1).await;
-    faults.fail_writes_after(0);
+    storage.fail_writes();
     let lost = voter.group.propose(entry(2), within(1_000)).await;
     assert_eq!(lost, Err(ProposeError::Unknown(GROUP)));
     assert!(voter.node.process.ended().await.contains("cannot be written"));

@@ -10,7 +10,6 @@
 //! - [`machine`]: an optional core that processes share, on which their tasks take time.
 //! - [`network`]: the transport port, with latency, bandwidth, partitions, refused connections and resets.
 //! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
-//! - [`faulty_storage`]: a storage wrapper that fails writes, is full, or reports corruption.
 //! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
 //! - [`fakes`]: fake stores, voters and public endpoints.
 //! - [`hooks`]: hooks that wrap a node's ports.
@@ -25,7 +24,6 @@ mod bandwidth;
 pub mod client;
 pub mod consensus;
 pub mod fakes;
-pub mod faulty_storage;
 pub mod fixture;
 pub mod hooks;
 pub mod load;
@@ -41,7 +39,6 @@ pub mod wait;
 
 pub use client::Client;
 pub use consensus::{MemoryCluster, MemoryConsensus};
-pub use faulty_storage::{Faults, FaultyStorage};
 pub use fixture::{MapBuilder, SimulatedNode};
 pub use hooks::{NoHooks, PortHooks};
 pub use load::Load;

@@ -511,59 +511,28 @@ impl PortHooks for MutantHooks {
     }
 
     fn router(&self, identity: &Identity, router: Router) -> Router {
-        let per_node: Arc<dyn Tamper>;
-        let tamper = match (self.mutant, &self.tamper) {
-            (Mutant::ReplicateOnlyFromOrigin, _) => {
-                per_node = Arc::new(streams::ServesOwnLogsOnly(identity.node));
-                &per_node
-            }
-            (Mutant::OneFixedRouteForReports, _) => {
-                per_node = Arc::new(sessions::OneRoute(lock(&self.contexts)[&identity.node].clone()));
-                &per_node
-            }
-            (Mutant::DiskFullReportedAsNotStored, _) => {
-                per_node = Arc::new(self.full.tamper_for(identity.node));
-                &per_node
-            }
-            (Mutant::GainedBucketHasNoIndex, _) => {
-                per_node =
-                    Arc::new(resize::OmitsGainedIndex::new(lock(&self.contexts)[&identity.node].clone()));
-                &per_node
-            }
-            (Mutant::TtlByOneVotersClock, _) => {
-                per_node = skips::reports_own_clock(lock(&self.contexts)[&identity.node].process.clone());
-                &per_node
-            }
-            (Mutant::VoterTrustsOwnClock, _) => {
-                per_node =
-                    Arc::new(time::SeesOnlyOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
-                &per_node
-            }
-            (Mutant::LeaverIsNoSource, _) => {
-                per_node =
-                    Arc::new(resize::LeaverServesNothing(lock(&self.contexts)[&identity.node].clone()));
-                &per_node
-            }
-            (Mutant::StreamSurvivesSwitch, _) => {
-                return resize::continuing_push_streams(&lock(&self.contexts)[&identity.node], router);
-            }
-            (Mutant::ChangeVisibleAtOnce, _) => {
+        let ctx = || lock(&self.contexts)[&identity.node].clone();
+        let tamper: Arc<dyn Tamper> = match self.mutant {
+            Mutant::ReplicateOnlyFromOrigin => Arc::new(streams::ServesOwnLogsOnly(identity.node)),
+            Mutant::OneFixedRouteForReports => Arc::new(sessions::OneRoute(ctx())),
+            Mutant::DiskFullReportedAsNotStored => Arc::new(self.full.tamper_for(identity.node)),
+            Mutant::GainedBucketHasNoIndex => Arc::new(resize::OmitsGainedIndex::new(ctx())),
+            Mutant::TtlByOneVotersClock => skips::reports_own_clock(ctx().process),
+            Mutant::VoterTrustsOwnClock => Arc::new(time::SeesOnlyOwnClock(ctx().process)),
+            Mutant::LeaverIsNoSource => Arc::new(resize::LeaverServesNothing(ctx())),
+            Mutant::StreamSurvivesSwitch => return resize::continuing_push_streams(&ctx(), router),
+            Mutant::ChangeVisibleAtOnce => {
                 return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });
             }
-            (Mutant::UnreadResponsesUncounted, _) => return without_response_meter(router),
-            (Mutant::StreamsAuthorizedOnce, _) => {
-                return access::authorizing_streams_once(&lock(&self.contexts)[&identity.node], router);
-            }
-            (_, Some(tamper)) => tamper,
-            (mutant, None) => {
-                let found =
-                    lock(&self.contexts).get(&identity.node).and_then(|ctx| overload::tamper(mutant, ctx));
-                let Some(found) = found else { return router };
-                per_node = found;
-                &per_node
+            Mutant::UnreadResponsesUncounted => return without_response_meter(router),
+            Mutant::StreamsAuthorizedOnce => return access::authorizing_streams_once(&ctx(), router),
+            mutant => {
+                let per_node = || overload::tamper(mutant, lock(&self.contexts).get(&identity.node)?);
+                let Some(tamper) = self.tamper.clone().or_else(per_node) else { return router };
+                tamper
             }
         };
-        tamper::intercept(router, tamper)
+        tamper::intercept(router, &tamper)
     }
 }
 

@@ -198,11 +198,6 @@ impl SimulatedProcess {
     pub fn set_clock_offset_ms(&self, offset_ms: i64) {
         self.0.state.locked().clock_offset_ms = offset_ms;
     }
-
-    /// Returns the names of the running tasks, oldest first.
-    pub fn task_names(&self) -> Vec<&'static str> {
-        self.0.state.locked().tasks.values().map(|task| task.slot.name).collect()
-    }
 }
 
 impl fmt::Debug for SimulatedProcess {
@@ -442,7 +437,7 @@ mod tests {
         task.join().await;
         assert_eq!(process.exit_reason().as_deref(), Some("fsync failed"));
         assert_eq!(hooked.load(Ordering::Relaxed), 1);
-        assert!(process.task_names().is_empty());
+        assert!(process.0.state.locked().tasks.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

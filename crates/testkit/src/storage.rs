@@ -82,6 +82,7 @@ struct Disk {
     sync_ends: Option<Instant>,
     generation: u64,
     has_room: bool,
+    fails_writes: bool,
     /// Number of calls of `reclaim_space`.
     reclaims: u64,
     fill: Option<DiskFill>,
@@ -120,6 +121,7 @@ impl MemoryStorage {
             sync_ends: None,
             generation: 0,
             has_room: true,
+            fails_writes: false,
             reclaims: 0,
             fill: None,
             syncs: 0,
@@ -165,6 +167,11 @@ impl MemoryStorage {
     /// Sets whether the disk reports free space. Writes succeed either way.
     pub fn set_has_room(&self, has_room: bool) {
         self.disk.locked().has_room = has_room;
+    }
+
+    /// Makes all later writes fail, like those of a dead disk.
+    pub fn fail_writes(&self) {
+        self.disk.locked().fails_writes = true;
     }
 
     /// Sets the result of [`Storage::disk_fill`], which is initially unknown. A disk without room reports itself as full.
@@ -348,6 +355,9 @@ impl Storage for MemoryStorage {
         let mut disk = self.disk.locked();
         if disk.generation != self.generation {
             return std::future::ready(Err(crashed())).boxed();
+        }
+        if disk.fails_writes {
+            return std::future::ready(Err(StorageError::Failed("fsync failed".to_owned()))).boxed();
         }
         disk.settle(now);
         let mut at = disk.on_disk_at(now);

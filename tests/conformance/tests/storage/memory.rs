@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_ports::Storage;
-use trunkline_testkit::{Faults, FaultyStorage, MemoryStorage, Random, Visibility};
+use trunkline_ports::Storage as _;
+use trunkline_testkit::{MemoryStorage, Random, Visibility};
 
 use crate::contract::{self, INDEX, get, put};
 
@@ -19,16 +19,6 @@ async fn satisfies_contract() {
         Arc::new(MemoryStorage::new().with_sync_latency(SYNC_LATENCY).with_visibility(Visibility::AtSync))
     })
     .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn fault_injecting_store_satisfies_contract() {
-    contract::check_all(|| Arc::new(FaultyStorage::new(MemoryStorage::new()).0)).await;
-    let (store, faults): (_, Faults) = FaultyStorage::new(MemoryStorage::new());
-    faults.fail_writes_after(1);
-    store.write(put(INDEX, "a", "")).await.unwrap();
-    assert!(store.write(put(INDEX, "b", "")).await.is_err());
-    assert!(store.write(put(INDEX, "c", "")).await.is_err(), "a failed disk stays failed");
 }
 
 #[tokio::test(start_paused = true)]
