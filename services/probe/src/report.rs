@@ -44,7 +44,7 @@ pub(crate) fn convert(report: &Report, clients: &[String]) -> SloReport {
     }
 }
 
-fn indicator(line: &IndicatorReport, clients: &[String]) -> SloIndicator {
+pub(crate) fn indicator(line: &IndicatorReport, clients: &[String]) -> SloIndicator {
     let (operation, from, to) = match line.indicator {
         Indicator::Operation { datacenter, operation } => (operation.as_str(), datacenter, None),
         Indicator::Freshness { from, to } => ("freshness", from, Some(to)),

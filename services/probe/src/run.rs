@@ -97,12 +97,15 @@ impl ProbeRun {
             }
         }
         bar.finish_and_clear();
-        let (mut report, datacenters) = (recorder.report(recorder.now()), recorder.datacenters().to_vec());
+        let mut report = recorder.report(recorder.now());
         if self.large && report.large.verdict().is_none() {
             report.verdict = report.verdict.max(Verdict::NotMeasured);
         }
+        let mut summary = Summary::new(&report, recorder.datacenters());
         let ctx = probe.stop();
-        Ok(Summary { report, datacenters, covered: ctx.covered, cleanup_error: delete_topics(ctx).await })
+        summary.covered = ctx.covered;
+        summary.cleanup_error = delete_topics(ctx).await;
+        Ok(summary)
     }
 
     /// Returns the cluster map from the first admin listener that provides one.

@@ -6,45 +6,42 @@ use std::time::Duration;
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 use serde::{Serialize, Serializer};
-use trunkline_slo::{Incident, Indicator, IndicatorReport, Operation, Report, Verdict};
+use trunkline_slo::{Incident, IndicatorReport, Operation, Report, Verdict};
 
 use crate::coverage::Coverage;
-use crate::report::indicator_name;
+use crate::report::indicator;
 
 /// The results of a probe run. `Display` formats them as a table, and `Serialize` as one object with the same facts.
-#[derive(Clone, Debug)]
-pub struct Summary {
-    pub(crate) report: Report,
-    pub(crate) datacenters: Vec<String>,
-    pub(crate) covered: Option<[Coverage; 3]>,
-    /// An error message if topics could not be deleted.
-    pub(crate) cleanup_error: Option<String>,
-}
-
 #[derive(Debug, Serialize)]
-struct JsonSummary<'a> {
-    verdict: &'static str,
+pub struct Summary {
+    #[serde(serialize_with = "as_name")]
+    verdict: Verdict,
     seconds: u64,
-    indicators: Vec<JsonIndicator<'a>>,
+    indicators: Vec<Row>,
     #[serde(serialize_with = "as_object")]
     violations: Vec<(&'static str, u64)>,
     /// The number of SLOs and guarantees that are violated.
     violated: usize,
-    stored: u64,
+    pub(crate) stored: u64,
     rejected: u64,
     unknown: u64,
     /// The number of acknowledged messages that have had no ID for more than a minute.
     overdue: usize,
     /// Omitted if the cluster map is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
-    covered: Option<&'a [Coverage; 3]>,
+    pub(crate) covered: Option<[Coverage; 3]>,
     /// The number of 100 MB transfers that arrived intact.
     large_succeeded: u64,
     large_failed: u64,
     /// The most recent incidents, newest first.
-    incidents: Vec<JsonIncident<'a>>,
+    incidents: Vec<JsonIncident>,
+    /// An error message if topics could not be deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
-    cleanup_error: Option<&'a str>,
+    pub(crate) cleanup_error: Option<String>,
+}
+
+fn as_name<S: Serializer>(verdict: &Verdict, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(verdict.as_str())
 }
 
 fn as_object<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Result<S::Ok, S::Error> {
@@ -52,20 +49,21 @@ fn as_object<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Re
 }
 
 #[derive(Debug, Serialize)]
-struct JsonIncident<'a> {
-    description: &'a str,
-    trace: Option<&'a str>,
+struct JsonIncident {
+    description: String,
+    trace: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct JsonIndicator<'a> {
-    indicator: &'static str,
+struct Row {
+    indicator: String,
     /// The datacenter in which the operation was called or the message was pushed.
-    at: &'a str,
+    at: String,
     /// The datacenter in which the message was read.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    to: Option<&'a str>,
-    verdict: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    to: String,
+    #[serde(serialize_with = "as_name")]
+    verdict: Verdict,
     good: u64,
     bad: u64,
     not_measured: u64,
@@ -77,84 +75,59 @@ struct JsonIndicator<'a> {
     tolerated: bool,
 }
 
-impl<'a> From<&'a Incident> for JsonIncident<'a> {
-    fn from(incident: &'a Incident) -> Self {
-        Self { description: &incident.description, trace: incident.trace.as_deref() }
-    }
-}
-
-impl Summary {
-    /// Returns the overall result of the probe run: the worst verdict among all SLOs and guarantees.
-    pub fn verdict(&self) -> Verdict {
-        self.report.verdict
-    }
-
-    /// Returns the facts from which both the text and the JSON are made.
-    fn facts(&self) -> JsonSummary<'_> {
-        let Report {
-            now,
-            verdict,
-            indicators: lines,
-            violations,
-            pushes: messages,
-            large,
-            incidents,
-            overdue,
-            ..
-        } = &self.report;
-        JsonSummary {
-            verdict: verdict.as_str(),
-            seconds: now.as_secs(),
-            indicators: lines.iter().map(|line| self.row(line)).collect(),
-            violations: violations.iter().map(|entry| (entry.violation.as_str(), entry.count)).collect(),
-            violated: self.report.violated_count(),
-            stored: messages.stored,
-            rejected: messages.rejected,
-            unknown: messages.unknown,
-            overdue: *overdue,
-            covered: self.covered.as_ref(),
-            large_succeeded: large.succeeded,
-            large_failed: large.failed,
-            incidents: incidents.iter().map(JsonIncident::from).collect(),
-            cleanup_error: self.cleanup_error.as_deref(),
-        }
-    }
-
-    fn row(&self, line: &IndicatorReport) -> JsonIndicator<'_> {
-        let (indicator, at, to) = match line.indicator {
-            Indicator::Operation { datacenter, operation } => (operation.as_str(), datacenter, None),
-            Indicator::Freshness { from, to } => ("freshness", from, Some(to)),
-        };
-        JsonIndicator {
-            indicator,
-            at: &self.datacenters[at],
-            to: to.map(|to| self.datacenters[to].as_str()),
-            verdict: line.verdict.as_str(),
-            good: line.count.good,
-            bad: line.count.bad,
-            not_measured: line.count.missed,
+impl Row {
+    fn new(line: &IndicatorReport, datacenters: &[String]) -> Self {
+        let measured = indicator(line, datacenters);
+        Self {
+            indicator: measured.operation,
+            at: measured.from,
+            to: measured.to,
+            verdict: line.verdict,
+            good: measured.good,
+            bad: measured.bad,
+            not_measured: measured.not_measured,
             p50_ms: line.p50.map(ms),
             p99_ms: line.p99.map(ms),
-            name: indicator_name(line.indicator, &self.datacenters),
+            name: measured.name,
             target_ms: line.indicator.target().as_millis(),
             tolerated: line.count.is_tolerated(),
         }
     }
 }
 
-impl Serialize for Summary {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.facts().serialize(serializer)
+impl Summary {
+    pub(crate) fn new(report: &Report, datacenters: &[String]) -> Self {
+        let incident = |incident: &Incident| JsonIncident {
+            description: incident.description.clone(),
+            trace: incident.trace.clone(),
+        };
+        Self {
+            verdict: report.verdict,
+            seconds: report.now.as_secs(),
+            indicators: report.indicators.iter().map(|line| Row::new(line, datacenters)).collect(),
+            violations: report
+                .violations
+                .iter()
+                .map(|entry| (entry.violation.as_str(), entry.count))
+                .collect(),
+            violated: report.violated_count(),
+            stored: report.pushes.stored,
+            rejected: report.pushes.rejected,
+            unknown: report.pushes.unknown,
+            overdue: report.overdue,
+            covered: None,
+            large_succeeded: report.large.succeeded,
+            large_failed: report.large.failed,
+            incidents: report.incidents.iter().map(incident).collect(),
+            cleanup_error: None,
+        }
     }
-}
 
-impl fmt::Display for Summary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.facts())
+    /// Returns the overall result of the probe run: the worst verdict among all SLOs and guarantees.
+    pub fn verdict(&self) -> Verdict {
+        self.verdict
     }
-}
 
-impl JsonSummary<'_> {
     fn table(&self) -> Table {
         let mut table = Table::new();
         let headings = ["indicator", "target", "good", "bad", "not measured", "p50 ms", "p99 ms", ""];
@@ -169,8 +142,8 @@ impl JsonSummary<'_> {
             let time = |latency: Option<f64>| latency.map_or_else(String::new, |ms| format!("{ms:.1}"));
             let verdict = match line.verdict {
                 _ if line.tolerated => "tolerated".to_owned(),
-                verdict if verdict == Verdict::Violated.as_str() => verdict.to_uppercase(),
-                verdict => verdict.replace('_', " "),
+                Verdict::Violated => "VIOLATED".to_owned(),
+                verdict => verdict.as_str().replace('_', " "),
             };
             table.add_row([
                 line.name.clone(),
@@ -187,7 +160,7 @@ impl JsonSummary<'_> {
     }
 }
 
-impl fmt::Display for JsonSummary<'_> {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for line in self.table().lines() {
             writeln!(f, "{}", line.trim_end())?;
@@ -233,11 +206,11 @@ impl fmt::Display for JsonSummary<'_> {
             writeln!(f, "\n{cleanup_error}")?;
         }
         match self.verdict {
-            verdict if verdict == Verdict::Met.as_str() => writeln!(f, "\nAll SLOs are met."),
-            verdict if verdict == Verdict::Violated.as_str() => {
+            Verdict::Met => writeln!(f, "\nAll SLOs are met."),
+            Verdict::Violated => {
                 writeln!(f, "\nViolated SLOs: {}.", self.violated)
             }
-            _ => writeln!(f, "\nSome SLOs could not be measured."),
+            Verdict::NotMeasured => writeln!(f, "\nSome SLOs could not be measured."),
         }
     }
 }
@@ -275,7 +248,7 @@ mod tests {
         let now = Duration::from_secs(60);
         let report = evaluator.report(now, now);
         let covered = Coverage { component: "stores", covered: 1, total: 2 };
-        Summary { report, datacenters, covered: Some([covered; 3]), cleanup_error: None }
+        Summary { covered: Some([covered; 3]), ..Summary::new(&report, &datacenters) }
     }
 
     #[test]

@@ -136,7 +136,7 @@ async fn run_reports_and_deletes_topics() {
     let Fixture { target, cluster, .. } = &new_fixture(Fault::None);
     let summary = run(target).run_until(std::future::pending()).await.expect("the cluster answers");
     assert_eq!(summary.verdict(), Verdict::Met, "{summary}");
-    let stored = summary.report.pushes.stored;
+    let stored = summary.stored;
     assert!((360..=361).contains(&stored), "four a second: {stored}");
     assert!(cluster.topics().is_empty() && summary.cleanup_error.is_none());
     let interrupted = sleep(Duration::from_secs(5));
