@@ -4,7 +4,6 @@
 //! - [`binary`] builds and locates `trunkline`.
 //! - [`connect`] creates clients and background load.
 //! - [`collector`] receives traces.
-//! - [`lines`] provides real text for payloads.
 //! - [`prometheus`] runs a real Prometheus.
 //! - [`fault_proxy`] injects faults between clients and a cluster.
 //!
@@ -15,7 +14,6 @@ mod cluster;
 pub mod collector;
 pub mod connect;
 pub mod fault_proxy;
-pub mod lines;
 pub mod prometheus;
 
 pub use cluster::TestCluster;

@@ -1,4 +1,4 @@
-//! Pushes real text in three datacenters at once, and cuts one off halfway. All consumers must see the same
+//! Pushes lines of text in three datacenters at once, and cuts one off halfway. All consumers must see the same
 //! sequence.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_api::v1::{AckLevel, Message, PushStreamRequest};
-use trunkline_integration::lines::{Line, changelogs};
 use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
 use trunkline_types::{LogId, Receipt};
 
-const TOPIC: &str = "changelogs";
+const TOPIC: &str = "lines";
+const LINES_PER_DATACENTER: usize = 66_000;
 const MESSAGES_PER_REQUEST: usize = 50;
 /// Maximum number of messages in flight per publisher.
 const IN_FLIGHT_MAX: usize = 2_000;
@@ -24,6 +24,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The lines that one publisher pushed, in order, each with the origin log that stored it.
 type Pushed = Vec<(Line, LogId)>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Line {
+    file: String,
+    number: usize,
+    text: String,
+}
 
 /// A message as it was popped.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,15 +121,11 @@ async fn pop(client: Client, count: usize) -> Vec<Popped> {
     popped
 }
 
-/// Distributes the files over the datacenters.
-fn partition_lines() -> Vec<Vec<Line>> {
-    let mut shares = vec![Vec::new(); DATACENTERS.len()];
-    for (index, file) in changelogs().into_iter().enumerate() {
-        // File sizes vary widely, so give each file to the datacenter with the fewest lines.
-        let shortest = (0..shares.len()).min_by_key(|share| shares[*share].len()).unwrap_or(index % 3);
-        shares[shortest].extend(file);
-    }
-    shares
+/// Returns lines of different lengths, of which some are empty.
+fn lines_of(file: &str) -> Vec<Line> {
+    let line =
+        |number: usize| Line { file: file.to_owned(), number, text: number.to_string().repeat(number % 20) };
+    (0..LINES_PER_DATACENTER).map(line).collect()
 }
 
 async fn push_everywhere(dev: &TestCluster, shares: &[Vec<Line>]) -> Vec<Pushed> {
@@ -215,7 +218,7 @@ async fn consumers_agree_despite_datacenter_cut() {
         })
         .await;
     }
-    let shares = partition_lines();
+    let shares = DATACENTERS.map(lines_of);
     let total = shares.iter().map(Vec::len).sum();
     let start = Instant::now();
     let pushed = push_everywhere(&dev, &shares).await;
