@@ -34,4 +34,4 @@ pub use payload::{PayloadCodec, PayloadKind};
 pub use progress::{LagSample, LagTrend};
 pub use schedule::{PlannedCall, PlannedPush, Schedule, Tick};
 pub use stalls::HEARTBEAT_INTERVAL;
-pub use windows::{Alert, EventCounts, Verdict};
+pub use windows::{EventCounts, Verdict};

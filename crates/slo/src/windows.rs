@@ -95,36 +95,6 @@ impl EventCounts {
     }
 }
 
-/// An alert for an error budget that is being spent too fast. It fires while the burn rate (the observed error rate
-/// divided by the allowed one) is at or above a threshold over both a long and a short time window.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Alert {
-    /// The long window, which shows that a significant part of the budget was used.
-    pub long: Duration,
-    /// The short window, which shows that the problem is still going on.
-    pub short: Duration,
-    /// The burn rate at or above which the alert fires.
-    pub burn_rate: f64,
-}
-
-impl Alert {
-    /// The three standard alerts. They fire when 2% of the error budget is spent in an hour, 5% in 6 hours, or 10%
-    /// in 3 days. The Prometheus rules in deploy/alerts use the same values.
-    pub const ALL: [Self; 3] =
-        [Self::for_budget(0.02, 1), Self::for_budget(0.05, 6), Self::for_budget(0.10, 72)];
-
-    /// Returns the alert for using the fraction `budget` within `hours`. The short window is a twelfth of the
-    /// long one.
-    const fn for_budget(budget: f64, hours: u32) -> Self {
-        let long = Duration::from_secs(hours as u64 * 3_600);
-        Self {
-            long,
-            short: Duration::from_secs(hours as u64 * 300),
-            burn_rate: budget * 28.0 * 24.0 / hours as f64,
-        }
-    }
-}
-
 /// Returns the time from which [`WindowedCounts::over`] counts events.
 pub(crate) fn window_start(now: Duration, window: Duration) -> Duration {
     let slot = if window <= MINUTE_WINDOW_MAX { MINUTE } else { HOUR }.as_secs();
@@ -236,14 +206,6 @@ mod tests {
         ] {
             assert_eq!(count.verdict(), verdict, "{count:?}");
         }
-    }
-
-    #[test]
-    fn alerts_match_sre_workbook() {
-        let burns = Alert::ALL.map(|alert| (alert.burn_rate * 100.0).round() / 100.0);
-        assert_eq!(burns, [13.44, 5.6, 0.93]);
-        let minutes = Alert::ALL.map(|alert| (alert.long.as_secs() / 60, alert.short.as_secs() / 60));
-        assert_eq!(minutes, [(60, 5), (360, 30), (4_320, 360)]);
     }
 
     #[test]

@@ -97,22 +97,16 @@ impl Recorder {
     fn apply(&self, effect: Effect) -> Option<ReceiptLookup> {
         let Inner { metrics, datacenters, topics, .. } = &*self.0;
         match effect {
-            Effect::Measurement(measurement) => {
-                metrics.record_measurement(datacenters, measurement);
-                None
-            }
-            Effect::LargeTransfer(outcome) => {
-                metrics.large(outcome);
-                None
-            }
+            Effect::Measurement(measurement) => metrics.record_measurement(datacenters, measurement),
+            Effect::LargeTransfer(outcome) => metrics.large(outcome),
             Effect::Violated { topic, violation, description: what, trace } => {
                 tracing::warn!(topic = %topics[topic], %violation, what, trace, "a guarantee is violated");
                 metrics.record_violation(violation);
-                None
             }
             Effect::LookUpReceipt { topic, number, receipt } => {
-                Some(ReceiptLookup { topic, number, receipt })
+                return Some(ReceiptLookup { topic, number, receipt });
             }
         }
+        None
     }
 }

@@ -21,19 +21,17 @@ use crate::report::{WINDOW, indicator_name};
 use crate::run::ProbeRun;
 use cluster::{DATACENTERS, FakeCluster, Fault};
 
-/// The Prometheus rules in deploy/alerts must use the same burn rates as `trunkline_slo`.
+/// The rules in deploy/alerts fire when 2% of the error budget is spent in an hour, 5% in 6 hours, or 10% in 3 days.
+/// Each also has a window that is a twelfth as long, which shows that the problem is still going on.
 #[test]
 fn alert_rules_match_burn_rates() {
     let rules = include_str!("../../../deploy/alerts/trunkline.yml");
-    for alert in trunkline_slo::Alert::ALL {
-        let window = |time: Duration| match time.as_secs() / 60 {
-            minutes @ ..60 => format!("{minutes}m"),
-            minutes @ 60..1_440 => format!("{}h", minutes / 60),
-            minutes => format!("{}d", minutes / 1_440),
-        };
-        let burn = (alert.burn_rate * 1_000.0).floor() / 1_000.0;
-        for time in [alert.long, alert.short] {
-            let rule = format!("trunkline:operations_bad:ratio{} > {burn} * 0.01", window(time));
+    for (budget, hours, windows) in
+        [(0.02, 1.0, ["1h", "5m"]), (0.05, 6.0, ["6h", "30m"]), (0.10, 72.0, ["3d", "6h"])]
+    {
+        let burn = f64::floor(budget * 28.0 * 24.0 / hours * 1_000.0) / 1_000.0;
+        for window in windows {
+            let rule = format!("trunkline:operations_bad:ratio{window} > {burn} * 0.01");
             assert!(rules.contains(&rule), "{rule}");
         }
     }
