@@ -9,6 +9,7 @@ use trunkline_api::Status;
 use trunkline_api::batch::RecordBatch;
 use trunkline_api::method::Unary;
 use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
+use trunkline_test_cluster::cluster::{desired_cluster, node_reference};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Placement, Role, checksum};
@@ -356,37 +357,18 @@ fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Ca
 
 /// Returns one request for each way of changing the placement.
 fn change_operations(map: &ClusterMap) -> [Operation; 7] {
-    let reference = |node: &Node| internal::NodeReference {
-        address: node.address.clone(),
-        name: node.name.clone(),
-        role: node.role.to_string(),
-        datacenter: node.datacenter.0.clone(),
-        id: node.id.0,
-    };
-    let datacenter = |datacenter: &Datacenter| internal::DesiredDatacenter {
-        name: datacenter.name.0.clone(),
-        round_trip_ms: datacenter.round_trip_ms.iter().map(|(to, millis)| (to.0.clone(), *millis)).collect(),
-    };
-    let desired = |placement: Placement| internal::DesiredCluster {
-        name: map.name.clone(),
-        datacenters: placement.datacenters.iter().map(datacenter).collect(),
-        nodes: placement.nodes.iter().map(reference).collect(),
-        replicas_per_datacenter: placement.replicas_per_datacenter.into(),
-        voters_per_datacenter: placement.voters_per_datacenter.into(),
-        ..Default::default()
-    };
     let store = |number| fixture::node(Role::MessageStore, &"nyc".into(), number);
     let ([_, new], old) = (operator_nodes(), fixture::node(Role::MessageId, &"nyc".into(), 1).name);
     [
-        Operation::AddStores(internal::AddStores { stores: vec![reference(&store(3))] }),
+        Operation::AddStores(internal::AddStores { stores: vec![node_reference(&store(3))] }),
         Operation::DrainStores(internal::DrainStores { stores: vec![store(2).name] }),
-        Operation::AddDatacenters(desired(grown(map))),
+        Operation::AddDatacenters(desired_cluster(map, grown(map).view())),
         Operation::RemoveDatacenter(internal::RemoveDatacenter {
             datacenter: "sea".into(),
             accept_data_loss: false,
         }),
-        Operation::ReplaceNode(internal::ReplaceNode { old, new: Some(reference(&new)) }),
-        Operation::Apply(desired(map.placement().to_placement())),
+        Operation::ReplaceNode(internal::ReplaceNode { old, new: Some(node_reference(&new)) }),
+        Operation::Apply(desired_cluster(map, map.placement())),
         Operation::RebalanceStores(internal::RebalanceStores { datacenter: "nyc".into() }),
     ]
 }
