@@ -114,7 +114,7 @@ impl TopicFollower {
             self.pause();
         }
         let (topic, _) = {
-            let call = pin!(self.wait(bytes_max, Instant::now() + wait, deadline));
+            let call = pin!(self.wait(messages_max, bytes_max, Instant::now() + wait, deadline));
             unless_cut_off(topics.client(), &name, wait, call, |&(_, is_empty)| is_empty).await?
         };
         self.update_reservation();
@@ -136,6 +136,7 @@ impl TopicFollower {
     /// reader's queue is empty.
     async fn wait(
         &mut self,
+        messages_max: u64,
         bytes_max: u64,
         until: Instant,
         deadline: Instant,
@@ -151,6 +152,8 @@ impl TopicFollower {
             // The reader has a lowest limit, so the stream still advances.
             let queue_bytes_max = if self.reservation.is_full() { 0 } else { bytes_max };
             let reader = self.refreshed_reader(deadline).await?;
+            // The queue of a single partition is dropped every tick, so a slow client would have the excess read again.
+            reader.limit_messages(if reader.partition_count() == 1 { messages_max } else { u64::MAX });
             reader.limit_bytes(queue_bytes_max);
             reader.start();
             // This also starts the reads of the other partitions while the queue has a result.

@@ -38,7 +38,7 @@ use super::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
 const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
 /// The size limit of a read that does not wait for room in the queue, and the lowest limit of the queue.
 const SMALL_READ_BYTES: u64 = 64 << 10;
-/// The message limit of a read. A dispatcher prefetches only if it has room for this many.
+/// The highest message limit of a read. A dispatcher prefetches only if it has room for this many.
 const MESSAGES_PER_READ_MAX: u64 = READ_AHEAD_MESSAGES_MAX / 2;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
@@ -114,6 +114,8 @@ pub(crate) struct PartitionReader {
     queued_bytes: u64,
     /// The size at which the queue accepts no further result.
     bytes_max: u64,
+    /// The message limit of a read.
+    messages_max: u64,
 }
 
 impl PartitionReader {
@@ -139,6 +141,7 @@ impl PartitionReader {
             queue: VecDeque::new(),
             queued_bytes: 0,
             bytes_max: READ_AHEAD_BYTES_MAX,
+            messages_max: MESSAGES_PER_READ_MAX,
         }
     }
 
@@ -251,6 +254,11 @@ impl PartitionReader {
             self.enter(last.index, State::Backlog);
         }
         self.read_backlog();
+    }
+
+    /// Limits later reads to `messages_max` messages, and as many more if they complete a batch.
+    pub(crate) fn limit_messages(&mut self, messages_max: u64) {
+        self.messages_max = messages_max.clamp(1, MESSAGES_PER_READ_MAX);
     }
 
     /// Takes the oldest result if it meets `condition`, and moves its partition's cursor past it.
@@ -399,7 +407,7 @@ impl PartitionReader {
     fn read(&self, index: usize, delay: Duration, wait: Duration, bytes_max: u64) -> AbortHandle {
         let cursor = &self.cursors[index];
         let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
-        let (stores, principal) = (self.stores.clone(), self.principal);
+        let (stores, principal, messages_max) = (self.stores.clone(), self.principal, self.messages_max);
         let read = async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
@@ -408,9 +416,9 @@ impl PartitionReader {
                 topic,
                 principal,
                 from,
-                messages_max: MESSAGES_PER_READ_MAX,
+                messages_max,
                 // A client can receive a batch of this size whole.
-                overrun_max: POP_MESSAGES_MAX as u64,
+                overrun_max: messages_max.min(POP_MESSAGES_MAX as u64),
                 bytes_max,
                 wait,
                 deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
