@@ -138,6 +138,32 @@ fn named(name: &str) -> Client {
     Client::Named(None, name.into())
 }
 
+fn stream(name: &str) -> Client {
+    Client::Stream(name.into())
+}
+
+/// Returns a Pop without tokens or options that waits until `until_ms`.
+fn plain_pop(number: u64, client: Client, messages_max: u64, until_ms: u64) -> Pop {
+    Pop {
+        number,
+        client,
+        acked_tokens: Vec::new(),
+        shard: None,
+        round: 0,
+        messages_max,
+        bytes_max: 1 << 20,
+        wait_until_ms: until_ms,
+        deadline_ms: until_ms + 9_900,
+        requests_handover: false,
+        options: DeliveryOptions::default(),
+    }
+}
+
+/// Returns the result of `read` from a topic in which nothing has expired.
+fn read_result(read: StoreRead, messages: Vec<Message>, has_more: bool) -> Event<Message> {
+    Event::Read { number: read.number, first_id: read.from, messages, has_more, earliest: MessageId(1) }
+}
+
 fn ids(deliveries: &[DeliveredMessage<Message>]) -> Vec<(u64, u32)> {
     assert!(
         deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.first_id().0),
@@ -153,6 +179,14 @@ fn tokens(deliveries: &[DeliveredMessage<Message>]) -> Vec<DeliveryToken> {
 impl Harness {
     fn new(token: u64, acknowledged: &[std::ops::Range<u64>], last: u64) -> Self {
         Self::with(ownership(token, acknowledged), last)
+    }
+
+    fn with_mode(ack_mode: AckMode, last: u64) -> Self {
+        Self::with_policy(Policy { ack_mode, ..Policy::default() }, last)
+    }
+
+    fn with_policy(policy: Policy, last: u64) -> Self {
+        Self::with(Ownership { policy, ..ownership(1, &[]) }, last)
     }
 
     fn with(ownership: Ownership, last: u64) -> Self {
@@ -249,13 +283,7 @@ impl Harness {
                 });
             }
             let messages = (read.from.0..until).map(|id| self.message(id)).collect();
-            self.step(Event::Read {
-                number: read.number,
-                first_id: read.from,
-                messages,
-                has_more: until <= self.last,
-                earliest: MessageId(1),
-            });
+            self.step(read_result(read, messages, until <= self.last));
         }
     }
 
@@ -286,13 +314,7 @@ impl Harness {
         self.last = last;
         if let Some(read) = self.reads.pop() {
             let messages = (read.from.0..=last).map(|id| self.message(id)).collect();
-            self.step(Event::Read {
-                number: read.number,
-                first_id: read.from,
-                messages,
-                has_more: false,
-                earliest: MessageId(1),
-            });
+            self.step(read_result(read, messages, false));
         }
     }
 
@@ -305,17 +327,12 @@ impl Harness {
     ) -> u64 {
         self.pops += 1;
         self.step(Event::Pop(Pop {
-            number: self.pops,
-            client,
             acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
-            shard: None,
             round: self.pops,
-            messages_max,
-            bytes_max: 1 << 20,
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + wait_ms.max(9_900),
-            requests_handover: false,
             options: self.options,
+            ..plain_pop(self.pops, client, messages_max, self.now_ms)
         }));
         self.pops
     }

@@ -2,12 +2,6 @@
 
 use super::*;
 
-fn explicit(last: u64) -> Harness {
-    let mut ownership = ownership(1, &[]);
-    ownership.policy.ack_mode = AckMode::Explicit;
-    Harness::with(ownership, last)
-}
-
 fn select(token: DeliveryToken, start: u16, end: u16) -> DeliveryToken {
     DeliveryToken { selection: (start, end), ..token }
 }
@@ -18,7 +12,7 @@ fn expired(indexes: &[usize], id: u64) -> Option<Result<(), AckRejection>> {
 
 #[test]
 fn a_run_has_consecutive_ids_and_one_attempt() {
-    let mut harness = explicit(7);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 7);
     harness.keys = [(5, 9)].into();
     let first = tokens(&harness.pop(named("a"), &[], 3));
     harness.nack(&[(first[0], None), (first[2], None)]).unwrap();
@@ -31,7 +25,7 @@ fn a_run_has_consecutive_ids_and_one_attempt() {
 
 #[test]
 fn selection_cannot_reach_the_messages_of_another_client() {
-    let mut harness = explicit(4);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 4);
     let own = harness.pop(named("a"), &[], 2)[0].token;
     harness.pop(named("b"), &[], 2);
     let widened = DeliveryToken { count: 4, ..own };
@@ -45,7 +39,7 @@ fn selection_cannot_reach_the_messages_of_another_client() {
 #[test]
 fn partial_ack_leaves_the_rest_for_redelivery() {
     for keys in [BTreeMap::new(), BTreeMap::from([(3, 8), (6, 9)])] {
-        let mut harness = explicit(8);
+        let mut harness = Harness::with_mode(AckMode::Explicit, 8);
         harness.keys = keys;
         let token = harness.pop(named("a"), &[], 8)[0].token;
         let ack = harness.ack(&[select(token, 2, 4), select(token, 4, 5), select(token, 7, 8)]);
@@ -61,7 +55,7 @@ fn partial_ack_leaves_the_rest_for_redelivery() {
 
 #[test]
 fn only_the_tokens_of_a_redelivered_message_are_rejected() {
-    let mut harness = explicit(6);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 6);
     let token = harness.pop(named("a"), &[], 6)[0].token;
     harness.nack(&[(select(token, 3, 4), None)]).unwrap();
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(4, 2)]);
@@ -72,7 +66,7 @@ fn only_the_tokens_of_a_redelivered_message_are_rejected() {
 
 #[test]
 fn nack_and_extension_apply_to_the_whole_selection() {
-    let mut harness = explicit(6);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 6);
     let token = harness.pop(named("a"), &[], 6)[0].token;
     harness.nack(&[(select(token, 0, 2), None)]).unwrap();
     harness.extend(&[select(token, 2, 5)], 60_000).unwrap();
@@ -86,7 +80,7 @@ fn response_ends_before_a_batch_that_fits_only_the_next_one() {
     for (accepts_batches, messages_max, expected) in
         [(true, 7, [4, 4]), (true, 3, [3, 3]), (false, 7, [7, 7])]
     {
-        let mut harness = explicit(20);
+        let mut harness = Harness::with_mode(AckMode::Explicit, 20);
         harness.options.accepts_batches = accepts_batches;
         let counts = [(); 2].map(|()| harness.pop(named("a"), &[], messages_max).len());
         assert_eq!(counts, expected, "{accepts_batches} {messages_max}");
@@ -95,7 +89,7 @@ fn response_ends_before_a_batch_that_fits_only_the_next_one() {
 
 #[test]
 fn read_that_exceeds_its_request_ends_at_the_window() {
-    let mut harness = explicit(0);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 0);
     harness.start_pop(named("a"), &[], 1, 1_000);
     harness.push(UNACKNOWLEDGED_MAX + 9);
     let prefetcher = &harness.dispatcher.messages.prefetcher;

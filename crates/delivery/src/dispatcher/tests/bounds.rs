@@ -74,17 +74,9 @@ fn first_message_ignores_byte_limit() {
         harness.pops += 1;
         let (number, now_ms) = (harness.pops, harness.now_ms);
         harness.step(Event::Pop(Pop {
-            number,
-            client: Client::TokensOnly,
-            acked_tokens: Vec::new(),
-            shard: None,
-            round: 0,
-            messages_max: 10,
             bytes_max,
-            wait_until_ms: now_ms,
             deadline_ms: now_ms + 1_000,
-            requests_handover: false,
-            options: DeliveryOptions::default(),
+            ..plain_pop(number, Client::TokensOnly, 10, now_ms)
         }));
         assert_eq!(harness.outcome(number).unwrap().unwrap().len(), expected);
     }

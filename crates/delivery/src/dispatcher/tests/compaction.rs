@@ -25,19 +25,7 @@ const GAP: u64 = 1 << 40;
 /// Returns a dispatcher with a waiting Pop, and the number of its read.
 fn reading() -> (Dispatcher<Entry>, u64) {
     let (mut dispatcher, mut effects) = (Dispatcher::<Entry>::new(ownership(1, &[])), Vec::new());
-    let pop = Pop {
-        number: 1,
-        client: named("a"),
-        acked_tokens: Vec::new(),
-        shard: None,
-        round: 1,
-        messages_max: 10,
-        bytes_max: 10,
-        wait_until_ms: 1_000,
-        deadline_ms: 2_000,
-        requests_handover: false,
-        options: DeliveryOptions::default(),
-    };
+    let pop = Pop { round: 1, bytes_max: 10, deadline_ms: 2_000, ..plain_pop(1, named("a"), 10, 1_000) };
     dispatcher.step(0, Event::Pop(pop), &mut effects);
     let Some(Effect::Read(StoreRead { number, .. })) = effects.pop() else { panic!("no read has started") };
     (dispatcher, number)

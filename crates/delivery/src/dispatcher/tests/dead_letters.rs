@@ -5,7 +5,7 @@ use crate::dispatcher::dead_letters::{AT_ONCE_AFTER_FAILURE, POSTPONE_MS};
 use crate::limits::DEAD_LETTERS_AT_ONCE;
 
 fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
-    let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..ownership(1, &[]).policy };
+    let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..Policy::default() };
     let count =
         |&(id, deliveries): &(u64, u32)| (MessageId(id), AttemptCounts { deliveries, nacks: 1, delay: None });
     Harness::with(Ownership { policy, counts: counts.iter().map(count).collect(), ..ownership(1, &[]) }, last)
@@ -229,8 +229,8 @@ fn poison_message_spares_its_batch() {
     ];
     for (ack_mode, client, crash) in workers {
         for attempts in 1..=6 {
-            let policy = Policy { ack_mode, attempts_max: Some(attempts), ..ownership(1, &[]).policy };
-            let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 5);
+            let policy = Policy { ack_mode, attempts_max: Some(attempts), ..Policy::default() };
+            let mut harness = Harness::with_policy(policy, 5);
             let (mut done, mut crashes) = (Vec::new(), 0);
             for _ in 0..20 {
                 let batch = tokens(&harness.pop(client.clone(), &[], 9));
@@ -256,7 +256,6 @@ fn poison_message_spares_its_batch() {
 #[test]
 fn stream_holds_a_suspect_alone() {
     let mut harness = harness(&[], 2);
-    let stream = |name: &str| Client::Stream(name.into());
     harness.pop(stream("crashed"), &[], 9);
     harness.step(Event::Disconnected { client: stream("crashed") });
     let first = harness.pop(stream("a"), &[], 9);

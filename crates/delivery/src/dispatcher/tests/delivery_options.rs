@@ -2,11 +2,6 @@
 
 use super::*;
 
-fn explicit(last: u64) -> Harness {
-    let policy = Policy { ack_mode: AckMode::Explicit, ..ownership(1, &[]).policy };
-    Harness::with(Ownership { policy, ..ownership(1, &[]) }, last)
-}
-
 #[test]
 fn full_client_gets_room_from_acks_and_deadlines() {
     // Each message has 100 bytes.
@@ -14,7 +9,7 @@ fn full_client_gets_room_from_acks_and_deadlines() {
         DeliveryOptions { held_messages_max: Some(2), ..Default::default() },
         DeliveryOptions { held_bytes_max: Some(200), ..Default::default() },
     ] {
-        let mut harness = Harness { options, ..explicit(9) };
+        let mut harness = Harness { options, ..Harness::with_mode(AckMode::Explicit, 9) };
         let first = harness.pop(named("a"), &[], 9);
         assert_eq!(ids(&first), [(1, 1), (2, 1)]);
         assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
@@ -28,7 +23,7 @@ fn full_client_gets_room_from_acks_and_deadlines() {
 #[test]
 fn full_client_does_not_block_waiting_clients() {
     let options = DeliveryOptions { held_messages_max: Some(1), ..Default::default() };
-    let mut harness = Harness { options, ..explicit(1) };
+    let mut harness = Harness { options, ..Harness::with_mode(AckMode::Explicit, 1) };
     harness.pop(named("a"), &[], 9);
     let [full, other] = ["a", "b"].map(|name| harness.start_pop(named(name), &[], 9, 5_000));
     harness.push(2);
@@ -39,7 +34,7 @@ fn full_client_does_not_block_waiting_clients() {
 #[test]
 fn own_ack_deadline_replaces_the_subscriptions() {
     let options = DeliveryOptions { ack_deadline_ms: Some(2_000), ..Default::default() };
-    let mut harness = Harness { options, ..explicit(2) };
+    let mut harness = Harness { options, ..Harness::with_mode(AckMode::Explicit, 2) };
     harness.pop(named("a"), &[], 9);
     harness.advance(1_999);
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
@@ -51,7 +46,7 @@ fn own_ack_deadline_replaces_the_subscriptions() {
 fn redelivery_expires_own_token_on_request() {
     for latest_token_only in [false, true] {
         let options = DeliveryOptions { latest_token_only, ..Default::default() };
-        let mut harness = Harness { options, ..explicit(1) };
+        let mut harness = Harness { options, ..Harness::with_mode(AckMode::Explicit, 1) };
         let first = tokens(&harness.pop(named("a"), &[], 1));
         harness.advance(30_000);
         assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 2)]);

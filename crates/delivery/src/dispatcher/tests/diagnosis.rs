@@ -12,10 +12,6 @@ fn harness(last: u64, change: impl FnOnce(&mut Policy)) -> Harness {
     Harness::with(ownership, last)
 }
 
-fn stream(name: &str) -> Client {
-    Client::Stream(name.into())
-}
-
 fn stuck(client: Client, unacknowledged: u64, silent_ms: u64) -> Option<Stall> {
     Some(Stall::StuckConsumer { client, unacknowledged, silent_ms })
 }
@@ -38,17 +34,8 @@ impl Harness {
     fn pop_third(&mut self, index: u32) -> Deliveries {
         self.pops += 1;
         self.step(Event::Pop(Pop {
-            number: self.pops,
-            client: named(&index.to_string()),
-            acked_tokens: Vec::new(),
             shard: Some(KeyShard { index, count: 3 }),
-            round: 0,
-            messages_max: 1_000,
-            bytes_max: 1 << 20,
-            wait_until_ms: self.now_ms,
-            deadline_ms: self.now_ms + 9_900,
-            requests_handover: false,
-            options: DeliveryOptions::default(),
+            ..plain_pop(self.pops, named(&index.to_string()), 1_000, self.now_ms)
         }));
         self.commit_all();
         self.outcome(self.pops).map_or_else(Vec::new, Result::unwrap)

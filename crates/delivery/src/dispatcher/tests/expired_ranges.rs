@@ -113,8 +113,7 @@ fn expiry_removes_messages_that_wait() {
 
 #[test]
 fn expiry_keeps_a_reservation_in_flight() {
-    let policy = Policy { ack_mode: AckMode::Immediate, ..ownership(1, &[]).policy };
-    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 2);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 2);
     harness.start_pop(named("a"), &[], 1, 0);
     harness.step(Event::Trimmed { earliest: MessageId(2) });
     harness.commit_all();

@@ -4,8 +4,7 @@ use super::*;
 
 /// Returns a harness whose messages 1, 2, ... have these keys. 0 means no key.
 fn keyed(keys: &[Key], mode: AckMode) -> Harness {
-    let policy = Policy { ack_mode: mode, ..ownership(1, &[]).policy };
-    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, keys.len() as u64);
+    let mut harness = Harness::with_mode(mode, keys.len() as u64);
     harness.keys = (1..).zip(keys.iter().copied()).filter(|(_, key)| *key > 0).collect();
     harness
 }
@@ -19,17 +18,8 @@ fn pop_shard(
     harness.pops += 1;
     let (number, now_ms) = (harness.pops, harness.now_ms);
     harness.step(Event::Pop(Pop {
-        number,
-        client: named(client),
-        acked_tokens: Vec::new(),
         shard: Some(KeyShard { index, count: 2 }),
-        round: 0,
-        messages_max,
-        bytes_max: 1 << 20,
-        wait_until_ms: now_ms,
-        deadline_ms: now_ms + 9_900,
-        requests_handover: false,
-        options: DeliveryOptions::default(),
+        ..plain_pop(number, named(client), messages_max, now_ms)
     }));
     harness.outcome(number).expect("answered at once").expect("not refused")
 }
@@ -170,9 +160,9 @@ fn unacknowledged_keyed_message_comes_first() {
 
 /// Returns a harness with explicit acks whose messages 1, 2 and 3 have the same key.
 fn with_one_key(key_delivery: KeyDelivery) -> Harness {
-    let policy = Policy { ack_mode: AckMode::Explicit, key_delivery, ..ownership(1, &[]).policy };
+    let policy = Policy { ack_mode: AckMode::Explicit, key_delivery, ..Policy::default() };
     let keys = (1..=3).map(|id| (id, 7)).collect();
-    Harness { keys, ..Harness::with(Ownership { policy, ..ownership(1, &[]) }, 3) }
+    Harness { keys, ..Harness::with_policy(policy, 3) }
 }
 
 #[test]

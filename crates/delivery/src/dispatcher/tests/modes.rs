@@ -4,22 +4,13 @@ use crate::limits::RESERVED_MAX;
 
 use super::*;
 
-fn harness(mode: AckMode, last: u64) -> Harness {
-    let policy = Policy { ack_mode: mode, ..ownership(1, &[]).policy };
-    Harness::with(Ownership { policy, ..ownership(1, &[]) }, last)
-}
-
-fn stream(name: &str) -> Client {
-    Client::Stream(name.into())
-}
-
 fn expired(indexes: &[usize], id: u64) -> Result<(), AckRejection> {
     Err(AckRejection::Expired(ExpiredTokens { indexes: indexes.to_vec(), id: MessageId(id) }))
 }
 
 #[test]
 fn explicit_pop_acknowledges_nothing() {
-    let mut harness = harness(AckMode::Explicit, 4);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 4);
     let first = harness.pop(named("a"), &[], 2);
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(3, 1)], "it keeps its messages until the deadline");
     assert_eq!(ids(&harness.pop(Client::Anonymous(None), &[], 1)), [(4, 1)]);
@@ -34,9 +25,8 @@ fn explicit_pop_acknowledges_nothing() {
 
 #[test]
 fn throttled_download_restarts_the_deadlines_of_its_client() {
-    let policy =
-        Policy { ack_mode: AckMode::Explicit, processing_time_max_ms: 60_000, ..ownership(1, &[]).policy };
-    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 3);
+    let policy = Policy { ack_mode: AckMode::Explicit, processing_time_max_ms: 60_000, ..Policy::default() };
+    let mut harness = Harness::with_policy(policy, 3);
     let held = [harness.pop(named("a"), &[], 1), harness.pop(named("a"), &[], 1)].map(|batch| batch[0].token);
     harness.pop(named("b"), &[], 1);
     for _ in 0..50 {
@@ -54,8 +44,8 @@ fn throttled_download_restarts_the_deadlines_of_its_client() {
 #[test]
 fn nack_redelivers_after_delay() {
     let retry = Retry { min_ms: 1_000, max_ms: 3_000 };
-    let policy = Policy { ack_mode: AckMode::Explicit, retry, ..ownership(1, &[]).policy };
-    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 1);
+    let policy = Policy { ack_mode: AckMode::Explicit, retry, ..Policy::default() };
+    let mut harness = Harness::with_policy(policy, 1);
     let comes_after = |harness: &mut Harness, token, delay_ms, wait_ms: u64| {
         harness.nack(&[(token, delay_ms)]).unwrap();
         assert_eq!(harness.nack(&[(token, delay_ms)]), Ok(()), "it is idempotent");
@@ -86,7 +76,7 @@ fn nack_redelivers_after_delay() {
 
 #[test]
 fn extends_ack_deadline() {
-    let mut harness = harness(AckMode::Explicit, 2);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 2);
     let a = tokens(&harness.pop(named("a"), &[], 2));
     harness.advance(29_000);
     assert_eq!(harness.extend(&a[..1], 30_000), Ok(()));
@@ -102,7 +92,7 @@ fn extends_ack_deadline() {
 
 #[test]
 fn extensions_end_at_the_processing_time_limit() {
-    let mut harness = harness(AckMode::Explicit, 3);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 3);
     harness.dispatcher.configure(Policy { processing_time_max_ms: 50_000, ..harness.policy() });
     let mut held = tokens(&harness.pop(named("a"), &[], 2));
     harness.advance(20_000);
@@ -126,7 +116,7 @@ fn extensions_end_at_the_processing_time_limit() {
 
 #[test]
 fn only_one_client_can_acknowledge() {
-    let mut harness = harness(AckMode::Explicit, 2);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 2);
     let a = tokens(&harness.pop(named("a"), &[], 1));
     harness.advance(30_000);
     harness.commit_all();
@@ -155,15 +145,9 @@ fn only_one_client_can_acknowledge() {
 
 #[test]
 fn old_token_fails_after_newer_ack() {
-    let mut old = harness(AckMode::Explicit, 2);
+    let mut old = Harness::with_mode(AckMode::Explicit, 2);
     let a = tokens(&old.pop(named("a"), &[], 2));
-    let mut new = Harness::with(
-        Ownership {
-            fencing_token: FencingToken(2),
-            ..Ownership { policy: old.policy(), ..ownership(1, &[]) }
-        },
-        2,
-    );
+    let mut new = Harness::with(Ownership { policy: old.policy(), ..ownership(2, &[]) }, 2);
     let b = tokens(&new.pop(named("b"), &[], 1));
     new.ack(&b);
     new.commit();
@@ -175,7 +159,7 @@ fn old_token_fails_after_newer_ack() {
 #[test]
 fn stream_keeps_deliveries_until_closed() {
     for mode in [AckMode::OnNextPop, AckMode::Explicit] {
-        let mut harness = harness(mode, 4);
+        let mut harness = Harness::with_mode(mode, 4);
         let first = tokens(&harness.pop(stream("s"), &[], 2));
         assert_eq!(ids(&harness.pop(stream("s"), &[], 1)), [(3, 1)], "{mode:?}");
         harness.ack(&first[..1]);
@@ -197,23 +181,11 @@ fn stream_keeps_deliveries_until_closed() {
 
 #[test]
 fn repeated_round_undoes_lost_response() {
-    let mut harness = harness(AckMode::Explicit, 5);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 5);
     let round = |harness: &mut Harness, round, messages_max| {
         harness.pops += 1;
         let (number, now_ms) = (harness.pops, harness.now_ms);
-        harness.step(Event::Pop(Pop {
-            number,
-            client: stream("s"),
-            acked_tokens: Vec::new(),
-            shard: None,
-            round,
-            messages_max,
-            bytes_max: 1 << 20,
-            wait_until_ms: now_ms,
-            deadline_ms: now_ms + 9_900,
-            requests_handover: false,
-            options: DeliveryOptions::default(),
-        }));
+        harness.step(Event::Pop(Pop { round, ..plain_pop(number, stream("s"), messages_max, now_ms) }));
         ids(&harness.outcome(number).unwrap().unwrap())
     };
     assert_eq!(round(&mut harness, 1, 2), [(1, 1), (2, 1)]);
@@ -224,7 +196,7 @@ fn repeated_round_undoes_lost_response() {
 
 #[test]
 fn immediate_delivers_once_after_commit() {
-    let mut harness = harness(AckMode::Immediate, 5);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 5);
     let pop = harness.start_pop(named("a"), &[], 2, 0);
     assert_eq!(harness.outcome(pop), None, "not before the commit");
     assert_eq!(harness.commit(), [1..3]);
@@ -238,7 +210,7 @@ fn immediate_delivers_once_after_commit() {
 
 #[test]
 fn immediate_fails_without_quorum() {
-    let mut harness = harness(AckMode::Immediate, 5);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 5);
     let pop = harness.start_pop(named("a"), &[], 2, 0);
     let (number, _) = harness.commit.take().unwrap();
     harness.step(Event::CommitFailed { number, retry_ms: 100 });
@@ -250,7 +222,7 @@ fn immediate_fails_without_quorum() {
 
 #[test]
 fn handover_releases_unused_reservations() {
-    let mut harness = harness(AckMode::Immediate, 100);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 100);
     let pop = harness.start_pop(named("a"), &[], 5, 0);
     harness.commit();
     assert_eq!(harness.outcome(pop).unwrap().unwrap().len(), 5);
@@ -265,7 +237,7 @@ fn handover_releases_unused_reservations() {
 
 #[test]
 fn immediate_unsent_response_is_undone() {
-    let mut harness = harness(AckMode::Immediate, 3);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 3);
     let pop = harness.start_pop(named("a"), &[], 2, 0);
     harness.commit();
     let deliveries = tokens(&harness.outcome(pop).unwrap().unwrap());
@@ -275,7 +247,7 @@ fn immediate_unsent_response_is_undone() {
 
 #[test]
 fn late_extension_reclaims_free_message() {
-    let mut harness = harness(AckMode::Explicit, 3);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 3);
     harness.keys = [(2, 7), (3, 7)].into();
     let delivered = tokens(&harness.pop(stream("a"), &[], 9));
     harness.advance(30_000);
@@ -297,7 +269,7 @@ fn late_extension_reclaims_free_message() {
 
 #[test]
 fn retry_delay_keeps_dispatcher_busy() {
-    let mut harness = harness(AckMode::Explicit, 1);
+    let mut harness = Harness::with_mode(AckMode::Explicit, 1);
     let delivered = tokens(&harness.pop(named("a"), &[], 1));
     harness.nack(&[(delivered[0], Some(600_000))]).unwrap();
     harness.advance(300_000);
@@ -309,7 +281,7 @@ fn retry_delay_keeps_dispatcher_busy() {
 
 #[test]
 fn reservations_are_bounded() {
-    let mut harness = harness(AckMode::Immediate, 9_000);
+    let mut harness = Harness::with_mode(AckMode::Immediate, 9_000);
     for _ in 0..60 {
         let pop = harness.start_pop(named("a"), &[], 100, 0);
         let reserved = harness.pending();
@@ -321,8 +293,8 @@ fn reservations_are_bounded() {
 
 #[test]
 fn new_options_apply_to_later_deliveries() {
-    let mut harness = harness(AckMode::Explicit, 2);
-    let explicit = Policy { ack_mode: AckMode::Explicit, ..ownership(1, &[]).policy };
+    let mut harness = Harness::with_mode(AckMode::Explicit, 2);
+    let explicit = Policy { ack_mode: AckMode::Explicit, ..Policy::default() };
     harness.pop(named("a"), &[], 1);
     assert!(harness.dispatcher.configure(Policy { ack_deadline_ms: 1_000, ..explicit }));
     harness.pop(named("b"), &[], 1);

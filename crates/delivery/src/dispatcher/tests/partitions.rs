@@ -232,17 +232,8 @@ impl World {
     fn start_pop(&mut self, client: &str, messages_max: u64, wait_ms: u64) {
         self.calls += 1;
         self.step(Event::Pop(Pop {
-            number: self.calls,
-            client: named(client),
-            acked_tokens: Vec::new(),
-            shard: None,
-            round: 0,
-            messages_max,
-            bytes_max: 1 << 20,
             wait_until_ms: self.now_ms + wait_ms,
-            deadline_ms: self.now_ms + 9_900,
-            requests_handover: false,
-            options: DeliveryOptions::default(),
+            ..plain_pop(self.calls, named(client), messages_max, self.now_ms)
         }));
     }
 

@@ -11,17 +11,9 @@ fn pop_fails_without_readable_store() {
     let mut dispatcher: Dispatcher<Message> = Dispatcher::new(ownership(1, &[]));
     let mut effects = Vec::new();
     let pop = |number, wait_until_ms| Pop {
-        number,
-        client: Client::TokensOnly,
-        acked_tokens: Vec::new(),
-        shard: None,
-        round: 0,
-        messages_max: 1,
         bytes_max: 1,
-        wait_until_ms,
         deadline_ms: 1_000,
-        requests_handover: false,
-        options: DeliveryOptions::default(),
+        ..plain_pop(number, Client::TokensOnly, 1, wait_until_ms)
     };
     dispatcher.step(0, Event::Pop(pop(1, 0)), &mut effects);
     let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
@@ -75,17 +67,9 @@ fn refetches_only_on_demand() {
     let first = harness.outcome(waiting).unwrap().unwrap();
     let mut effects = Vec::new();
     let pop = |number, acked_tokens: &[DeliveryToken]| Pop {
-        number,
-        client: named("a"),
         acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
-        shard: None,
-        round: 0,
-        messages_max: 450,
-        bytes_max: 1 << 20,
-        wait_until_ms: 1_000,
         deadline_ms: 9_000,
-        requests_handover: false,
-        options: DeliveryOptions::default(),
+        ..plain_pop(number, named("a"), 450, 1_000)
     };
     harness.dispatcher.step(1_000, Event::Pop(pop(90, &tokens(&first))), &mut effects);
     let Some(Effect::Read(beyond)) = effects.iter().find(|effect| matches!(effect, Effect::Read(_))) else {
@@ -95,13 +79,7 @@ fn refetches_only_on_demand() {
     harness.dispatcher.evict();
     effects.clear();
     let messages = vec![Message(beyond.from.0, None, None, false, None)];
-    let read = Event::Read {
-        number: beyond.number,
-        first_id: beyond.from,
-        messages,
-        has_more: true,
-        earliest: MessageId(1),
-    };
+    let read = read_result(beyond, messages, true);
     harness.dispatcher.step(1_000, read, &mut effects);
     assert_eq!((effects.len(), harness.dispatcher.cached_bytes()), (0, 0), "the read was superseded");
     harness.dispatcher.step(1_000, Event::Pop(pop(91, &[])), &mut effects);

@@ -5,9 +5,9 @@ use crate::dispatcher::ledger::{GRACE_MS, IDLE_PAUSE_MS, PAUSE_MAX_MS};
 
 /// Returns a harness that allows two attempts of 30 s each.
 fn harness(last: u64) -> Harness {
-    let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(2), ..ownership(1, &[]).policy };
+    let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(2), ..Policy::default() };
     let options = DeliveryOptions { confirms_receipt: true, ..DeliveryOptions::default() };
-    Harness { options, ..Harness::with(Ownership { policy, ..ownership(1, &[]) }, last) }
+    Harness { options, ..Harness::with_policy(policy, last) }
 }
 
 fn pop_one(harness: &mut Harness, stream: &str) -> Vec<DeliveredMessage<Message>> {

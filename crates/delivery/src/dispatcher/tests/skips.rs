@@ -5,9 +5,7 @@ use crate::position::FilterHistory;
 
 /// Returns a harness whose topic has `last` messages, of which `foreign` are meant for another subscription.
 fn harness(ack_mode: AckMode, last: u64, foreign: impl IntoIterator<Item = u64>) -> Harness {
-    let mut ownership = ownership(1, &[]);
-    ownership.policy.ack_mode = ack_mode;
-    let mut harness = Harness::with(ownership, last);
+    let mut harness = Harness::with_mode(ack_mode, last);
     harness.redrives = foreign.into_iter().map(|id| (id, redriven_to("other"))).collect();
     harness
 }

@@ -63,17 +63,11 @@ fn newer_token_triggers_commit() {
 /// Sends a Pop that requests a handover to its caller.
 fn pop_with_handover(harness: &mut Harness, number: u64, acked_tokens: &[DeliveryToken]) {
     harness.step(Event::Pop(Pop {
-        number,
-        client: named("far"),
         acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
-        shard: None,
-        round: 0,
-        messages_max: 1,
         bytes_max: 1,
-        wait_until_ms: harness.now_ms,
         deadline_ms: harness.now_ms + 900,
         requests_handover: true,
-        options: DeliveryOptions::default(),
+        ..plain_pop(number, named("far"), 1, harness.now_ms)
     }));
 }
 

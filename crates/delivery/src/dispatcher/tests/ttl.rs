@@ -14,7 +14,7 @@ fn harness(ownership: Ownership, last: u64, with_ttl: &[u64]) -> Harness {
 }
 
 fn in_mode(ack_mode: AckMode) -> Ownership {
-    Ownership { policy: Policy { ack_mode, ..ownership(1, &[]).policy }, ..ownership(1, &[]) }
+    Ownership { policy: Policy { ack_mode, ..Policy::default() }, ..ownership(1, &[]) }
 }
 
 fn with_dead_letters(dead_letters_ttl_expired: bool) -> Ownership {
