@@ -8,33 +8,13 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
-use super::stores::StoreClient;
+use super::stores::{Bounds, StoreClient};
 use crate::error::PopError;
 
 /// Maximum number of partitions for which one request makes separate calls at the same time.
 pub(crate) const CONCURRENCY_MAX: usize = 16;
 /// Timeout for a batched query of the stores, before the remaining partitions are queried separately.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The IDs that a store can serve in one partition. All are 0 if no store knows the partition yet.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    /// The lowest ID that has not expired.
-    pub(crate) earliest: MessageId,
-    pub(crate) watermark: MessageId,
-    /// The ID below which the partition has been compacted, or 0.
-    pub(crate) compacted_below: MessageId,
-}
-
-impl From<TopicDescription> for Bounds {
-    fn from(found: TopicDescription) -> Self {
-        Self {
-            earliest: MessageId(found.earliest),
-            watermark: MessageId(found.watermark),
-            compacted_below: MessageId(found.compacted_below),
-        }
-    }
-}
 
 /// Runs `calls`, [`CONCURRENCY_MAX`] at a time. Returns their results in order, or the first error.
 pub(crate) async fn try_all<T, E>(calls: Vec<impl Future<Output = Result<T, E>>>) -> Result<Vec<T>, E> {
@@ -76,12 +56,7 @@ pub(crate) async fn bounds(
         if let Some(found) = found.filter(|found| !found.unknown_topic) {
             return Ok(Bounds::from(found));
         }
-        let read = stores.bounds(partition, deadline).await?;
-        Ok::<_, PopError>(Bounds {
-            earliest: read.earliest,
-            watermark: read.watermark,
-            compacted_below: read.compacted_below,
-        })
+        stores.bounds(partition, deadline).await
     };
     let calls = Vec::from_iter(partitions.iter().copied().zip(described).map(complete));
     try_all(calls).await

@@ -15,8 +15,8 @@ use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
 
 use super::calls::validate::invalid_time;
-use super::partitions::{self, Bounds, try_all};
-use super::stores::{ReadError, ReadRange, StoreClient};
+use super::partitions::{self, try_all};
+use super::stores::{Bounds, ReadError, ReadRange, StoreClient};
 use crate::error::PopError;
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows

@@ -36,14 +36,15 @@ use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
     CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, StoreFindTimeRequest,
-    StoreFindTimeResponse,
+    StoreFindTimeResponse, TopicDescription,
 };
 
 use crate::error::PopError;
 use crate::metrics::Metrics;
-use crate::shared::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use batches::{BatchCache, SharedResponse};
 use lag::{LagTracker, RemoteBudget};
+use read_link::{ReadLinks, ReadParams, SharedReadResult};
+
 pub(crate) use read_batch::ReadBatch;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
@@ -57,6 +58,26 @@ const LAGGING_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a lookup at the voters of this datacenter.
 const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The IDs that a store can serve in one partition. All are 0 if no store knows the partition yet.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Bounds {
+    /// The lowest ID that has not expired.
+    pub(crate) earliest: MessageId,
+    pub(crate) watermark: MessageId,
+    /// The ID below which the partition has been compacted, or 0.
+    pub(crate) compacted_below: MessageId,
+}
+
+impl From<TopicDescription> for Bounds {
+    fn from(found: TopicDescription) -> Self {
+        Self {
+            earliest: MessageId(found.earliest),
+            watermark: MessageId(found.watermark),
+            compacted_below: MessageId(found.compacted_below),
+        }
+    }
+}
 
 /// The parameters of a read.
 #[derive(Clone, Copy, Debug)]
@@ -285,14 +306,14 @@ impl StoreClient {
         None
     }
 
-    /// Returns a batch without messages that has the topic's watermark, earliest ID and compacted part.
+    /// Returns the topic's watermark, earliest ID and compacted part.
     ///
     /// The values come from the nearest store that knows the topic and has all its ordered messages, or else
     /// from the least lagging local store. Both are 0 if no store knows the topic, or if it is still empty
     /// and no local store knows it.
-    pub(crate) async fn bounds(&self, topic: TopicId, deadline: Instant) -> Result<ReadBatch, PopError> {
+    pub(crate) async fn bounds(&self, topic: TopicId, deadline: Instant) -> Result<Bounds, PopError> {
         let (mut last_error, mut responded) = (None, false);
-        let mut behind: Option<ReadBatch> = None;
+        let mut behind: Option<Bounds> = None;
         for candidate in self.peers.stores(topic.bucket()).iter() {
             if !candidate.is_local
                 && (behind.is_some() || (responded && self.is_empty(topic, deadline).await))
@@ -305,7 +326,7 @@ impl StoreClient {
                 Ok(response) => {
                     let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
                     let compacted_below = MessageId(response.compacted_below);
-                    let bounds = ReadBatch { watermark, earliest, compacted_below, ..ReadBatch::default() };
+                    let bounds = Bounds { earliest, watermark, compacted_below };
                     if watermark >= MessageId(response.indexed) {
                         return Ok(bounds);
                     }
@@ -326,7 +347,7 @@ impl StoreClient {
                 Err(PopError::StoresUnreachable)
             }
             Some(error) if !responded => Err(error.into()),
-            _ => Ok(ReadBatch::default()),
+            _ => Ok(Bounds::default()),
         }
     }
 

@@ -9,8 +9,8 @@ use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
 use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicQuery};
 
-use crate::shared::partitions::Bounds;
 use crate::shared::positions::position;
+use crate::shared::stores::Bounds;
 
 /// The readable messages of one partition that a subscription has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
