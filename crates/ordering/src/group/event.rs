@@ -152,6 +152,14 @@ impl OrderedRun {
         self.first_id == Self::DISCARDED
     }
 
+    /// Returns the run without its first `count` records.
+    #[must_use]
+    pub fn without_first(self, count: u64) -> Self {
+        let first_id = if self.is_discarded() { self.first_id } else { self.first_id + count };
+        let producer_seq = self.producer_seq.map(|key| key.plus(count));
+        Self { first_id, count: self.count - count, producer_seq, ..self }
+    }
+
     /// Returns `true` if the records got no message IDs because they are duplicates: earlier messages have the same
     /// producer ID and producer sequence numbers.
     pub fn is_duplicate(&self) -> bool {

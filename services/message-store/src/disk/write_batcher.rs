@@ -223,6 +223,13 @@ impl WriteBatcher {
         self.open.completion.waiters.push(reply);
     }
 
+    /// Returns a receiver that completes once all writes added so far are durable.
+    pub(crate) fn when_durable(&mut self) -> oneshot::Receiver<()> {
+        let (notify, written) = oneshot::channel();
+        self.notify_when_durable(notify);
+        written
+    }
+
     /// Forces a write by rewriting the format row, so that there is a batch to wait for.
     fn barrier(&mut self) {
         self.open.batch.put(keys::META, keys::FORMAT_KEY.to_vec(), keys::FORMAT.to_be_bytes().to_vec());

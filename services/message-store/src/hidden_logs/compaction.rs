@@ -43,14 +43,13 @@ use trunkline_api::Message as _;
 use trunkline_cluster::keys::KEYS_PER_CALL_MAX;
 use trunkline_ports::Batch;
 use trunkline_rpc::process::{Task, next_multiple};
-use trunkline_types::{ByteSize, MessageId, TopicId};
+use trunkline_types::{ByteSize, MessageId, MutexExt as _, TopicId};
 use trunkline_wire::internal::{FindKeyRequest, FindKeyResponse, FoundKey, KeyPartition};
 
 use self::budget::{Load, WriteActivity};
 use self::context::CompactionContext;
 use self::index::KeyIndex;
 use self::partition::{CATCH_UP_MAX, Partition, RECHECK_INTERVAL};
-use self::runs::lock;
 use crate::disk::keys;
 use crate::shared::error::StoreError;
 use crate::shared::rpc_context::RpcContext;
@@ -133,7 +132,7 @@ impl Supervisor {
     /// Waits until the partition has a task.
     async fn partition(&self, topic: TopicId) -> Arc<Partition> {
         loop {
-            if let Some(partition) = lock(&self.partitions).get(&topic).cloned() {
+            if let Some(partition) = self.partitions.locked().get(&topic).cloned() {
                 return partition;
             }
             self.missing.notify_one();
@@ -190,7 +189,7 @@ impl Supervisor {
                 );
                 partition
             };
-            let partition = lock(&self.partitions).entry(topic).or_insert_with(start).clone();
+            let partition = self.partitions.locked().entry(topic).or_insert_with(start).clone();
             let index = partition.index();
             corrupt_blocks.iter().for_each(|key| index.on_corrupt_block(key));
             let new_messages = partition.update(readable_end, compaction, options_version);
@@ -206,7 +205,7 @@ impl Supervisor {
         let mut batch = Batch::new();
         unused.extend(std::mem::take(saved).into_keys());
         for topic in unused {
-            lock(&self.partitions).remove(&topic);
+            self.partitions.locked().remove(&topic);
             if let Some(task) = tasks.remove(&topic) {
                 // The task must not write its row after the deletion.
                 task.abort();

@@ -310,16 +310,7 @@ async fn read_ordered_run(
     let (_, first) = keys::decode_record_key(key).ok_or_else(|| rows::corrupt("orders"))?;
     let run = keys::decode_ordered_run(value).ok_or_else(|| rows::corrupt("orders"))?;
     let nth = seq - first;
-    if nth >= run.count {
-        return Ok(None);
-    }
-    let first_id = if run.is_discarded() { OrderedRun::DISCARDED } else { run.first_id + nth };
-    Ok(Some(OrderedRun {
-        first_id,
-        count: run.count - nth,
-        producer_seq: run.producer_seq.map(|key| key.plus(nth)),
-        ..run
-    }))
+    Ok((nth < run.count).then(|| run.without_first(nth)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Serves `DescribeTopics`: the range of IDs, the size and the rates of many topics, and commit times.
 
-use tokio::sync::oneshot;
 use trunkline_api::v1::TopicStats;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
@@ -131,12 +130,11 @@ pub(crate) fn on_input(
         topics.push(DescribedTopic { description, last_restored, compaction });
     }
     // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
-    let on_disk =
-        queries.iter().zip(&topics).any(|(query, found)| lacks_time(query, &found.description)).then(|| {
-            let (waiter, on_disk) = oneshot::channel();
-            store.batcher.notify_when_durable(waiter);
-            on_disk
-        });
+    let on_disk = queries
+        .iter()
+        .zip(&topics)
+        .any(|(query, found)| lacks_time(query, &found.description))
+        .then(|| store.batcher.when_durable());
     // The caller may be gone.
     let _ = reply.send((topics, on_disk));
 }

@@ -150,11 +150,7 @@ pub(super) fn times(
     let (id, last_restored) = (query.id.max(earliest), last_restored(topic));
     let commit_time_ms = topic.recent_commit_time(id).filter(|_| id > last_restored);
     let compaction = topic.compaction;
-    let on_disk = (query.all_rows || id <= last_restored).then(|| {
-        let (waiter, on_disk) = oneshot::channel();
-        store.batcher.notify_when_durable(waiter);
-        on_disk
-    });
+    let on_disk = (query.all_rows || id <= last_restored).then(|| store.batcher.when_durable());
     Ok(Some(TopicTimes { deleted, earliest, compaction, next, last_restored, commit_time_ms, on_disk }))
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
 use trunkline_ordering::store::{BucketState, LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, Pacer, ScanLimit, Storage, StorageError};
 use trunkline_rpc::process::TaskGuard;
@@ -68,8 +67,7 @@ impl BucketDeleter {
             return;
         }
         // The task must see the buckets' last rows, and must not delete any before their marks are durable.
-        let (notify, written) = oneshot::channel();
-        store.batcher.notify_when_durable(notify);
+        let written = store.batcher.when_durable();
         let (process, handle, storage) =
             (self.ctx.process.clone(), self.handle.clone(), self.storage.clone());
         let pacer = Pacer::bulk(&self.ctx.load, CONGESTED_RATE, Duration::from_secs(1));

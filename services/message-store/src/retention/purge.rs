@@ -15,7 +15,6 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{BucketState, Catalog, LogNo, PurgeBatch, TRIMMED_TOPIC};
 use trunkline_ports::{Batch, Load, Pacer};
@@ -193,11 +192,7 @@ impl Purger {
             return false;
         }
         // A deleted topic is purged only once, so a marker that the read missed would keep its batch forever.
-        let written = std::mem::take(&mut self.has_new_tails).then(|| {
-            let (notify, written) = oneshot::channel();
-            store.batcher.notify_when_durable(notify);
-            written
-        });
+        let written = std::mem::take(&mut self.has_new_tails).then(|| store.batcher.when_durable());
         store.loader.purge_page(purges, written);
         true
     }
@@ -215,8 +210,7 @@ impl Purger {
             return false;
         }
         // The read must see all earlier merges and markers. A merge of outdated rows could leave a gap.
-        let (notify, written) = oneshot::channel();
-        store.batcher.notify_when_durable(notify);
+        let written = store.batcher.when_durable();
         store.loader.merge_page(written);
         (self.merge_version, self.deferred_merge) = (index_version, false);
         true

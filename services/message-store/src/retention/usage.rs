@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::AddAssign;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_api::v1::TopicStats;
 use trunkline_runtime::metrics::{MetricWriter, collector};
-use trunkline_types::{Partition, TopicId};
+use trunkline_types::{MutexExt as _, Partition, TopicId};
 
 /// The time over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
@@ -103,7 +103,7 @@ impl TopicUsage {
 
     /// Sets a partition's retained volume, and adds the messages that are new since the last call.
     pub(crate) fn record(&self, id: TopicId, name: &str, retained: Volume, traffic: Volume) {
-        let (mut guard, now) = (self.lock(), Instant::now());
+        let (mut guard, now) = (self.0.locked(), Instant::now());
         let table = &mut *guard;
         if table.by_id.get(&id).is_none_or(|usage| *usage.name != *name) {
             table.forget(id);
@@ -125,12 +125,12 @@ impl TopicUsage {
     }
 
     pub(crate) fn forget(&self, id: TopicId) {
-        self.lock().forget(id);
+        self.0.locked().forget(id);
     }
 
     /// Returns `None` if nothing has been recorded for the partition.
     pub(crate) fn stats(&self, id: TopicId) -> Option<TopicStats> {
-        let table = self.lock();
+        let table = self.0.locked();
         let topics = &table.by_id;
         let usage = topics.get(&id)?;
         let recent = usage.recent(Instant::now());
@@ -146,7 +146,7 @@ impl TopicUsage {
 
     /// Returns the sums over each topic's partitions on this store.
     fn rows(&self) -> Vec<Row> {
-        let (table, now) = (self.lock(), Instant::now());
+        let (table, now) = (self.0.locked(), Instant::now());
         let mut rows = BTreeMap::<&str, Row>::new();
         for (id, usage) in table.by_id.iter().filter(|(_, usage)| !usage.name.is_empty()) {
             let row = rows.entry(&*usage.name).or_insert_with(|| Row {
@@ -184,16 +184,12 @@ impl TopicUsage {
             "1 if this store has the topic's partition 0, and otherwise 0. The sum is the number of copies";
         out.gauges("topic_copies", help, series(|row| u64::from(row.has_first_partition)))?;
         let help = "Size of the unexpired messages of all topics on this store, including omitted topics";
-        let table = self.lock();
+        let table = self.0.locked();
         let named = table.by_id.values().filter(|usage| !usage.name.is_empty());
         out.gauge("topics_retained_bytes", help, named.map(|usage| usage.retained.bytes).sum::<u64>())?;
         let help = "Topics on this store that have no series because of `message-store.metrics-topics-max`";
         let topics = table.totals.len() - usize::from(table.totals.contains_key(""));
         out.gauge("topics_omitted", help, topics.saturating_sub(topics_max))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -221,7 +217,7 @@ mod tests {
             let stats = usage.stats(id).unwrap();
             assert_eq!((stats.messages_per_second, stats.bytes_per_second), (rate, 100.0 * rate));
         }
-        assert_eq!(usage.lock().by_id[&id].window.len(), 60);
+        assert_eq!(usage.0.locked().by_id[&id].window.len(), 60);
     }
 
     #[tokio::test(start_paused = true)]
@@ -241,7 +237,7 @@ mod tests {
         usage.forget(ids[0]);
         assert_eq!(rows(), [(2, 30, false)]);
         usage.forget(ids[1]);
-        assert!(usage.lock().totals.is_empty());
+        assert!(usage.0.locked().totals.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use trunkline_ports::StorageError;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, MutexExt as _, TopicId};
 
 use crate::disk::keys;
 use crate::disk::rows::RowScanner;
 use crate::hidden_logs::compaction::entry::{Deletes, Entry, KeyHash};
-use crate::hidden_logs::compaction::runs::{Merge, Run, RunStore, SLICE_ENTRIES, lock};
+use crate::hidden_logs::compaction::runs::{Merge, Run, RunStore, SLICE_ENTRIES};
 
 /// The number of keys that one search looks up in the runs at a time.
 const CONCURRENT_KEYS_MAX: usize = 8;
@@ -145,7 +145,7 @@ impl KeyIndex {
 
     /// Returns the row from which [`load`] restores the flushed part of the index.
     pub(super) fn row(&self) -> Bytes {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         let runs = state.runs.iter().map(|run| (run.number, run.entries)).collect();
         keys::encode(&IndexRow {
             secret: self.secret,
@@ -156,32 +156,32 @@ impl KeyIndex {
     }
 
     pub(super) fn totals(&self) -> Totals {
-        lock(&self.state).totals
+        self.state.locked().totals
     }
 
     /// Returns the ID below which a search reflects all messages.
     pub(super) fn complete_below(&self) -> MessageId {
-        lock(&self.state).complete_below()
+        self.state.locked().complete_below()
     }
 
     /// Returns the number of entries in memory, or `None` if nothing was added since the last flush.
     pub(super) fn unflushed(&self) -> Option<usize> {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         (state.totals != state.flushed).then_some(state.pending.len())
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        lock(&self.state).runs.iter().map(|run| run.entries * Entry::BYTES as u64).sum()
+        self.state.locked().runs.iter().map(|run| run.entries * Entry::BYTES as u64).sum()
     }
 
     /// Returns whether a block is known to be corrupt or missing. The index must then be replaced.
     pub(super) fn is_corrupt(&self) -> bool {
-        lock(&self.state).runs.iter().any(|run| run.is_corrupt())
+        self.state.locked().runs.iter().any(|run| run.is_corrupt())
     }
 
     /// Notes that the scrubber has found the block with `key` corrupt. It may belong to another index.
     pub(super) fn on_corrupt_block(&self, key: &[u8]) {
-        lock(&self.state).runs.iter().for_each(|run| run.on_corrupt_block(key));
+        self.state.locked().runs.iter().for_each(|run| run.on_corrupt_block(key));
     }
 
     /// Adds all messages from the index's end up to `end`, which were read while the partition was compacted below
@@ -200,7 +200,7 @@ impl KeyIndex {
                 None => (totals.keyless_bytes, totals.last_keyless) = (totals.keyless_bytes + bytes, id),
             }
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         state.pending.extend(entries);
         state.totals = totals;
         state.compacted_below = state.compacted_below.max(compacted_below);
@@ -208,15 +208,15 @@ impl KeyIndex {
 
     /// Writes the entries in memory as a run.
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
-        let count = lock(&self.state).pending.len();
+        let count = self.state.locked().pending.len();
         let mut merge = Merge::new(&[]);
         // One copy of all entries would block the thread for milliseconds.
         for start in (0..count).step_by(SLICE_ENTRIES) {
-            let part = lock(&self.state).pending[start..count.min(start + SLICE_ENTRIES)].to_vec();
+            let part = self.state.locked().pending[start..count.min(start + SLICE_ENTRIES)].to_vec();
             merge.add(part).await;
         }
         let run = if count > 0 { Some(self.write(merge, MessageId(0)).await?) } else { None };
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         assert_eq!(state.pending.len(), count, "the task that flushes is the one that adds");
         state.runs.extend(run);
         state.pending = Vec::new();
@@ -226,7 +226,7 @@ impl KeyIndex {
 
     /// Returns the runs that should be merged now, or none.
     pub(super) fn runs_to_merge(&self, policy: MergePolicy) -> Vec<Arc<Run>> {
-        let mut runs = lock(&self.state).runs.clone();
+        let mut runs = self.state.locked().runs.clone();
         runs.sort_by_key(|run| Reverse(run.entries));
         if policy == MergePolicy::Idle {
             // A run is rewritten only together with a fair amount of newer entries.
@@ -252,7 +252,7 @@ impl KeyIndex {
         trimmed_below: MessageId,
     ) -> Result<(), StorageError> {
         let merged = self.write(Merge::new(runs), trimmed_below).await?;
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         state.runs.retain(|run| runs.iter().all(|input| input.number != run.number));
         state.runs.push(merged);
         Ok(())
@@ -283,7 +283,7 @@ impl KeyIndex {
         missing.sort_unstable();
         missing.dedup();
         let (runs, below) = {
-            let state = lock(&self.state);
+            let state = self.state.locked();
             for entry in state.pending.iter().rev() {
                 if let Ok(at) = missing.binary_search(&entry.hash()) {
                     newest.insert(missing.remove(at), *entry);
@@ -306,7 +306,7 @@ impl KeyIndex {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         Snapshot { runs: state.runs.clone(), pending: state.pending.clone(), totals: state.totals }
     }
 }

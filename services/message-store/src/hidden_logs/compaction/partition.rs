@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{Batch, StorageError};
 use trunkline_types::compaction::Compaction;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, MutexExt as _, TopicId};
 use trunkline_wire::internal::{FindKeyRequest, FoundKey, ReadRequest};
 
 use crate::disk::keys;
@@ -16,7 +16,6 @@ use crate::hidden_logs::compaction::budget::is_paced;
 use crate::hidden_logs::compaction::context::CompactionContext;
 use crate::hidden_logs::compaction::entry::Entry;
 use crate::hidden_logs::compaction::index::{KeyIndex, MergePolicy};
-use crate::hidden_logs::compaction::runs::lock;
 use crate::hidden_logs::compaction::source;
 use crate::shared::error::StoreError;
 
@@ -108,43 +107,43 @@ impl Partition {
     }
 
     pub(super) fn index(&self) -> Arc<KeyIndex> {
-        lock(&self.state).index.clone()
+        self.state.locked().index.clone()
     }
 
     /// Returns a number that changes with the partition's readable IDs, its compaction and its options.
     pub(super) fn revision(&self) -> u64 {
-        lock(&self.state).revision
+        self.state.locked().revision
     }
 
     /// Returns the ID below which the messages are known to hide no older value in another partition.
     pub(super) fn expirable_below(&self) -> MessageId {
-        lock(&self.state).expirable_below
+        self.state.locked().expirable_below
     }
 
     pub(super) fn raise_expirable_below(&self, id: MessageId) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         state.expirable_below = state.expirable_below.max(id);
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        lock(&self.state).written_at.elapsed() >= IDLE_AFTER
+        self.state.locked().written_at.elapsed() >= IDLE_AFTER
     }
 
     /// Returns whether `index` will get no further runs for now.
     fn is_settled(&self, index: &KeyIndex) -> bool {
-        let readable_end = lock(&self.state).readable_end;
+        let readable_end = self.state.locked().readable_end;
         self.is_idle() && index.totals().end >= readable_end
     }
 
     fn has_backlog(&self) -> bool {
-        let backlog_end = lock(&self.state).backlog_end;
+        let backlog_end = self.state.locked().backlog_end;
         self.index().totals().end < backlog_end
     }
 
     fn merge_policy(&self, index: &KeyIndex) -> MergePolicy {
         // The first compaction replaces the index, so merging all its runs before would be wasted.
         let awaits_compaction = {
-            let state = lock(&self.state);
+            let state = self.state.locked();
             state.compaction.is_none() && state.due != Due::No
         };
         if self.has_backlog() {
@@ -164,7 +163,7 @@ impl Partition {
 
     /// Records whether the partition is due for compaction.
     pub(super) fn set_due(&self, is_due: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         state.due = match state.due {
             _ if !is_due => Due::No,
             Due::Since(since) => Due::Since(since),
@@ -174,7 +173,7 @@ impl Partition {
 
     /// Returns the time for which the partition has been due for compaction.
     pub(super) fn waiting(&self) -> Duration {
-        match lock(&self.state).due {
+        match self.state.locked().due {
             Due::Since(since) => since.elapsed(),
             Due::Unknown | Due::No => Duration::ZERO,
         }
@@ -189,7 +188,7 @@ impl Partition {
         options_version: u64,
     ) -> u64 {
         let new_ids = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.locked();
             if (state.readable_end, state.compaction, state.options_version)
                 != (readable_end, compaction, options_version)
             {
@@ -231,7 +230,7 @@ impl Partition {
     pub(super) async fn find(&self, key: &[u8], mut end: MessageId) -> Result<FoundKey, StoreError> {
         let rpc = &self.context.rpc;
         // A search must not wait for the budget.
-        lock(&self.state).backlog_end = MessageId(0);
+        self.state.locked().backlog_end = MessageId(0);
         loop {
             let index = self.index_at(end).await;
             let permit = rpc.acquire_disk_permit().await?;
@@ -279,7 +278,7 @@ impl Partition {
         earliest: MessageId,
         end: MessageId,
     ) -> Result<FoundKey, StoreError> {
-        lock(&self.state).backlog_end = MessageId(0);
+        self.state.locked().backlog_end = MessageId(0);
         let index = self.index_at(end).await;
         let _permit = self.context.rpc.acquire_disk_permit().await?;
         let (entries, below) = index.find_all(&request.keys).await?;
@@ -306,7 +305,7 @@ impl Partition {
     async fn catch_up(&self) -> Result<(), StoreError> {
         if self.index().is_corrupt() {
             tracing::warn!(topic = %self.topic, "a key index is corrupt, and is being rebuilt");
-            let compaction = lock(&self.state).compaction;
+            let compaction = self.state.locked().compaction;
             self.replace(empty_index(&self.context, compaction)).await?;
         }
         while self.has_backlog() {
@@ -365,7 +364,7 @@ impl Partition {
         loop {
             self.maintenance_wanted.notified().await;
             let turn = self.context.index_turns.take().await;
-            let (index, compaction) = (self.index(), lock(&self.state).compaction);
+            let (index, compaction) = (self.index(), self.state.locked().compaction);
             let result = if is_current(&index, compaction) {
                 unfinished = None;
                 self.context.budget.run(self.merge(&index, self.merge_policy(&index))).await
@@ -410,7 +409,7 @@ impl Partition {
 
     async fn replace(&self, index: Arc<KeyIndex>) -> Result<(), StoreError> {
         // The old runs must outlive the row that lists them.
-        let _old = std::mem::replace(&mut lock(&self.state).index, index);
+        let _old = std::mem::replace(&mut self.state.locked().index, index);
         self.save().await
     }
 

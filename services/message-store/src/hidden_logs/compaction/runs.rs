@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::task::yield_now;
@@ -61,7 +61,7 @@ impl RunStore {
 
     /// Adds the deletion of the dropped runs to `batch`.
     pub(super) fn delete_unused(&self, batch: &mut Batch) {
-        for number in lock(&self.unused).drain(..) {
+        for number in self.unused.locked().drain(..) {
             batch.delete_range(keys::KEY_BLOCKS, run_key(number), run_key(number + 1));
         }
     }
@@ -101,7 +101,7 @@ pub(super) struct Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        lock(&self.store.unused).push(self.number);
+        self.store.unused.locked().push(self.number);
     }
 }
 
@@ -285,8 +285,4 @@ impl Merge {
         yield_now().await;
         Ok(Some(entries))
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.locked()
 }

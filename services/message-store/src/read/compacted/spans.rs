@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use trunkline_types::compaction::Compaction;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, MutexExt as _, TopicId};
 
 /// The maximum number of batches. They take about 16 MiB here, and cover about 8 GiB of messages.
 const SPANS_MAX: usize = 1 << 17;
@@ -40,7 +40,7 @@ impl BatchSpans {
         ids: Range<MessageId>,
         positions: Range<MessageId>,
     ) {
-        let (mut table, key) = (self.lock(), (topic, compaction.end_position, ids.end));
+        let (mut table, key) = (self.0.locked(), (topic, compaction.end_position, ids.end));
         if table.spans.insert(key, Span { from: ids.start, positions }).is_none() {
             table.added.push_back(key);
         }
@@ -54,7 +54,7 @@ impl BatchSpans {
     /// Returns the positions to search for the batch that covers `id`. If that batch is known, the range is empty, and starts
     /// at one of its positions.
     pub(super) fn narrow(&self, topic: TopicId, compaction: &Compaction, id: MessageId) -> Range<MessageId> {
-        let (table, key) = (self.lock(), |end: MessageId| (topic, compaction.end_position, end));
+        let (table, key) = (self.0.locked(), |end: MessageId| (topic, compaction.end_position, end));
         let before = table.spans.range(key(MessageId(0))..=key(id)).next_back();
         let after = table.spans.range(key(id + 1)..=key(compaction.below.max(id + 1))).next();
         match (before, after) {
@@ -74,13 +74,9 @@ impl BatchSpans {
         compaction: &Compaction,
         id: MessageId,
     ) -> Option<MessageId> {
-        let (table, key) = (self.lock(), |end: MessageId| (topic, compaction.end_position, end));
+        let (table, key) = (self.0.locked(), |end: MessageId| (topic, compaction.end_position, end));
         let (_, span) = table.spans.range(key(id + 1)..=key(compaction.below.max(id + 1))).next()?;
         (span.from == id).then_some(span.positions.start)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().expect("a panic stops the process")
     }
 }
 

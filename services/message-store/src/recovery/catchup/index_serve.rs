@@ -8,7 +8,6 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_api::Message;
 use trunkline_api::v1::Topic;
-use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Storage, StorageError};
 use trunkline_rpc::{Receiver, Responder};
@@ -253,7 +252,7 @@ async fn send_orders(
             }
             let discard_index = page.discarded_runs.get(&seq).map_or(0, |discarded| discarded.index);
             // The receiver's cursor can lie inside a row, because each store merges its trimmed rows on its own.
-            let rest = convert::ordered_run(&without_first(run, next - seq));
+            let rest = convert::ordered_run(&run.without_first(next - seq));
             runs.push(internal::OrderedRun { discard_index, ..rest });
             next = seq + run.count;
         }
@@ -265,16 +264,6 @@ async fn send_orders(
         from = next;
     }
     Ok(())
-}
-
-/// Returns `run` without its first `count` records.
-fn without_first(run: OrderedRun, count: u64) -> OrderedRun {
-    OrderedRun {
-        first_id: if run.is_discarded() { run.first_id } else { run.first_id + count },
-        count: run.count - count,
-        producer_seq: run.producer_seq.map(|key| key.plus(count)),
-        ..run
-    }
 }
 
 /// Sends the producer sequence numbers of a topic's messages `ids`.
