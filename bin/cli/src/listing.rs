@@ -1,7 +1,7 @@
 //! Reads all pages of a list call, and selects the entries to show.
 
-use trunkline_client::Client;
-use trunkline_client::api::{ListSubscriptionsRequest, ListTopicsRequest, Subscription};
+use trunkline_client::api::{ListSubscriptionsRequest, ListTopicsRequest, Subscription, Topic};
+use trunkline_client::{Client, Status};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::failure::Failure;
@@ -25,16 +25,20 @@ pub(crate) async fn all_subscriptions(
     }
 }
 
-/// Returns the names of the topics that start with `prefix`, from all pages.
-pub(crate) async fn topic_names(client: &Client, prefix: &str) -> Result<Vec<String>, Failure> {
-    let mut request = ListTopicsRequest { prefix: prefix.to_owned(), ..ListTopicsRequest::default() };
-    let mut names = Vec::new();
+/// Returns the topics that start with `prefix`, from all pages. See [`ListTopicsRequest::consistent`].
+pub(crate) async fn all_topics(
+    client: &Client,
+    prefix: &str,
+    consistent: bool,
+) -> Result<Vec<Topic>, Status> {
+    let mut request = ListTopicsRequest { prefix: prefix.to_owned(), consistent, ..Default::default() };
+    let mut topics = Vec::new();
     loop {
         let page = client.list_topics(&request).await?;
-        names.extend(page.topics.into_iter().map(|topic| topic.name));
+        topics.extend(page.topics);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
-            return Ok(names);
+            return Ok(topics);
         }
     }
 }

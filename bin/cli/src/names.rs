@@ -59,7 +59,7 @@ async fn candidates(
         }
         (_, connection) => {
             let client = context.client(&connection?).ok()?;
-            listing::topic_names(&client, prefix).await.ok()?.into_iter().collect()
+            listing::all_topics(&client, prefix, false).await.ok()?.into_iter().map(|one| one.name).collect()
         }
     })
 }
@@ -73,7 +73,8 @@ pub(crate) async fn explain(failure: Failure, matches: &ArgMatches, context: &Co
     let client = connection(arguments).and_then(|connection| context.client(&connection).ok());
     let Some((client, topic)) = client.zip(argument(arguments, "topic")) else { return failure };
     let search = async {
-        let topics = listing::topic_names(&client, "").await.ok()?;
+        let topics = listing::all_topics(&client, "", false).await.ok()?;
+        let topics = Vec::from_iter(topics.into_iter().map(|one| one.name));
         if topics.iter().any(|name| name == topic) {
             return Some((None, other_subscription(&client, topic, argument(arguments, "consumer")?).await));
         }

@@ -209,7 +209,7 @@ impl AdminService for AdminState {
     }
 
     async fn stop_node(&self, _: CallContext, request: StopNodeRequest) -> Result<StopNodeResponse, Status> {
-        controls(self)?.stop(request.node).await.map(|()| StopNodeResponse {}).map_err(rejected)
+        controls(self)?.stop_node(&request.node).await.map(|()| StopNodeResponse {}).map_err(rejected)
     }
 
     async fn start_node(
@@ -217,7 +217,7 @@ impl AdminService for AdminState {
         _: CallContext,
         request: StartNodeRequest,
     ) -> Result<StartNodeResponse, Status> {
-        controls(self)?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected)
+        controls(self)?.start_node(&request.node).await.map(|()| StartNodeResponse {}).map_err(rejected)
     }
 
     /// Sends the confirmation to every message-id node. Leaders of groups with a stalled commit clock then resume
@@ -368,8 +368,8 @@ fn change_link(
     Err(rejected(format!("{datacenter:?} is not a datacenter; choose one of {}", names.join(", "))))
 }
 
-fn controls(state: &AdminState) -> Result<Arc<dyn NodeControls>, Status> {
-    state.controls.clone().ok_or_else(not_dev)
+fn controls(state: &AdminState) -> Result<&dyn NodeControls, Status> {
+    state.controls.as_deref().ok_or_else(not_dev)
 }
 
 fn not_dev() -> Status {

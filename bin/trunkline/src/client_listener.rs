@@ -50,10 +50,9 @@ impl ClientListener {
         roles: Vec<Role>,
         datacenter: &str,
         env: &Environment,
-        os_process: OsProcess,
     ) -> Result<Self, StartupError> {
         let bound = BoundSocket::bind(address).await?;
-        let policies = Policies::default();
+        let (policies, os_process) = (Policies::default(), OsProcess::new(|_| ()));
         let mut protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         // A call that reaches a node gets the name of that node instead.
         protection.traces = env.tracer.traces(&format!("{datacenter}-clients"));

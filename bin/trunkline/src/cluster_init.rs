@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
-use trunkline_api::{Code, Status};
+use trunkline_api::method::Unary;
+use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, FeatureState, Node, NodeId, Role, SupportedVersions};
@@ -22,6 +23,7 @@ use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 const OPERATOR_REQUIRED: &str = "the node requires TLS and a valid operator certificate; pass \
     --ca certs/ca.pem --cert certs/operator/tls.crt --cert-key certs/operator/tls.key";
 
@@ -44,7 +46,7 @@ impl Bootstrapper {
     /// Fails if `file` differs from the cluster, or for any reason that `ensure_cluster` fails.
     pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
         let map = self.ensure_cluster(file).await?;
-        differences::check(file, &map)?;
+        differences::check_differences(file, &map).map_err(StartupError::new)?;
         Ok(map)
     }
 
@@ -55,7 +57,7 @@ impl Bootstrapper {
     /// Fails if the committed map is that of another cluster, or for any reason that `ensure_cluster` fails.
     pub async fn init_if_missing(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
         let voters: Vec<&NodeEntry> = file.nodes.iter().filter(|node| node.role == Role::MessageId).collect();
-        let mut backoff = self.backoff();
+        let mut backoff = RETRY;
         loop {
             let statuses = join_all(voters.iter().map(|node| self.has_committed(&node.address))).await;
             if let Some(index) = statuses.iter().position(|status| matches!(status, Ok(true)))
@@ -83,7 +85,9 @@ impl Bootstrapper {
             None => self.first_map(file).await?,
         };
         let voters: Vec<&Node> = map.nodes_of(Role::MessageId).collect();
-        for outcome in join_all(voters.iter().map(|node| self.bootstrap(node, &map))).await {
+        let (method, request) = (node_service::BOOTSTRAP, BootstrapRequest { map: encode(&map).into() });
+        let calls = voters.iter().map(|node| self.call(&node.name, &node.address, method, &request));
+        for outcome in join_all(calls).await {
             outcome?;
         }
         self.wait_for_commit(&voters).await?;
@@ -100,13 +104,9 @@ impl Bootstrapper {
     }
 
     async fn fetch_map(&self, node: &NodeEntry) -> Result<Option<ClusterMap>, StartupError> {
-        let call = async |options| {
-            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-            let response =
-                self.network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options).await?;
-            decode(&response.map)
-        };
-        self.retry(&node.name, &node.address, call).await
+        let NodeEntry { name, address, .. } = node;
+        let response = self.call(name, address, node_service::GET_MAP, &GetMapRequest::default()).await?;
+        decode(&response.map).map_err(|error| failure(name, address, &error))
     }
 
     /// Collects the node IDs and builds version 1 of the map, with the newest feature version that all nodes support.
@@ -129,11 +129,8 @@ impl Bootstrapper {
         node: &NodeEntry,
         name: &str,
     ) -> Result<(NodeId, SupportedVersions), StartupError> {
-        let call = async |options| {
-            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-            self.network.call(&peer, node_service::IDENTIFY, &IdentifyRequest {}, options).await
-        };
-        let identity = self.retry(&node.name, &node.address, call).await?;
+        let identity =
+            self.call(&node.name, &node.address, node_service::IDENTIFY, &IdentifyRequest {}).await?;
         check_identity(node, name, &identity)?;
         if identity.cluster != 0 {
             let (other, address) = (ClusterId(identity.cluster), &node.address);
@@ -145,18 +142,9 @@ impl Bootstrapper {
         Ok((NodeId(identity.node), identity.feature_versions.unwrap_or_default().supported()))
     }
 
-    async fn bootstrap(&self, node: &Node, map: &ClusterMap) -> Result<(), StartupError> {
-        let request = BootstrapRequest { map: encode(map).into() };
-        let call = async |options| {
-            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-            self.network.call(&peer, node_service::BOOTSTRAP, &request, options).await
-        };
-        self.retry(&node.name, &node.address, call).await.map(|_| ())
-    }
-
     /// Waits until any of the given nodes reports that group 0 has committed a map.
     async fn wait_for_commit(&self, voters: &[&Node]) -> Result<(), StartupError> {
-        let mut backoff = self.backoff();
+        let mut backoff = RETRY;
         loop {
             let statuses = join_all(voters.iter().map(|node| self.has_committed(&node.address))).await;
             if statuses.iter().any(|status| matches!(status, Ok(true))) {
@@ -181,35 +169,24 @@ impl Bootstrapper {
     }
 
     /// Retries a call until it succeeds, fails permanently, or the deadline passes.
-    async fn retry<T>(
+    async fn call<Q: Message, A: Message + Default>(
         &self,
         name: &str,
         address: &str,
-        call: impl AsyncFn(CallOptions) -> Result<T, Status>,
-    ) -> Result<T, StartupError> {
-        let mut backoff = self.backoff();
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, StartupError> {
+        let (peer, mut backoff) = (Peer::new(address, TrafficClass::Calls), RETRY);
         loop {
-            let error = match call(self.call_options()).await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-            // The node's own message suggests a token, which internal listeners do not accept.
-            let problem =
-                if error.code() == Code::Unauthenticated { OPERATOR_REQUIRED } else { error.message() };
-            let failure = StartupError::new(format!("{name} ({address}): {problem}"));
-            if !is_transient(&error) {
-                return Err(failure);
+            let result = self.network.call(&peer, method, request, self.call_options()).await;
+            if !result.as_ref().is_err_and(is_transient) || self.pause(&mut backoff).await.is_err() {
+                return result.map_err(|error| failure(name, address, &error));
             }
-            self.pause(&mut backoff).await.map_err(|()| failure)?;
         }
     }
 
     fn call_options(&self) -> CallOptions {
         CallOptions::until(self.deadline.min(Instant::now() + CALL_TIMEOUT))
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(Duration::from_millis(50), Duration::from_secs(1))
     }
 
     /// Sleeps for the next backoff interval. Fails if that would pass the deadline.
@@ -244,6 +221,12 @@ fn check_name(map: ClusterMap, file: &MapFile) -> Result<ClusterMap, StartupErro
         return Ok(map);
     }
     Err(StartupError::new(format!("these nodes belong to cluster {:?}, not to {:?}", map.name, file.name)))
+}
+
+fn failure(name: &str, address: &str, error: &Status) -> StartupError {
+    // The node's own message suggests a token, which internal listeners do not accept.
+    let problem = if error.code() == Code::Unauthenticated { OPERATOR_REQUIRED } else { error.message() };
+    StartupError::new(format!("{name} ({address}): {problem}"))
 }
 
 fn is_transient(error: &Status) -> bool {

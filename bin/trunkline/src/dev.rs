@@ -25,7 +25,7 @@ use trunkline_tls::NodeRole;
 use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
 
-use self::embedded::{EmbeddedControls, EmbeddedNodes};
+use self::embedded::EmbeddedNodes;
 use self::layout::{CLUSTER, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free};
 use self::welcome::Welcome;
 use crate::admin::{AdminListener, AdminSpec};
@@ -283,8 +283,7 @@ impl Cluster {
             // Containers of Docker Desktop reach the loopback interface by this name.
             hosts: Arc::from(["host.docker.internal".to_owned()]),
         };
-        env.start_security();
-        env.register_tracer();
+        env.start();
         let (embedded, client_listeners) = EmbeddedNodes::start(&layout, env.clone()).await?;
         let mut admins = Vec::new();
         for datacenter in layout.datacenters() {
@@ -347,7 +346,7 @@ async fn open_admin(
         map: None,
         nodes: layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect(),
         healthy: embedded.readiness(),
-        controls: Some(Arc::new(EmbeddedControls(embedded.clone()))),
+        controls: Some(embedded.clone()),
         console: trunkline_console::Options { ca: env.options.probe.ca.clone(), ..layout.console() },
     };
     AdminListener::open(spec, env).await

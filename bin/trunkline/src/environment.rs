@@ -74,9 +74,12 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    /// Starts the tasks of the audit log and those that reload credentials, and registers their metrics. The tasks run
-    /// until the process exits.
-    pub(crate) fn start_security(&self) {
+    /// Starts the tasks of the audit log and those that reload credentials, and registers their metrics and the
+    /// tracer's. The tasks run until the process exits.
+    pub(crate) fn start(&self) {
+        let mut registry = Registry::with_prefix("trunkline");
+        self.tracer.register(&mut registry);
+        self.metrics.put("tracer of the process".to_owned(), registry);
         let Some(audit) = &self.audit else { return };
         let process = OsProcess::new(|_| ()).process();
         process.spawn("audit", audit.clone().run());
@@ -87,13 +90,6 @@ impl Environment {
         audit.register(&mut registry);
         security.register(&mut registry);
         self.metrics.put("security of the process".to_owned(), registry);
-    }
-
-    /// Registers the metrics of the tracer.
-    pub(crate) fn register_tracer(&self) {
-        let mut registry = Registry::with_prefix("trunkline");
-        self.tracer.register(&mut registry);
-        self.metrics.put("tracer of the process".to_owned(), registry);
     }
 
     /// Returns the protection of a listener that presents the certificate of `role`.

@@ -150,18 +150,28 @@ impl Node {
     pub(crate) async fn stop(self, deadline: Instant) {
         self.drain(deadline).await;
         self.shutdown.stop();
-        let Self { listener, joined, process, storage, directory, metrics, ctx, .. } = self;
         // The only remaining calls are peer streams, which will reconnect to other nodes.
-        let streams_deadline = deadline.min(Instant::now() + STREAM_CLOSE_TIMEOUT);
-        tokio::join!(listener.drain(streams_deadline), joined.leave(streams_deadline));
-        tear_down(&process, storage, directory, &metrics, &ctx.identity.name).await;
+        self.tear_down(Some(deadline.min(Instant::now() + STREAM_CLOSE_TIMEOUT))).await;
     }
 
     /// Stops the node abruptly, like `kill -9`, without draining or notifying peers.
     pub(crate) async fn kill(self) {
+        self.tear_down(None).await;
+    }
+
+    async fn tear_down(self, streams_deadline: Option<Instant>) {
         let Self { listener, joined, process, storage, directory, metrics, ctx, .. } = self;
-        drop((listener, joined));
-        tear_down(&process, storage, directory, &metrics, &ctx.identity.name).await;
+        if let Some(deadline) = streams_deadline {
+            tokio::join!(listener.drain(deadline), joined.leave(deadline));
+        } else {
+            drop((listener, joined));
+        }
+        process.kill().await;
+        metrics.remove(&ctx.identity.name);
+        if let Some(storage) = storage {
+            run_blocking(move || storage.close()).await;
+        }
+        drop(directory);
     }
 
     /// Opens the listener and the data directory. The service starts in the background as soon as there is a
@@ -316,21 +326,6 @@ async fn open_map_cache(
         ensure_not_retired(&spec.name, directory.node(), &cache.get())?;
     }
     Ok(Arc::new(cache))
-}
-
-async fn tear_down(
-    process: &OsProcess,
-    storage: Option<Arc<RocksStorage>>,
-    directory: Option<Directory>,
-    metrics: &Metrics,
-    name: &str,
-) {
-    process.kill().await;
-    metrics.remove(name);
-    if let Some(storage) = storage {
-        run_blocking(move || storage.close()).await;
-    }
-    drop(directory);
 }
 
 /// Client-facing roles stop first, followed by the services that they depend on.

@@ -12,7 +12,6 @@ use futures::future::{join_all, select_all};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_rpc::DataAccessLog;
-use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::Tracer;
 use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
@@ -29,7 +28,6 @@ use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::node::{Node, skip_retired, stop_all};
 use crate::node_query::NodeInfo;
-use crate::options::Clients;
 use crate::security::ProcessSecurity;
 use crate::signals::{Signals, hangups};
 use crate::startup_error::{Kind, StartupError};
@@ -105,10 +103,10 @@ impl Serve {
                 _ = hangups.recv() => {}
             }
             logging.reopen_audit_file();
-            process.reload_certificates();
+            process.security.iter().for_each(|security| security.reload());
             reloader.reload(|config| {
                 logging.set_log_filter(&config.telemetry.log_filter);
-                process.set_client_limits(&config.clients);
+                process.client_listener.iter().for_each(|listener| listener.set_limits(&config.clients));
                 drain_timeout = config.node.drain_timeout;
             });
         };
@@ -165,9 +163,14 @@ impl Server {
             hosts: config.console.hosts.as_slice().into(),
             probe_credentials: config.probe_credentials(),
         };
-        env.start_security();
-        env.register_tracer();
-        let client_listener = open_client_listener(config, roles, &env).await?;
+        env.start();
+        let mut client_listener = None;
+        if serves_clients(roles) {
+            let (address, kafka) = (&config.listen.clients, config.kafka_address(roles));
+            let roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
+            client_listener =
+                Some(ClientListener::open(address, kafka, roles, &config.node.datacenter, &env).await?);
+        }
         let starts = roles.iter().map(|role| {
             let routes =
                 client_listener.as_ref().filter(|_| role.serves_clients()).map(ClientListener::client_routes);
@@ -178,18 +181,6 @@ impl Server {
         log_start(config, roles);
         let Environment { retirements, security, data_access, .. } = env;
         Ok(Self { nodes, client_listener, admin, retirements, security, data_access })
-    }
-
-    fn reload_certificates(&self) {
-        if let Some(security) = &self.security {
-            security.reload();
-        }
-    }
-
-    fn set_client_limits(&self, clients: &Clients) {
-        if let Some(listener) = &self.client_listener {
-            listener.set_limits(clients);
-        }
     }
 
     /// Resolves with the error if any service fails to start. Otherwise never resolves.
@@ -252,28 +243,6 @@ pub(crate) fn limit_open_files(storage: &mut trunkline_storage::Options, databas
         Ok(_) => {}
         Err(error) => tracing::warn!(%error, "cannot raise the file descriptor limit"),
     }
-}
-
-async fn open_client_listener(
-    config: &Config,
-    roles: &[Role],
-    shared: &Environment,
-) -> Result<Option<ClientListener>, StartupError> {
-    if !serves_clients(roles) {
-        return Ok(None);
-    }
-    let client_roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
-    Ok(Some(
-        ClientListener::open(
-            &config.listen.clients,
-            config.kafka_address(roles),
-            client_roles,
-            &config.node.datacenter,
-            shared,
-            OsProcess::new(|_| ()),
-        )
-        .await?,
-    ))
 }
 
 async fn open_admin(

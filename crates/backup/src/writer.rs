@@ -26,7 +26,7 @@ const BATCH_ENTRIES_MAX: usize = REQUEST_ENTRIES_MAX / 5;
 const BATCH_RANGES_MAX: usize = 1_000;
 
 /// A topic that has been restored or imported.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RestoredTopic {
     /// The name of the new topic.
     #[serde(rename = "topic")]
@@ -65,18 +65,7 @@ pub(crate) struct Source {
 
 impl RestoredTopic {
     pub(crate) fn new(name: &str, source_topic_id: u64, partitions: Vec<IdRange>) -> Self {
-        Self {
-            name: name.to_owned(),
-            topic_id: 0,
-            source_topic_id,
-            partitions,
-            subscriptions: 0,
-            consumer_groups: 0,
-            has_delayed: false,
-            skipped_consumers: Vec::new(),
-            skipped_consumer_groups: Vec::new(),
-            already_restored: false,
-        }
+        Self { name: name.to_owned(), source_topic_id, partitions, ..Self::default() }
     }
 }
 

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
+use axum::extract::FromRequestParts;
+use axum::extract::rejection::ExtensionRejection;
+use axum::http::request::Parts;
 use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status};
 use trunkline_client::{Client, Endpoints};
@@ -33,6 +37,14 @@ pub(crate) struct Session {
     shared: Arc<Shared>,
     token: Option<String>,
     principal: Option<String>,
+}
+
+impl FromRequestParts<()> for Session {
+    type Rejection = ExtensionRejection;
+
+    async fn from_request_parts(parts: &mut Parts, state: &()) -> Result<Self, Self::Rejection> {
+        Ok(Extension::<Self>::from_request_parts(parts, state).await?.0)
+    }
 }
 
 impl Session {

@@ -220,26 +220,16 @@ impl Acks {
         match action {
             Action::Ack => {
                 let commit_later = !binding.properties.exactly_once_delivery_enabled;
-                native
-                    .call(context, pop_service::ACK, v1::AckRequest { topic, consumer, tokens, commit_later })
-                    .await
-                    .map(drop)
+                let request = v1::AckRequest { topic, consumer, tokens, commit_later };
+                native.call(context, pop_service::ACK, request).await.map(drop)
             }
-            Action::Nack => native
-                .call(
-                    context,
-                    pop_service::NACK,
-                    v1::NackRequest { topic, consumer, tokens, ..Default::default() },
-                )
-                .await
-                .map(drop),
+            Action::Nack => {
+                let request = v1::NackRequest { topic, consumer, tokens, ..Default::default() };
+                native.call(context, pop_service::NACK, request).await.map(drop)
+            }
             Action::Extend(time) => {
-                let request = v1::ExtendDeadlineRequest {
-                    topic,
-                    consumer,
-                    tokens,
-                    deadline: Some(seconds(time.into())),
-                };
+                let deadline = Some(seconds(time.into()));
+                let request = v1::ExtendDeadlineRequest { topic, consumer, tokens, deadline };
                 native.call(context, pop_service::EXTEND_DEADLINE, request).await.map(drop)
             }
         }

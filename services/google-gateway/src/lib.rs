@@ -41,8 +41,6 @@ use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
 use acks::Acks;
 use names::Names;
 use native::Native;
-use permissions::Permissions;
-use publish::Publisher;
 use pull::Puller;
 use subscriptions::Subscriptions;
 use topics::Topics;
@@ -110,7 +108,6 @@ macro_rules! unary_methods {
 /// Returns the methods that a push server provides. `public` has its own public methods, and `process` runs its tasks.
 pub fn push_methods(options: &Options, public: Router, process: Process, registry: &mut Registry) -> Router {
     let topics = Arc::new(Topics::new(Names::new(&options.project), Native::new(public, process)));
-    let publisher = Arc::new(Publisher::new(topics.clone()));
     let router = unary_methods! {
         publisher::GET_TOPIC => topics.get, Limits::SHORT, Needs::Handler, Audit::Denials;
         publisher::LIST_TOPICS => topics.list, Limits::BULK_READ, Needs::Handler, Audit::Denials;
@@ -120,7 +117,7 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
             Audit::Target(|r| r.topic.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
         publisher::DELETE_TOPIC => topics.delete, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| target("name", &r.topic));
-        publisher::PUBLISH => publisher.publish, Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH,
+        publisher::PUBLISH => topics.publish, Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH,
             Audit::Denials;
     };
     let router = router
@@ -143,9 +140,9 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
         Arc::new(Subscriptions::new(Names::new(&options.project), Native::new(public, process)));
     let acks = Arc::new(Acks::new(subscriptions.clone(), registry));
     let puller = Arc::new(Puller::new(subscriptions.clone(), acks.clone(), registry));
-    let permissions = Arc::new(Permissions::new(subscriptions.clone()));
     let router = unary_methods! {
-        iam_policy::TEST_IAM_PERMISSIONS => permissions.test, Limits::SHORT, Needs::Handler, Audit::Denials;
+        iam_policy::TEST_IAM_PERMISSIONS => subscriptions.test_permissions, Limits::SHORT, Needs::Handler,
+            Audit::Denials;
         publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Needs::Handler,
             Audit::Denials;
         subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Needs::SUBSCRIPTION_VIEW, Audit::Denials;

@@ -1,7 +1,5 @@
 //! `TestIamPermissions`, which reports the caller's grants under the names of Google's permissions.
 
-use std::sync::Arc;
-
 use trunkline_api::pubsub::iam::{TestIamPermissionsRequest, TestIamPermissionsResponse};
 use trunkline_api::status::invalid;
 use trunkline_api::{Code, Status};
@@ -29,46 +27,36 @@ const ON_SUBSCRIPTION: Table = &[
     ("pubsub.subscriptions.delete", &[Manage]),
 ];
 
-/// Serves `TestIamPermissions`. It runs in pop servers, because only they can find the topic of a subscription.
-#[derive(Debug)]
-pub(crate) struct Permissions {
-    subscriptions: Arc<Subscriptions>,
-}
-
-impl Permissions {
-    pub(crate) fn new(subscriptions: Arc<Subscriptions>) -> Self {
-        Self { subscriptions }
-    }
-
+impl Subscriptions {
     /// Returns the requested permissions that the caller has.
     ///
     /// A missing resource is `NOT_FOUND`, on which applications rely to create it. The exception is a topic that the
     /// caller may not see, so that the result does not reveal whether it exists.
-    pub(crate) async fn test(
+    pub(crate) async fn test_permissions(
         &self,
         context: CallContext,
         request: TestIamPermissionsRequest,
     ) -> Result<TestIamPermissionsResponse, Status> {
-        let (subscriptions, resource) = (&self.subscriptions, &request.resource);
+        let resource = &request.resource;
         let is_subscription = resource.split('/').nth(2) == Some("subscriptions");
         let (table, name) = if is_subscription {
-            match subscriptions.find(&context, "resource", resource).await {
+            match self.find(&context, "resource", resource).await {
                 Err(error) if error.code() == Code::PermissionDenied => {
                     return Ok(TestIamPermissionsResponse::default());
                 }
                 found => (ON_SUBSCRIPTION, found?.topic),
             }
         } else {
-            (ON_TOPIC, subscriptions.names.topic("resource", resource)?)
+            (ON_TOPIC, self.names.topic("resource", resource)?)
         };
         let topic = TopicName::new(&*name).map_err(|error| invalid("resource", error.to_string()))?;
         let has_any = |needed: &[Permission]| {
-            needed.iter().any(|permission| subscriptions.native.allows(&context.caller, *permission, &topic))
+            needed.iter().any(|permission| self.native.allows(&context.caller, *permission, &topic))
         };
         if !is_subscription && has_any(ANY) {
             // The check is a read that returns nothing, which a caller without the consume permission could not make.
             let server = CallContext { caller: Caller::UNRESTRICTED, ..context.clone() };
-            subscriptions.check_topic_exists(&server, name).await?;
+            self.check_topic_exists(&server, name).await?;
         }
         let mut permissions = Vec::new();
         for wanted in request.permissions {

@@ -1,7 +1,6 @@
 //! The `Publish` call.
 
 use std::mem;
-use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{self, AckLevel, push_service};
@@ -15,17 +14,7 @@ use trunkline_types::{MessageId, Partition, PartitionedId};
 use crate::native::{admitted, halfway, translate};
 use crate::topics::Topics;
 
-/// Serves `Publish`.
-#[derive(Debug)]
-pub(crate) struct Publisher {
-    topics: Arc<Topics>,
-}
-
-impl Publisher {
-    pub(crate) fn new(topics: Arc<Topics>) -> Self {
-        Self { topics }
-    }
-
+impl Topics {
     /// Pushes the messages in order. If one is invalid, none is stored. After other errors, the first ones may be stored.
     ///
     /// A quota applies only to the first part, because the client would repeat that part if a later one were rejected.
@@ -34,8 +23,8 @@ impl Publisher {
         context: CallContext,
         request: pubsub::PublishRequest,
     ) -> Result<pubsub::PublishResponse, Status> {
-        let topic = self.topics.names.topic("topic", &request.topic)?;
-        let settings = self.topics.publish_settings(&context, &topic).await?;
+        let topic = self.names.topic("topic", &request.topic)?;
+        let settings = self.publish_settings(&context, &topic).await?;
         let to_native = |message: pubsub::PubsubMessage| v1::Message {
             payload: message.data,
             key: message.ordering_key,
@@ -57,7 +46,7 @@ impl Publisher {
         let (first, until) = (request(parts.next().unwrap_or_default()), halfway(&context));
         let mut message_ids = loop {
             match self.push(&context, first.clone()).await {
-                Err(error) if self.topics.native.wait_for_quota(&error, until).await => {}
+                Err(error) if self.native.wait_for_quota(&error, until).await => {}
                 result => break result?,
             }
         };
@@ -93,7 +82,7 @@ impl Publisher {
     async fn push(&self, context: &CallContext, request: v1::PushRequest) -> Result<Vec<String>, Status> {
         let results = match &request.messages[..] {
             [message] if is_large(message) => vec![self.push_large(context, request).await?],
-            _ => self.topics.native.call_once(context, push_service::PUSH, request).await?.results,
+            _ => self.native.call_once(context, push_service::PUSH, request).await?.results,
         };
         let errors = || results.iter().map(|result| result.error.as_ref().map(status::from_message));
         if let Some(error) = errors().flatten().next().map(translate) {
@@ -117,7 +106,7 @@ impl Publisher {
             let chunk = Some(v1::PayloadChunk { data: payload.slice_ref(data), ..Default::default() });
             v1::PushStreamRequest { chunk, ..Default::default() }
         });
-        let (sender, mut receiver) = self.topics.native.open(context, push_service::PUSH_STREAM);
+        let (sender, mut receiver) = self.native.open(context, push_service::PUSH_STREAM);
         for request in Vec::from_iter([header].into_iter().chain(chunks)) {
             // If the stream is closed, the receiver has the reason.
             let _ = sender.send(request).await;

@@ -343,11 +343,7 @@ impl Puller {
         if let Some(large) = received.large {
             attributes.insert(OMITTED_ATTRIBUTE.to_owned(), large.bytes.to_string());
         }
-        if let Some(source) =
-            received.provenance.filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
-        {
-            self.subscriptions.names.add_dead_letter_source(&source, &mut attributes);
-        }
+        self.subscriptions.names.add_dead_letter_source(received.provenance.as_deref(), &mut attributes);
         trace::copy_context_for_google(&mut attributes);
         let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
         pubsub::ReceivedMessage {
@@ -365,12 +361,13 @@ impl Puller {
 }
 
 impl Names {
-    /// Adds the attributes with which Google describes a message that has failed in a subscription.
+    /// Adds the attributes with which Google describes a dead letter, if `source` is that of one.
     pub(crate) fn add_dead_letter_source(
         &self,
-        failed: &v1::Provenance,
+        source: Option<&v1::Provenance>,
         attributes: &mut BTreeMap<String, String>,
     ) {
+        let Some(failed) = source.filter(|one| one.kind() == v1::ProvenanceKind::DeadLetter) else { return };
         let name = failed.consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(&failed.consumer);
         let Some((project, id)) = self.split(name) else { return };
         let attempts = attributes.get("trunkline-dead-letter-attempts").cloned().unwrap_or_default();

@@ -155,11 +155,7 @@ impl WebhookFramer for PushFramer {
             received.message.as_ref().map(|message| (ordering_key(message), message.attributes.clone()));
         let (key, mut attributes) = content.unwrap_or_default();
         mark_null_payload(received.message.as_ref().is_some_and(|one| one.null_payload), &mut attributes);
-        if let Some(source) =
-            received.provenance.as_ref().filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
-        {
-            self.names.add_dead_letter_source(source, &mut attributes);
-        }
+        self.names.add_dead_letter_source(received.provenance.as_deref(), &mut attributes);
         let message = PushedMessage {
             subscription: self.names.subscription_resource(consumer).unwrap_or_else(|| consumer.to_owned()),
             id: received.partitioned_id().to_string(),

@@ -21,10 +21,11 @@ use trunkline_wire::internal::{
     SetPrincipalQuotaRequest, StatusRequest, access_service, admin_service,
 };
 
-use crate::admin;
+use crate::admin::{CALL_TIMEOUT, call_each, is_local_fault};
 use crate::args::{Admin, Connection};
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::listing::all_topics;
 
 /// How often an admin call or a read of the access policy is tried. The attempts outlast a Raft election.
 const ATTEMPTS: u32 = 10;
@@ -96,7 +97,7 @@ impl RemoteCluster {
         self.read_admin(method, request, |_| true).await
     }
 
-    /// Like [`Self::call_admin`]. See [`admin::call_each`] for `is_current`.
+    /// Like [`Self::call_admin`]. See [`call_each`] for `is_current`.
     async fn read_admin<Q: Message, A: Message + Default>(
         &self,
         method: Unary<Q, A>,
@@ -105,23 +106,14 @@ impl RemoteCluster {
     ) -> Result<A, Status> {
         let (mut addresses, mut attempts) = (self.admin_addresses.borrow().clone(), 1);
         loop {
-            match admin::call_each(
-                &self.network,
-                &addresses,
-                method,
-                request,
-                admin::CALL_TIMEOUT,
-                is_current,
-            )
-            .await
-            {
+            match call_each(&self.network, &addresses, method, request, CALL_TIMEOUT, is_current).await {
                 Ok((index, response)) => {
                     addresses.rotate_left(index);
                     self.admin_addresses.replace(addresses);
                     return Ok(response);
                 }
                 Err(error) if is_wrong_address(&error) => return Err(error),
-                Err(error) if admin::is_local_fault(&error) && attempts < ATTEMPTS => attempts += 1,
+                Err(error) if is_local_fault(&error) && attempts < ATTEMPTS => attempts += 1,
                 Err(error) => return Err(error),
             }
             sleep(RETRY_DELAY).await;
@@ -139,16 +131,7 @@ impl Cluster for RemoteCluster {
     }
 
     async fn list_topics(&self) -> Result<Vec<api::Topic>, Status> {
-        let mut request = api::ListTopicsRequest { consistent: true, ..api::ListTopicsRequest::default() };
-        let mut topics = Vec::new();
-        loop {
-            let page = self.client.list_topics(&request).await?;
-            topics.extend(page.topics);
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                return Ok(topics);
-            }
-        }
+        all_topics(&self.client, "", true).await
     }
 
     async fn delete_topic(&self, name: &str) -> Result<(), Status> {

@@ -19,9 +19,9 @@ use crate::startup_error::StartupError;
 /// Stops and starts individual nodes. Only `trunkline dev` implements this.
 pub(crate) trait NodeControls: Send + Sync + 'static {
     /// Stops a node abruptly, like `kill -9`.
-    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
+    fn stop_node<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), StartupError>>;
     /// Restarts a stopped node from its data directory.
-    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
+    fn start_node<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), StartupError>>;
 }
 
 /// The state that the admin handlers of one process use.

@@ -261,10 +261,8 @@ async fn cache_ignores_stale_and_foreign_maps() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn unauthenticated_call_names_the_operator_certificate() {
-    let fixture = Fixture::new();
-    let call = async |_: CallOptions| Err::<(), _>(Status::unauthenticated("present a token"));
-    let error = fixture.bootstrapper().retry("a", "a:1", call).await.expect_err("rejected").to_string();
+#[test]
+fn unauthenticated_call_names_the_operator_certificate() {
+    let error = failure("a", "a:1", &Status::unauthenticated("present a token")).to_string();
     assert!(error.contains("--cert certs/operator/tls.crt") && !error.contains("token"), "{error}");
 }

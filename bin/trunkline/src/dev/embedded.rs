@@ -7,7 +7,6 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use trunkline_runtime::OsProcess;
 use trunkline_types::{DatacenterName, Role};
 
 use super::layout::Layout;
@@ -35,9 +34,8 @@ impl EmbeddedNodes {
         let (mut listeners, mut client_routes) = (Vec::new(), BTreeMap::new());
         for datacenter in layout.datacenters() {
             let (address, roles) = (layout.clients(&datacenter), vec![Role::Push, Role::Pop]);
-            let (kafka, process) = (layout.kafka(&datacenter), OsProcess::new(|_| ()));
-            let listener =
-                ClientListener::open(&address, Some(&kafka), roles, &datacenter.0, &env, process).await?;
+            let kafka = layout.kafka(&datacenter);
+            let listener = ClientListener::open(&address, Some(&kafka), roles, &datacenter.0, &env).await?;
             client_routes.insert(datacenter, listener.client_routes());
             listeners.push(listener);
         }
@@ -118,29 +116,6 @@ impl EmbeddedNodes {
             StartupError::new(format!("{name:?} is not a node; the nodes are {}", names.join(", ")))
         })
     }
-
-    async fn stop_node(&self, name: &str) -> Result<(), StartupError> {
-        self.plan(name)?;
-        let mut nodes = self.nodes.lock().await;
-        let node =
-            nodes.remove(name).ok_or_else(|| StartupError::new(format!("{name} is already stopped")))?;
-        node.kill().await;
-        Ok(())
-    }
-
-    async fn start_node(&self, name: &str) -> Result<(), StartupError> {
-        let plan = self.plan(name)?;
-        let mut nodes = self.nodes.lock().await;
-        if nodes.contains_key(name) {
-            return Err(StartupError::new(format!("{name} is running")));
-        }
-        let routes = client_routes_for(&self.client_routes, &plan);
-        let newest_map = nodes.values().map(Node::map).max_by_key(|map| map.versions());
-        let env = Environment { newest_map, ..self.env.clone() };
-        let node = Node::start(plan, &env, routes).await?;
-        nodes.insert(name.to_owned(), node);
-        Ok(())
-    }
 }
 
 /// Returns false for a retired node, and for the push and pop servers of a datacenter that was removed.
@@ -157,17 +132,31 @@ fn client_routes_for(
     client_routes.get(&plan.datacenter).filter(|_| plan.role.serves_clients()).cloned()
 }
 
-/// Lets the admin listener stop and start the embedded nodes.
-pub(super) struct EmbeddedControls(pub(super) Arc<EmbeddedNodes>);
-
-impl NodeControls for EmbeddedControls {
-    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>> {
-        let embedded = self.0.clone();
-        Box::pin(async move { embedded.stop_node(&node).await })
+impl NodeControls for EmbeddedNodes {
+    fn stop_node<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), StartupError>> {
+        Box::pin(async move {
+            self.plan(name)?;
+            let mut nodes = self.nodes.lock().await;
+            let node =
+                nodes.remove(name).ok_or_else(|| StartupError::new(format!("{name} is already stopped")))?;
+            node.kill().await;
+            Ok(())
+        })
     }
 
-    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>> {
-        let embedded = self.0.clone();
-        Box::pin(async move { embedded.start_node(&node).await })
+    fn start_node<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), StartupError>> {
+        Box::pin(async move {
+            let plan = self.plan(name)?;
+            let mut nodes = self.nodes.lock().await;
+            if nodes.contains_key(name) {
+                return Err(StartupError::new(format!("{name} is running")));
+            }
+            let routes = client_routes_for(&self.client_routes, &plan);
+            let newest_map = nodes.values().map(Node::map).max_by_key(|map| map.versions());
+            let env = Environment { newest_map, ..self.env.clone() };
+            let node = Node::start(plan, &env, routes).await?;
+            nodes.insert(name.to_owned(), node);
+            Ok(())
+        })
     }
 }

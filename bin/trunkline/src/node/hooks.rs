@@ -3,12 +3,14 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 use trunkline_ports::{NodeContext, Resource};
 use trunkline_runtime::Shutdown;
-use trunkline_types::MutexExt as _;
+use trunkline_types::{ClusterMap, MutexExt as _};
 use trunkline_wire::internal::GetStatusResponse;
 
-use super::services::MapCommitted;
+/// Watches the map that group 0 has committed. The value is `None` until the first commit.
+pub(super) type MapCommitted = watch::Receiver<Option<Arc<ClusterMap>>>;
 
 /// A shared callback that returns a current value.
 pub(super) type Getter<T> = Arc<dyn Fn() -> T + Send + Sync>;
@@ -19,15 +21,11 @@ pub(super) struct ServiceHooks {
     status: OnceLock<Getter<GetStatusResponse>>,
     ready: OnceLock<Getter<bool>>,
     drained: Mutex<Option<BoxFuture<'static, ()>>>,
-    map_committed: OnceLock<MapCommitted>,
+    /// Set only for message-id nodes.
+    pub(super) committed_map: OnceLock<MapCommitted>,
 }
 
 impl ServiceHooks {
-    /// Records the map that a message-id node's group 0 has committed.
-    pub(super) fn watch_committed_map(&self, map: MapCommitted) {
-        let _ = self.map_committed.set(map);
-    }
-
     /// Records the callbacks of the service, which has just started.
     pub(super) fn set(
         &self,
@@ -49,14 +47,10 @@ impl ServiceHooks {
         !shutdown.is_draining() && self.ready.get().is_some_and(|ready| ready())
     }
 
-    fn map_committed(&self) -> u64 {
-        let committed = self.map_committed.get().and_then(|map| map.borrow().clone());
-        committed.map_or(0, |map| map.version)
-    }
-
     pub(super) fn status(&self, ctx: &NodeContext, shutdown: &Shutdown) -> GetStatusResponse {
         let identity = &ctx.identity;
         let service_status = self.status.get().map(|status| status()).unwrap_or_default();
+        let committed = self.committed_map.get().and_then(|map| map.borrow().clone());
         GetStatusResponse {
             name: identity.name.clone(),
             role: identity.role.as_str().to_owned(),
@@ -65,7 +59,7 @@ impl ServiceHooks {
             incarnation_counter: identity.incarnation.counter,
             map_version: ctx.map().version,
             feature_versions: Some(ctx.feature_versions()),
-            map_committed: self.map_committed(),
+            map_committed: committed.map_or(0, |map| map.version),
             ready: self.is_ready(shutdown),
             bottleneck: ctx.load.bottleneck().map_or("", Resource::as_str).to_owned(),
             throttled_by: ctx.load.throttled_by().map_or("", Resource::as_str).to_owned(),

@@ -16,8 +16,7 @@ use trunkline_transport::Routes;
 use trunkline_types::{ClusterMap, Incarnation, NodeId};
 use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
 
-use super::hooks::ServiceHooks;
-use super::services::{MapCommitted, ServiceDeps, StartedService};
+use super::hooks::{MapCommitted, ServiceHooks};
 use crate::client_listener::ClientRoutes;
 use crate::cpu_load::register_pressure;
 use crate::environment::{Environment, NodeSpec};
@@ -194,20 +193,10 @@ impl ServiceStarter {
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }
-        let deps = ServiceDeps {
-            ctx: &self.ctx,
-            storage: self.storage.clone(),
-            directory: self.directory.clone(),
-            env: &self.env,
-            shutdown: &self.shutdown,
-            registry: &mut registry,
-        };
-        let started = deps.start().await.map_err(|why| why.with_prefix(&name))?;
-        let StartedService { service, map_committed } = started;
+        let service = self.start_service(&mut registry).await.map_err(|why| why.with_prefix(&name))?;
         self.env.metrics.put(name, registry);
-        if let Some(map_committed) = map_committed {
-            self.hooks.watch_committed_map(map_committed.clone());
-            let sync = sync_committed_map(self.cache.clone(), map_committed);
+        if let Some(committed) = self.hooks.committed_map.get() {
+            let sync = sync_committed_map(self.cache.clone(), committed.clone());
             self.ctx.process.spawn("committed map", sync);
         }
         self.routes.replace(self.node_routes.merge(trace_internal(service.internal, &self.ctx.traces)));

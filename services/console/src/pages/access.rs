@@ -1,6 +1,5 @@
 //! The grants, quotas and revocations. The page is not live, because the audit log records each listing.
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -33,10 +32,7 @@ pub(super) struct Search {
     revocations: usize,
 }
 
-pub(super) async fn show(
-    Extension(session): Extension<Session>,
-    Query(search): Query<Search>,
-) -> Result<Page, Page> {
+pub(super) async fn show(session: Session, Query(search): Query<Search>) -> Result<Page, Page> {
     let mut listed = session.admin(access_service::LIST_GRANTS, ListGrantsRequest::default()).await?;
     let mut quotas = session.admin(access_service::LIST_QUOTAS, ListQuotasRequest {}).await?;
     let mut revoked = session.admin(access_service::LIST_REVOCATIONS, ListRevocationsRequest {}).await?;

@@ -2,7 +2,6 @@
 
 pub(super) mod changes;
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -30,7 +29,7 @@ pub(super) struct Filter {
 }
 
 pub(super) async fn list(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Filter { topic, page, deleted }): Query<Filter>,
 ) -> Result<Page, Page> {
     let topic = topic.trim();
@@ -108,7 +107,7 @@ pub(super) struct Selection {
 }
 
 pub(super) async fn show(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Selection { name, row, reset }): Query<Selection>,
 ) -> Result<Page, Page> {
     let client = session.client()?;

@@ -5,9 +5,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use axum::{Extension, Form};
 use futures::StreamExt as _;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -45,10 +45,7 @@ pub(super) struct Offset {
     offset: usize,
 }
 
-pub(super) async fn list(
-    Extension(session): Extension<Session>,
-    Query(Offset { offset }): Query<Offset>,
-) -> Result<Page, Page> {
+pub(super) async fn list(session: Session, Query(Offset { offset }): Query<Offset>) -> Result<Page, Page> {
     let client = session.client()?;
     let policies = policies(&client).await?;
     let url = |offset| format!("/dead-letters?offset={offset}");
@@ -189,10 +186,7 @@ fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
     }
 }
 
-pub(super) async fn show(
-    Extension(session): Extension<Session>,
-    Query(selection): Query<Selection>,
-) -> Result<Page, Page> {
+pub(super) async fn show(session: Session, Query(selection): Query<Selection>) -> Result<Page, Page> {
     let Listing { rows, next, dead_letter_topic } = read(&session.client()?, &selection).await?;
     let Selection { topic, consumer, redriven, unverified, .. } = &selection;
     let subtitle = html! {
@@ -246,7 +240,7 @@ pub(super) struct Redrive {
 }
 
 pub(super) async fn redrive(
-    Extension(session): Extension<Session>,
+    session: Session,
     Form(Redrive { topic, consumer, dead_letter_topic, id }): Form<Redrive>,
 ) -> Result<Redirect, Page> {
     let url = urls::dead_letters(&topic, &consumer);

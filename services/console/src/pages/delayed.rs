@@ -1,6 +1,5 @@
 //! The delayed messages of a topic that are waiting.
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -22,7 +21,7 @@ pub(super) struct Listing {
 }
 
 pub(super) async fn list(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Listing { topic, page }): Query<Listing>,
 ) -> Result<Page, Page> {
     let request =

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Query;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Redirect, Response};
@@ -37,7 +36,7 @@ pub(super) struct KeyName {
 
 /// Redirects to the message that has the current value of a key in a compacted topic.
 pub(super) async fn find_key(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(KeyName { topic, key }): Query<KeyName>,
 ) -> Result<Redirect, Page> {
     let found = session.client()?.get_key(&topic, key).await?;
@@ -58,7 +57,7 @@ async fn read(client: &Client, topic: &str, id: PartitionedId) -> Result<Receive
 }
 
 pub(super) async fn download(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(MessageName { topic, partition, id, .. }): Query<MessageName>,
 ) -> Result<Response, Page> {
     let (client, id) = (session.client()?, PartitionedId { partition, id: MessageId(id) });
@@ -75,7 +74,7 @@ pub(super) async fn download(
 }
 
 pub(super) async fn show(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(MessageName { topic, partition, id: number, raw }): Query<MessageName>,
 ) -> Result<Page, Page> {
     let at = move |number: u64| PartitionedId { partition, id: MessageId(number) };

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::Extension;
 use maud::{Markup, html};
 use trunkline_api::Status;
 use trunkline_api::condition::Condition;
@@ -26,7 +25,7 @@ use crate::urls;
 /// The number of subscriptions in the overview's table.
 const SUBSCRIPTIONS_MAX: usize = 5;
 
-pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
+pub(super) async fn show(session: Session) -> Page {
     let filter = Filter::default();
     let (status, listing, history) = tokio::join!(
         session.admin(admin_service::STATUS, StatusRequest {}),

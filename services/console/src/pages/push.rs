@@ -1,8 +1,8 @@
 //! The form that pushes a test message.
 
+use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
@@ -33,10 +33,7 @@ pub(super) async fn form(Query(draft): Query<Draft>) -> Page {
     page(&Draft { topic: draft.topic, ..Draft::default() }, None)
 }
 
-pub(super) async fn submit(
-    Extension(session): Extension<Session>,
-    Form(draft): Form<Draft>,
-) -> Result<Redirect, Page> {
+pub(super) async fn submit(session: Session, Form(draft): Form<Draft>) -> Result<Redirect, Page> {
     match push(&session, &draft).await {
         Ok(id) => Ok(Redirect::to(&urls::with_message("/topic", draft.topic.trim(), "pushed", id))),
         Err(PushError { status, receipt, .. }) => {

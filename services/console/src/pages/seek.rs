@@ -1,8 +1,8 @@
 //! Moves a subscription, after a confirmation that names the affected messages.
 
+use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use axum::{Extension, Form};
 use maud::html;
 use serde::Deserialize;
 use trunkline_api::Status;
@@ -67,10 +67,7 @@ async fn preview(
     Ok(Preview { skips: all.skipped > 0, summary: all.to_string(), to, place })
 }
 
-pub(super) async fn confirm(
-    Extension(session): Extension<Session>,
-    Query(seek): Query<Seek>,
-) -> Result<Page, Page> {
+pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Result<Page, Page> {
     let (selected, to) = (partition(&seek.partition)?, position("Position", &seek.to)?);
     let Preview { skips, summary, to, place } =
         preview(&session.client()?, &seek, selected, to, session.now_ms()).await?;
@@ -101,10 +98,7 @@ pub(super) async fn confirm(
     Ok(Page::new(Section::Subscriptions, "Confirm the seek", body))
 }
 
-pub(super) async fn submit(
-    Extension(session): Extension<Session>,
-    Form(seek): Form<Seek>,
-) -> Result<Redirect, Page> {
+pub(super) async fn submit(session: Session, Form(seek): Form<Seek>) -> Result<Redirect, Page> {
     let (selected, to) = (partition(&seek.partition)?, position("Position", &seek.to)?);
     let client = session.client()?.in_partition(selected);
     client.seek(&seek.topic, &seek.consumer, to.start(session.now_ms())).await?;

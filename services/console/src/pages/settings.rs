@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::{Code, Status};
@@ -126,10 +126,7 @@ pub(super) async fn new_topic() -> Page {
     Editor::NewTopic.page(&Names::default(), &Values::new(), None)
 }
 
-pub(super) async fn create_topic(
-    Extension(session): Extension<Session>,
-    Form(values): Form<Values>,
-) -> Result<Redirect, Page> {
+pub(super) async fn create_topic(session: Session, Form(values): Form<Values>) -> Result<Redirect, Page> {
     let names = Names::of(&values);
     let create = async {
         let (options, _) = TOPIC.apply(&TopicOptions::default(), &values, session.now_ms())?;
@@ -143,18 +140,12 @@ async fn topic_options(session: &Session, topic: &str) -> Result<TopicOptions, S
     Ok(session.client()?.topic(topic).await?.topic.and_then(|topic| topic.options).unwrap_or_default())
 }
 
-pub(super) async fn edit_topic(
-    Extension(session): Extension<Session>,
-    Query(names): Query<Names>,
-) -> Result<Page, Page> {
+pub(super) async fn edit_topic(session: Session, Query(names): Query<Names>) -> Result<Page, Page> {
     let values = TOPIC.values(&topic_options(&session, &names.topic).await?);
     Ok(Editor::Topic.page(&names, &values, None))
 }
 
-pub(super) async fn update_topic(
-    Extension(session): Extension<Session>,
-    Form(mut values): Form<Values>,
-) -> Result<Redirect, Page> {
+pub(super) async fn update_topic(session: Session, Form(mut values): Form<Values>) -> Result<Redirect, Page> {
     let names = Names::of(&values);
     match save_topic(&session, &names.topic, &values).await {
         Ok(warnings) if !warnings.is_empty() => {
@@ -224,7 +215,7 @@ pub(super) async fn new_subscription(Query(names): Query<Names>) -> Page {
 }
 
 pub(super) async fn create_subscription(
-    Extension(session): Extension<Session>,
+    session: Session,
     Form(values): Form<Values>,
 ) -> Result<Redirect, Page> {
     let names = Names::of(&values);
@@ -258,16 +249,13 @@ async fn subscription_options(session: &Session, names: &Names) -> Result<Subscr
     Ok(found.subscription.and_then(|subscription| subscription.options).unwrap_or_default())
 }
 
-pub(super) async fn edit_subscription(
-    Extension(session): Extension<Session>,
-    Query(names): Query<Names>,
-) -> Result<Page, Page> {
+pub(super) async fn edit_subscription(session: Session, Query(names): Query<Names>) -> Result<Page, Page> {
     let values = SUBSCRIPTION.values(&subscription_options(&session, &names).await?);
     Ok(Editor::Subscription.page(&names, &values, None))
 }
 
 pub(super) async fn update_subscription(
-    Extension(session): Extension<Session>,
+    session: Session,
     Form(values): Form<Values>,
 ) -> Result<Redirect, Page> {
     let names = Names::of(&values);
@@ -295,7 +283,7 @@ async fn save_subscription(session: &Session, names: &Names, values: &Values) ->
 }
 
 pub(super) async fn confirm_topic_deletion(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Names { topic, .. }): Query<Names>,
 ) -> Result<Page, Page> {
     let client = session.client()?;
@@ -318,7 +306,7 @@ pub(super) async fn confirm_topic_deletion(
 }
 
 pub(super) async fn confirm_subscription_deletion(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(names): Query<Names>,
 ) -> Result<Page, Page> {
     let Names { topic, consumer } = &names;
@@ -365,29 +353,25 @@ pub(super) struct Deletion {
     name: String,
 }
 
-impl Deletion {
-    fn confirm(&self, name: &str) -> Result<(), Status> {
-        if self.name.trim() == name {
-            return Ok(());
-        }
-        Err(Status::invalid_argument(format!("nothing was deleted, because the typed name is not {name}")))
+/// Fails unless the user has `typed` the `name` of what is to be deleted.
+pub(super) fn check_typed_name(typed: &str, name: &str) -> Result<(), Status> {
+    if typed.trim() == name.trim() {
+        return Ok(());
     }
+    Err(Status::invalid_argument(format!("nothing was deleted, because the typed name is not {name}")))
 }
 
-pub(super) async fn delete_topic(
-    Extension(session): Extension<Session>,
-    Form(form): Form<Deletion>,
-) -> Result<Redirect, Page> {
-    form.confirm(&form.topic)?;
+pub(super) async fn delete_topic(session: Session, Form(form): Form<Deletion>) -> Result<Redirect, Page> {
+    check_typed_name(&form.name, &form.topic)?;
     session.client()?.delete_topic(&form.topic).await?;
     Ok(Redirect::to("/topics?deleted=true"))
 }
 
 pub(super) async fn delete_subscription(
-    Extension(session): Extension<Session>,
+    session: Session,
     Form(form): Form<Deletion>,
 ) -> Result<Redirect, Page> {
-    form.confirm(&form.consumer)?;
+    check_typed_name(&form.name, &form.consumer)?;
     session.client()?.delete_subscription(&form.topic, &form.consumer).await?;
     Ok(Redirect::to("/subscriptions?deleted=true"))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::Extension;
 use axum::extract::Query;
 use axum::response::Redirect;
 use maud::{Markup, html};
@@ -34,10 +33,7 @@ pub(super) struct Selection {
     probe: String,
 }
 
-pub(super) async fn show(
-    Extension(session): Extension<Session>,
-    Query(selection): Query<Selection>,
-) -> Result<Page, Page> {
+pub(super) async fn show(session: Session, Query(selection): Query<Selection>) -> Result<Page, Page> {
     let probes = session.admin(admin_service::GET_SLOS, GetSlosRequest {}).await?.probes;
     let named = probes.iter().find(|probe| probe.name == selection.probe);
     let shown = named.or_else(|| probes.iter().rev().max_by_key(|probe| verdict_of(probe)));
@@ -76,7 +72,7 @@ pub(super) async fn show(
     Ok(Page::new(Section::Slos, "SLOs", body))
 }
 
-pub(super) async fn start_probes(Extension(session): Extension<Session>) -> Result<Redirect, Page> {
+pub(super) async fn start_probes(session: Session) -> Result<Redirect, Page> {
     let status = session.admin(admin_service::STATUS, StatusRequest {}).await?;
     let datacenters: BTreeSet<String> =
         status.nodes.into_iter().filter_map(|node| Some(node.status?.datacenter)).collect();

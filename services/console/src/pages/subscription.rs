@@ -1,6 +1,5 @@
 //! The page of one subscription: the reason for a stall, the lag chart, the clients and the settings.
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -29,7 +28,7 @@ pub(super) struct Name {
 }
 
 pub(super) async fn show(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Name { topic, consumer, moved, partition, saved }): Query<Name>,
 ) -> Result<Page, Page> {
     let client = session.client()?;

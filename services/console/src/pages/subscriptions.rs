@@ -1,6 +1,5 @@
 //! The list of subscriptions, sorted by severity or by lag.
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -42,10 +41,7 @@ pub(super) async fn ranked(session: &Session, filter: &Filter) -> Result<ListSub
     session.client()?.list_subscriptions(&request).await
 }
 
-pub(super) async fn list(
-    Extension(session): Extension<Session>,
-    Query(filter): Query<Filter>,
-) -> Result<Page, Page> {
+pub(super) async fn list(session: Session, Query(filter): Query<Filter>) -> Result<Page, Page> {
     let listing = ranked(&session, &filter).await?;
     let Filter { topic, consumer, sort, .. } = &filter;
     let omitted = listing.total_size.saturating_sub(listing.subscriptions.len() as u64);

@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -108,10 +107,7 @@ struct Found {
     error: Option<Status>,
 }
 
-pub(super) async fn show(
-    Extension(session): Extension<Session>,
-    Query(browse): Query<Browse>,
-) -> Result<Page, Page> {
+pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Result<Page, Page> {
     let (client, topic) = (session.client()?, browse.topic.as_str());
     let described = client.topic(topic).await?;
     let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();

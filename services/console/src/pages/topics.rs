@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -52,10 +51,7 @@ pub(super) async fn all(client: &Client) -> Result<Vec<Row>, Status> {
     }
 }
 
-pub(super) async fn list(
-    Extension(session): Extension<Session>,
-    Query(search): Query<Search>,
-) -> Result<Page, Page> {
+pub(super) async fn list(session: Session, Query(search): Query<Search>) -> Result<Page, Page> {
     let mut rows = all(&session.client()?).await?;
     let (is_incomplete, part) = (rows.len() > TOPICS_MAX, search.q.trim().to_ascii_lowercase());
     rows.retain(|(name, _)| {

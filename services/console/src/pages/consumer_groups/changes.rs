@@ -2,9 +2,9 @@
 //!
 //! The name is in the address of each form and not in a field, because browsers change the line breaks in fields.
 
+use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
@@ -15,7 +15,7 @@ use trunkline_types::Partition;
 
 use crate::format::{NONE, untrusted};
 use crate::layout::{Page, Section, Tone, heading, notice, table};
-use crate::pages::settings::deletion_page;
+use crate::pages::settings::{check_typed_name, deletion_page};
 use crate::pages::topic::{partition, position};
 use crate::session::Session;
 use crate::urls;
@@ -65,7 +65,7 @@ pub(super) fn reset_form(name: &str) -> Markup {
 }
 
 pub(crate) async fn review_reset(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Name { name }): Query<Name>,
     Form(mut form): Form<Reset>,
 ) -> Result<Page, Page> {
@@ -104,7 +104,7 @@ pub(crate) async fn review_reset(
 }
 
 pub(crate) async fn reset(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Name { name }): Query<Name>,
     Form(form): Form<Reset>,
 ) -> Result<Redirect, Page> {
@@ -114,7 +114,7 @@ pub(crate) async fn reset(
 }
 
 pub(crate) async fn confirm_deletion(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Name { name }): Query<Name>,
 ) -> Result<Page, Page> {
     session.client()?.consumer_group(&name).await?;
@@ -130,15 +130,11 @@ pub(crate) async fn confirm_deletion(
 }
 
 pub(crate) async fn delete(
-    Extension(session): Extension<Session>,
+    session: Session,
     Query(Name { name }): Query<Name>,
     Form(typed): Form<Name>,
 ) -> Result<Redirect, Page> {
-    let shown = untrusted(&name);
-    if typed.name.trim() != shown.trim() {
-        let message = format!("nothing was deleted, because the typed name is not {shown}");
-        return Err(Status::invalid_argument(message).into());
-    }
+    check_typed_name(&typed.name, &untrusted(&name))?;
     session.client()?.delete_consumer_group(&name).await?;
     Ok(Redirect::to("/consumer-groups?deleted=true"))
 }
