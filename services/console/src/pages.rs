@@ -10,7 +10,6 @@ mod push;
 mod seek;
 mod settings;
 mod slos;
-mod slow_producers;
 mod subscription;
 mod subscriptions;
 mod topic;
@@ -20,7 +19,6 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 
-use self::consumer_groups::changes;
 use crate::layout::Page;
 
 pub(crate) fn router() -> Router {
@@ -48,9 +46,9 @@ pub(crate) fn router() -> Router {
         .route("/seek", get(seek::confirm).post(seek::submit))
         .route("/consumer-groups", get(consumer_groups::list))
         .route("/consumer-group", get(consumer_groups::show))
-        .route("/consumer-group/review-reset", post(changes::review_reset))
-        .route("/consumer-group/reset", post(changes::reset))
-        .route("/consumer-group/delete", get(changes::confirm_deletion).post(changes::delete))
+        .route("/consumer-group/review-reset", post(consumer_groups::review_reset))
+        .route("/consumer-group/reset", post(consumer_groups::reset))
+        .route("/consumer-group/delete", get(consumer_groups::confirm_deletion).post(consumer_groups::delete))
         .route("/dead-letters", get(dead_letters::list))
         .route("/redrive", post(dead_letters::redrive))
         .route("/access", get(access::show))

@@ -181,7 +181,7 @@ async fn file_may_name_a_replaced_node() {
     let old = map.nodes_of(Role::MessageStore).next().expect("a store");
     let new = Node { id: NodeId(77), name: "new".to_owned(), address: "new:1".to_owned(), ..old.clone() };
     let replaced = map.replace(old.id, new).expect("valid").expect("a new map");
-    assert_eq!(differences::check(&fixture.file, &replaced), Ok(()), "the file predates the replacement");
+    assert_eq!(check_differences(&fixture.file, &replaced), Ok(()), "the file predates the replacement");
 }
 
 #[tokio::test(start_paused = true)]

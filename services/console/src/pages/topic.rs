@@ -8,13 +8,13 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::time::Instant;
 use trunkline_api::Status;
-use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
+use trunkline_client::api::{GetTopicResponse, ReceivedMessage, SlowProducer, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
 use trunkline_health::unconditional_warning;
 use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
-use super::{slow_producers, topics};
+use super::topics;
 use crate::chart::{self, Measure};
 use crate::layout::{
     Page, Section, Tone, cut_off_notice, empty, failure, figure, heading, is_denied, notice, table,
@@ -141,7 +141,7 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
             (figures(topic, &described))
-            (slow_producers::card(&slow, options.kafka_local_acks))
+            (slow_producers(&slow, options.kafka_local_acks))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
         @if options.is_compacted() { (key_form(topic)) }
@@ -364,5 +364,50 @@ fn results(browse: &Browse, Found { rows, selected, examined, unfinished, error,
                 @if examined.start > selected.start { a href=(browse.url("before", examined.start)) { "Older →" } }
             }
         }
+    }
+}
+
+const SLOW_PRODUCERS_TITLE: &str =
+    "These producers send only a few small batches at a time, and then wait for another datacenter";
+const BATCHING: &str = "Let them send more records before they wait: raise `batch.size` and `linger.ms`, and do not flush \
+                        after each record. Java keeps five batches in flight with `enable.idempotence=true`.";
+const LOCAL_ACKS: &str = "For logs and metrics, you can instead update the topic with `--kafka-local-acks`. Producers then get \
+                          no offsets, and the loss of their datacenter can lose or reorder records.";
+
+/// Lists the Kafka producers that the WAN limits, if any, with the remedy. `has_local_acks` is the topic's option.
+fn slow_producers(producers: &[SlowProducer], has_local_acks: bool) -> Markup {
+    let remedy = if has_local_acks { BATCHING.to_owned() } else { format!("{BATCHING} {LOCAL_ACKS}") };
+    let rows = producers.iter().map(|producer| {
+        html! {
+            td { (format::or_none(&producer.client_id)) }
+            td { (producer.datacenter) }
+            td.number { (format::rate(producer.messages_per_second)) }
+            td.number { (format::bytes(producer.batch_bytes)) }
+            td.number { (format::period(producer.latency)) }
+        }
+    });
+    html! {
+        @if !producers.is_empty() {
+            section.card {
+                header { h2 { "Slow Kafka producers" } }
+                (notice(Tone::Warning, "Slow", SLOW_PRODUCERS_TITLE, &remedy, None))
+                (table(&["Client ID", "Datacenter", ">Messages/s", ">Batch size", ">Latency"], rows))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_producers_have_escaped_names_and_only_unused_remedies() {
+        assert_eq!(slow_producers(&[], false).0, "");
+        let producers = [SlowProducer { client_id: "<script>".to_owned(), ..SlowProducer::default() }];
+        let page = slow_producers(&producers, false).0;
+        assert!(page.contains("&lt;script&gt;") && page.contains("--kafka-local-acks"), "{page}");
+        let page = slow_producers(&producers, true).0;
+        assert!(page.contains("linger.ms") && !page.contains("--kafka-local-acks"), "{page}");
     }
 }
