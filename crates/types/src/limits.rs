@@ -53,12 +53,8 @@ pub const RECORD_BYTES_MAX: usize = PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + A
 pub const RECORD_HEADERS_MAX: usize = 32_768;
 /// Maximum number of messages that one Pop may request.
 pub const POP_MESSAGES_MAX: usize = 1_000;
-/// Maximum number of bytes that one Pop may request.
-pub const POP_BYTES_MAX: usize = 4 * MIB;
 /// Maximum number of messages that one Read may request.
 pub const READ_MESSAGES_MAX: usize = 1_000;
-/// The same limit for a Read with `accept_gaps`.
-pub const READ_WITH_GAPS_MESSAGES_MAX: usize = 10_000;
 /// Maximum number of bytes that one Read may request.
 pub const READ_BYTES_MAX: usize = 4 * MIB;
 /// Maximum number of partitions in one `ReadBatches` or `FindIds` call.
@@ -70,19 +66,11 @@ pub const LOG_PARTITIONS_MAX: usize = 10_000;
 pub const RESPONSE_CONTENT_BYTES_MAX: u64 = 3 * MIB as u64;
 /// Maximum number of items on one page of a list call.
 pub const PAGE_SIZE_MAX: usize = 1_000;
-/// Maximum number of subscriptions on one page of a listing, if the client also requests each subscription's
-/// backlog.
-pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
-/// Maximum length of `seek_id`, the idempotency key that a client can attach to a seek request.
-pub const SEEK_ID_BYTES_MAX: usize = 64;
 /// Maximum number of ack tokens in one request. Each token identifies one delivery of a message.
 pub const TOKENS_MAX: usize = 1_000;
 /// Maximum total number of entries in the repeated and map fields of one request. The server counts them before it
 /// decodes the request, because decoded entries can take far more memory than encoded ones.
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
-/// Maximum number of tokens in a Pop's `ack_tokens` field. It lets a client acknowledge everything in the previous
-/// response, which has one token per message and one per range of expired IDs.
-pub const POP_ACK_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 /// Length of a producer ID.
 pub const PRODUCER_ID_BYTES: usize = 16;
 /// The highest valid producer sequence number.
@@ -109,10 +97,6 @@ pub const PROCESSING_TIME_DEFAULT: Duration = Duration::from_secs(3_600);
 /// Maximum size of a gRPC message, sent or received. It leaves room for the largest batch of pushed messages and
 /// its metadata.
 pub const FRAME_BYTES_MAX: usize = 8 * MIB;
-/// Maximum size of the data of one message in the Google Cloud Pub/Sub API.
-pub const PUBSUB_DATA_BYTES_MAX: u64 = 10_000_000;
-/// Maximum size of a gRPC message of the Google Cloud Pub/Sub API. It leaves room for the largest data and attributes.
-pub const PUBSUB_FRAME_BYTES_MAX: usize = 10 * MIB;
 /// The longest lifetime of a ticket, the credential with which a browser reads one topic.
 pub const TICKET_TTL_MAX: Duration = Duration::from_secs(3_600);
 /// HTTP/2 flow control window of one stream.
@@ -188,9 +172,6 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 pub const CHANGE_MAP_BYTES_MAX: usize = 1 << 20;
 /// Default limit, in bytes per second, on the old records that one store sends to the stores that gain its buckets.
 pub const CHANGE_RATE_LIMIT_DEFAULT: u64 = 50_000_000;
-/// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase. A store
-/// that receives more in one second may lack that many.
-pub const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
 /// Maximum fill of a disk, in percent, up to which a change copies buckets to it.
 pub const DISK_FILL_PERCENT_MAX: u64 = 90;
 /// Maximum number of grants in the access policy. Each permission of one grantee on one name or prefix counts as one.
@@ -219,8 +200,6 @@ pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 /// How often a dispatcher asks a store which messages have expired. Between two checks, it may still deliver an
 /// expired message that it has cached.
 pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of Raft proposals that an ordering group's leader has in flight.
-pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 /// Default size of the recent order events that all ordering groups together keep, so that a lagging store can still
 /// fetch them. It is counted in runs: ranges of consecutive records of one origin log and topic. It covers 30 minutes
 /// of the planned load.
@@ -243,14 +222,6 @@ pub const SESSION_BATCH_BYTES_MAX: usize = MIB;
 /// Maximum size of one page of a paginated transfer between nodes, such as a list of topics or a copy of a store's
 /// index. A single entry that exceeds the limit is sent as a page of its own.
 pub const PAGE_BYTES_MAX: usize = MIB;
-/// Maximum number of store reports in one queue of a voter. Reports queue there on their way to the leader of their
-/// group.
-///
-/// A full queue drops new reports, which the stores then repeat. A store detects the loss because it periodically
-/// sends a checksum of its reports, and the leader compares that with the reports that arrived.
-pub const FORWARD_QUEUE_MAX: usize = 1_024;
-/// Maximum number of times that a store's report is forwarded from voter to voter on its way to the leader.
-pub const FORWARD_HOPS_MAX: u32 = 2;
 /// The interval at which a store sends a summary of its state, the *progress report*, to each ordering group.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -266,10 +237,6 @@ pub const RELEASE_CUTOFFS_MAX: usize = 16;
 pub const CANCEL_IDS_MAX: usize = 100;
 /// Maximum number of a topic's delayed messages that were cancelled by their IDs, and are not due yet.
 pub const CANCELLED_MESSAGES_MAX: usize = 10_000;
-/// Maximum number of delayed messages that one store copies to their topics per second.
-pub const RELEASE_MESSAGES_PER_SECOND_MAX: u64 = 20_000;
-/// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.
-pub const RELEASE_BYTES_PER_SECOND_MAX: u64 = 32 << 20;
 
 // Retention.
 
@@ -314,8 +281,6 @@ pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 22;
 pub const PRODUCERS_PER_PRINCIPAL_DEFAULT: u64 = 500_000;
 /// The highest limit on producers that a quota can set. One principal cannot bring a store to half of its limit.
 pub const PRODUCERS_PER_PRINCIPAL_MAX: u64 = 1_500_000;
-/// Maximum number of ranges of sequence numbers in one `RestoreProducers` request, summed over its producers.
-pub const RESTORE_RANGES_MAX: usize = 10_000;
 /// How long a producer's deduplication state is kept, at least, after its last push: 14 days, plus an hour for
 /// pushes that are still in flight then.
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);
@@ -337,23 +302,9 @@ pub const TOPIC_CREATIONS_MAX: usize = 1_024;
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 /// The size in bytes at which a store stops adding writes to a group commit, a set of writes that share one fsync.
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
-/// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
-/// `docs/internals/storage.md` explains how to choose a size.
-pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 1_152 * MIB;
 /// Maximum number of reads that wait for a new message, both in one store and on one stream from a pop server to a
 /// store. Reads of messages that already exist are counted separately, against a limit of the same size.
 pub const READ_WAITERS_MAX: usize = 100_000;
-/// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
-/// other replicas at the same time.
-pub const LOGS_COPIED_AT_ONCE: usize = 8;
-/// Maximum number of incomplete origin logs that a store queues for copying at a time. These logs get no new
-/// records, but the store lacks some of their existing ones and fetches them from other replicas.
-pub const LOGS_COPIED_LISTED: usize = 1_024;
-/// Timeout for a store to skip the expired records of an origin log that it is copying from another replica.
-///
-/// The skip may have to wait, because the records before the expired ones must first receive their large payloads,
-/// which are transferred separately. After the timeout, this attempt to copy the log fails.
-pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of one response from a store to a pop server's read, unless a single message is larger.
 pub const READ_RESPONSE_BYTES_MAX: u64 = MIB as u64;
 /// Maximum bytes of read responses in flight to one pop server. At this limit, the store pauses that server's
@@ -364,33 +315,16 @@ pub const READS_IN_FLIGHT_BYTES_MAX: u64 = 8 * MIB as u64;
 /// Old messages are read from disk, and recent ones from memory. Without this limit, reads of old messages could
 /// use up [`READS_IN_FLIGHT_BYTES_MAX`] and delay reads of recent ones.
 pub const DISK_READS_MAX: usize = 4;
-/// Maximum number of reads that wait for a corrupt record to be fetched from another store. Records are
-/// repaired one at a time.
-pub const REPAIRS_WAITING_MAX: usize = 16;
 
 // Large payloads.
 
-/// Maximum concurrent payload uploads to one store. Further uploads are rejected.
-pub const UPLOADS_MAX: usize = 32;
 /// Maximum number of chunks of one upload that have been sent but are not yet durable.
 pub const UPLOAD_CHUNKS_AHEAD: u32 = 4;
 /// A payload transfer is aborted after being idle for this long.
 pub const PAYLOAD_IDLE_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of payloads that one store replicates from others concurrently.
-pub const PAYLOADS_REPLICATING_MAX: usize = 4;
 /// Maximum number of chunks of large payloads that a store has requested from other stores and not yet written to
 /// disk. It bounds the memory and bandwidth that the replication of large payloads uses.
 pub const PAYLOAD_CHUNKS_IN_FLIGHT_MAX: usize = 16;
-/// Maximum number of replicated records that wait in one store for their large payload, which is transferred
-/// separately. The store drops further such records and requests them again later.
-pub const RECORDS_AWAITING_MAX: usize = 1_024;
-/// Maximum number of producers whose latest large message a push server tracks.
-///
-/// Large and small messages go to different origin logs, so a later small message could get its ID first. The
-/// server tracks the large message to prevent that.
-pub const LARGE_PRODUCERS_MAX: usize = 4_096;
-/// Number of chunks of a large payload that a pop server prefetches while a client downloads the payload.
-pub const FETCH_CHUNKS_AHEAD: u32 = 4;
 /// HTTP/2 flow control window of a client's stream. It bounds how much of a payload a push server buffers
 /// under backpressure.
 pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -419,8 +353,6 @@ pub const ACKNOWLEDGED_RANGES_MAX: usize = 50_001;
 pub const READ_AHEAD_MESSAGES_MAX: u64 = 10_000;
 /// Maximum bytes that a dispatcher prefetches per subscription.
 pub const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
-/// The memory in which a pop server keeps recently decompressed batches for further reads.
-pub const DECOMPRESSED_CACHE_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of Pop calls that wait for messages of one subscription.
 pub const WAITING_POPS_MAX: usize = 1_000;
 /// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
@@ -440,9 +372,6 @@ pub const NACK_ERRORS_STORED_BYTES_MAX: usize = 64 * KIB;
 /// The size in bytes at which one subscription stops adding to the messages that it moves to its dead letter topic
 /// concurrently. A large payload counts as 1 MiB, because it is copied in chunks.
 pub const DEAD_LETTER_BYTES_MAX: u64 = 16 << 20;
-/// Like [`DEAD_LETTER_BYTES_MAX`], for all subscriptions of one pop server. The subscriptions of a principal
-/// that holds more of it than is free move one message at a time.
-pub const DEAD_LETTER_BYTES_PER_SERVER_MAX: u64 = 128 << 20;
 /// The highest configurable number of concurrent requests of one webhook.
 pub const WEBHOOK_CONCURRENCY_MAX: u32 = 1_000;
 /// Maximum number of expired ranges in one response. An expired range tells a consumer which message IDs it will
@@ -474,9 +403,6 @@ pub const OFFSETS_BYTES_MAX: usize = 1_536 * KIB;
 pub const OFFSET_OVERHEAD_BYTES: usize = 96;
 /// The bytes that a consumer group counts in addition to its name, members and offsets.
 pub const CONSUMER_GROUP_OVERHEAD_BYTES: usize = KIB;
-/// The memory of one pop server for the consumer groups that it coordinates, their waiting calls, and commits in flight.
-/// Principals share it.
-pub const COORDINATED_BYTES_MAX: usize = 256 * MIB;
 
 const _: () = assert!(MEMBERSHIP_BYTES_MAX + OFFSETS_BYTES_MAX + PAGE_BYTES_MAX < FRAME_BYTES_MAX);
 
@@ -485,7 +411,6 @@ const _: () = assert!(MEMBERSHIP_BYTES_MAX + OFFSETS_BYTES_MAX + PAGE_BYTES_MAX 
 const _: () = assert!(BATCH_BYTES_MAX > PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX);
 const _: () = assert!(FRAME_BYTES_MAX >= ENCODED_BATCH_BYTES_MAX + 2 * MIB);
 const _: () = assert!(FRAME_BYTES_MAX >= BATCH_BYTES_MAX + BATCH_MESSAGES_MAX * KIB);
-const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 == UNACKNOWLEDGED_MAX + 1);
 const _: () = assert!(DELIVERY_COUNTS_MAX as u64 == UNACKNOWLEDGED_MAX);
 const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= READS_IN_FLIGHT_BYTES_MAX);

@@ -11,6 +11,7 @@
 
 mod acks;
 mod cache;
+mod limits;
 mod names;
 mod native;
 mod permissions;
@@ -36,7 +37,6 @@ use trunkline_api::status::{self, code_name, reason};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Handler, Limits, Needs, Process, Router};
-use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
 
 use acks::Acks;
 use names::Names;
@@ -48,6 +48,8 @@ use topics::Topics;
 pub use push::PushFramer;
 pub use rest::Rest;
 
+/// Maximum size of a gRPC message of the Google Cloud Pub/Sub API. It leaves room for the largest data and attributes.
+const PUBSUB_FRAME_BYTES_MAX: usize = 10 << 20;
 /// The project whose topics have the same names in both APIs, unless [`Options::project`] names another.
 pub const DEFAULT_PROJECT: &str = "trunkline";
 

@@ -22,11 +22,12 @@ use trunkline_api::{Code, Message as _, Status, check, pubsub, trace};
 use trunkline_rpc::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
 use trunkline_types::limits::{
     CLIENT_ID_BYTES_MAX, CREDIT_BYTES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, POP_MESSAGES_MAX,
-    PUBSUB_DATA_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX,
+    RESPONSE_CONTENT_BYTES_MAX,
 };
 use trunkline_types::{ConsumerName, PartitionedId};
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
+use crate::limits::PUBSUB_DATA_BYTES_MAX;
 use crate::names::Names;
 use crate::native::{admitted, is_permanent, mark_null_payload, ordering_key, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};

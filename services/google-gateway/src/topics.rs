@@ -9,11 +9,10 @@ use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, AckLevel, topic_service};
 use trunkline_api::{Code, Status, pubsub};
 use trunkline_rpc::CallContext;
-use trunkline_types::limits::{
-    PUBSUB_DATA_BYTES_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT,
-};
+use trunkline_types::limits::{RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT};
 
 use crate::cache::Cache;
+use crate::limits::PUBSUB_DATA_BYTES_MAX;
 use crate::names::{self, Names};
 use crate::native::{
     LABEL_PREFIX, Native, admitted, check_labels, halfway, is_permanent, mask_paths, not_updatable,

@@ -18,7 +18,7 @@ use trunkline_ordering::group::{
 };
 use trunkline_ports::{Committed, FlushSchedule, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
+use trunkline_types::limits::{EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, GroupId, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
@@ -32,6 +32,8 @@ use crate::shared::metrics::{GaugeContribution, Metrics};
 use crate::shared::options::Options;
 use crate::shared::{convert, positions};
 
+/// Maximum number of Raft proposals that an ordering group's leader has in flight.
+const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 /// Timeout of a proposal, after which it is proposed again. A late commit of the original is harmless,
 /// because entries are idempotent.
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);

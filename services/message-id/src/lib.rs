@@ -20,6 +20,7 @@ mod gateways;
 mod groups;
 mod grpc;
 mod leader;
+mod limits;
 mod map;
 mod reports;
 mod shared;

@@ -29,6 +29,7 @@
 
 mod disk;
 mod hidden_logs;
+mod limits;
 mod read;
 mod recovery;
 mod retention;

@@ -19,9 +19,7 @@ use trunkline_rpc::{
     Audit, Budget, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs, Router,
 };
 use trunkline_types::access::{NamePattern, Permission};
-use trunkline_types::limits::{
-    CONSUMER_GROUP_NAME_BYTES_MAX, COORDINATED_BYTES_MAX, MEMBERS_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX,
-};
+use trunkline_types::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, MEMBERS_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
@@ -34,6 +32,9 @@ use crate::subscriptions::lag_scan::LagScans;
 use coordinators::Coordinators;
 use offsets::OffsetHandler;
 
+/// The memory of one pop server for the consumer groups that it coordinates, their waiting calls, and commits in flight.
+/// Principals share it.
+const COORDINATED_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of topics that an audit record names.
 const AUDITED_TOPICS_MAX: usize = 10;
 /// A heartbeat or a leave up to this size counts toward no quota.

@@ -28,6 +28,7 @@
 mod backup;
 mod consumer_groups;
 mod error;
+mod limits;
 mod log;
 mod metrics;
 mod options;

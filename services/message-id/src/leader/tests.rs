@@ -1,13 +1,13 @@
 use trunkline_ports::Consensus as _;
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork};
-use trunkline_types::limits::FORWARD_QUEUE_MAX;
 use trunkline_types::{GroupId, Role};
 use trunkline_wire::internal::ForwardedReport;
 
 use super::*;
 use crate::groups::machine::OrderingMachine;
 use crate::groups::topology::layout;
+use crate::limits::FORWARD_QUEUE_MAX;
 use crate::reports::routing::ReturnPath;
 
 /// Returns the driver of a single-voter group whose report queue is full.

@@ -5,11 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_placement::{BucketRole, all_voters, holders, is_moving};
-use trunkline_types::limits::{CHANGE_LAG_RECORDS_MAX, DISK_FILL_PERCENT_MAX};
+use trunkline_types::limits::DISK_FILL_PERCENT_MAX;
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, NodeStatus, Phase, Role};
 use trunkline_wire::internal::{ChangeWait, PollStoreResponse};
 
 use super::poll::Responses;
+
+/// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase. A store
+/// that receives more in one second may lack that many.
+const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
 
 /// The holders of a map's moving buckets, with the roles that each has in those buckets.
 #[derive(Debug)]

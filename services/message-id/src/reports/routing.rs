@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, watch};
 use trunkline_ports::{Leadership, NodeContext};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::{FORWARD_HOPS_MAX, FORWARD_QUEUE_MAX, STREAM_QUEUE_MAX};
+use trunkline_types::limits::STREAM_QUEUE_MAX;
 use trunkline_types::{GroupId, Incarnation, NodeId};
 use trunkline_wire::internal::forwarded_report::Kind;
 use trunkline_wire::internal::{ForwardedReport, StoreDisconnected};
@@ -20,6 +20,10 @@ use trunkline_wire::internal::{ForwardedReport, StoreDisconnected};
 use self::route::{LinkStates, NextHop};
 pub(crate) use self::route::{Route, Routes};
 use crate::groups::topology::other_voters;
+use crate::limits::FORWARD_QUEUE_MAX;
+
+/// Maximum number of times that a store's report is forwarded from voter to voter on its way to the leader.
+const FORWARD_HOPS_MAX: u32 = 2;
 
 /// A report that is queued for a link, with the number of its ordering group.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use trunkline_api::v1::{
 };
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_types::compaction::Compaction;
-use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX, RESTORE_RANGES_MAX};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::{ClusterId, MessageId, PartitionedId, ProducerId, TopicId};
 use trunkline_wire::internal::{
     OrderBeginRestoreRequest, OrderCreateTopicResponse, OrderListProducersRequest,
@@ -20,6 +20,8 @@ use crate::groups::member::Member;
 use crate::shared::convert::{options_bytes, partition_options_bytes, retention, topic_message};
 use crate::shared::error::{GroupError, InvalidField, TopicError};
 
+/// Maximum number of ranges of sequence numbers in one `RestoreProducers` request, summed over its producers.
+const RESTORE_RANGES_MAX: usize = 10_000;
 /// The highest topic counter of a source topic. It leaves half of the counters for later topics.
 const SOURCE_COUNTER_MAX: u64 = 1 << 35;
 /// A restore from another cluster skips fewer than this many further topic counters.

@@ -29,7 +29,6 @@ use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{BucketState, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite};
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::limits::LOGS_COPIED_LISTED;
 use trunkline_types::{Bucket, Lane, NodeId, Sequence};
 
 use self::cursors::LocalIndex;
@@ -48,6 +47,9 @@ use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 use crate::write::large::LargePayloads;
 
+/// Maximum number of incomplete origin logs that a store queues for copying at a time. These logs get no new
+/// records, but the store lacks some of their existing ones and fetches them from other replicas.
+const LOGS_COPIED_LISTED: usize = 1_024;
 /// The longest pause of a group for the second round of a gain. It doubles each time that a round takes longer.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 

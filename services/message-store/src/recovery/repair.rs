@@ -15,7 +15,6 @@ use trunkline_api::Code;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
-use trunkline_types::limits::REPAIRS_WAITING_MAX;
 use trunkline_types::{LogId, MessageId, MutexExt as _, Sequence, TopicId};
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, FetchRecordResponse, RecordAddress};
@@ -32,6 +31,9 @@ use crate::shared::metrics::Metrics;
 use crate::shared::state::StoreState;
 use crate::write::large::fetch;
 
+/// Maximum number of reads that wait for a corrupt record to be fetched from another store. Records are
+/// repaired one at a time.
+const REPAIRS_WAITING_MAX: usize = 16;
 /// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
 /// again.
 const LOST_MAX: usize = 1_024;

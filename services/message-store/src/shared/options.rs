@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
-use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
+
+/// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
+/// `docs/internals/storage.md` explains how to choose a size.
+const RECENT_RECORDS_BYTES_DEFAULT: usize = 1_152 << 20;
 
 /// The `message-store` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,6 @@ use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
 use trunkline_ports::{Batch, NodeContext};
 use trunkline_rpc::process::Task;
 use trunkline_rpc::{Budget, Reservation};
-use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
 use trunkline_types::{BucketRole, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
@@ -37,12 +36,18 @@ use crate::disk::log_batch::LogBatch;
 use crate::disk::payloads::{self, PayloadRef};
 use crate::disk::recover::UnsequencedPayloads;
 use crate::disk::rows::OrderedRuns;
+use crate::limits::UPLOADS_MAX;
 use crate::shared::error::StoreError;
 use crate::shared::input::{PayloadInput, PayloadLocation, UploadHeader};
 use crate::shared::metrics::Metrics;
 use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 
+/// Maximum number of payloads that one store replicates from others concurrently.
+const PAYLOADS_REPLICATING_MAX: usize = 4;
+/// Maximum number of replicated records that wait in one store for their large payload, which is transferred
+/// separately. The store drops further such records and requests them again later.
+const RECORDS_AWAITING_MAX: usize = 1_024;
 /// Deferred records are requested again once this many fit.
 const RETRY_CAPACITY_MIN: usize = RECORDS_AWAITING_MAX / 8;
 

@@ -16,12 +16,13 @@ use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::spans::MESSAGE_ID;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
+use trunkline_types::limits::{DEADLINE_MAX, THROTTLE_NOTICE_INTERVAL};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionedId, TopicId, TopicName, checksum};
 use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 
 use crate::error::{PopError, invalid};
+use crate::limits::FETCH_CHUNKS_AHEAD;
 use crate::shared::Shared;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::{Outbox, validate};

@@ -30,7 +30,7 @@ use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_rpc::spans::{MESSAGE_ID, MessageTracer, Operation, PendingSpan};
-use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
+use trunkline_types::limits::DEAD_LETTER_BYTES_MAX;
 use trunkline_types::{
     MessageId, MutexExt as _, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName,
 };
@@ -46,6 +46,10 @@ use content::{DedupKeyAllocator, with_origin};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
+
+/// Like `DEAD_LETTER_BYTES_MAX`, for all subscriptions of one pop server. The subscriptions of a principal
+/// that holds more of it than is free move one message at a time.
+const DEAD_LETTER_BYTES_PER_SERVER_MAX: u64 = 128 << 20;
 
 /// Messages of one subscription that are pushed to its dead letter topic together.
 pub(crate) struct DeadLetterBatch {

@@ -10,7 +10,6 @@ use lru::LruCache;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::AckLevel;
-use trunkline_types::limits::LARGE_PRODUCERS_MAX;
 use trunkline_types::{Bucket, Lane, MutexExt as _, ProducerId, TopicId};
 use trunkline_wire::internal::Barrier;
 
@@ -19,6 +18,12 @@ use crate::request::batch::Batch;
 use crate::shared::error::PushError;
 use crate::stores::append::{Append, AppendContent, AppendOutcome, AppendStreamId, OUTCOMES_MAX};
 use crate::stores::primary::{Primaries, Primary};
+
+/// Maximum number of producers whose latest large message a push server tracks.
+///
+/// Large and small messages go to different origin logs, so a later small message could get its ID first. The
+/// server tracks the large message to prevent that.
+const LARGE_PRODUCERS_MAX: usize = 4_096;
 
 type ProducerKey = (TopicId, ProducerId);
 

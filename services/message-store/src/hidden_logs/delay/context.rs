@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use trunkline_api::v1::Compression;
 use trunkline_ports::Pacer;
-use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{
@@ -21,6 +20,7 @@ use trunkline_wire::internal::{
 
 use crate::hidden_logs::copies::CopyError;
 use crate::hidden_logs::delay::voters::Voters;
+use crate::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use crate::read::times;
 use crate::shared::error::StoreError;
 use crate::shared::input::ReadInput;

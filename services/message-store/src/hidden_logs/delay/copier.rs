@@ -9,15 +9,18 @@ use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use tokio::time::Instant;
 use trunkline_api::check;
-use trunkline_types::limits::{DEADLINE_MAX, RELEASE_BYTES_PER_SECOND_MAX, RELEASE_MESSAGES_PER_SECOND_MAX};
+use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 use trunkline_wire::convert::{OpenedBatch, StoredMessage};
 use trunkline_wire::internal::StoredBatch;
 
 use crate::hidden_logs::copies::{self, Appended, CopyError};
 use crate::hidden_logs::delay::context::{DelayLog, Progress};
+use crate::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use crate::shared::error::StoreError;
 
+/// Maximum number of delayed messages that one store copies to their topics per second.
+const RELEASE_MESSAGES_PER_SECOND_MAX: u64 = 20_000;
 /// The maximum number of messages that a topic appends in one turn.
 const BATCH_MESSAGES_MAX: usize = 256;
 /// The size in bytes at which a batch ends.

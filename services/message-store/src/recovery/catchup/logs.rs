@@ -17,7 +17,7 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::{NodeContext, Pacer, ScanLimit, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, TrafficClass};
-use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
+use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
@@ -33,6 +33,14 @@ use crate::shared::input::{CatchUpInput, CopiedRecords, ReplicationInput};
 use crate::shared::rpc_context::{RpcContext, first_request};
 use crate::shared::state::StoreState;
 
+/// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
+/// other replicas at the same time.
+const LOGS_COPIED_AT_ONCE: usize = 8;
+/// Timeout for a store to skip the expired records of an origin log that it is copying from another replica.
+///
+/// The skip may have to wait, because the records before the expired ones must first receive their large payloads,
+/// which are transferred separately. After the timeout, this attempt to copy the log fails.
+const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The size limit of one disk read. It is large, because each read of a hard disk costs a seek.
 const READ_LIMIT: ScanLimit = ScanLimit { rows: 16_384, bytes: 2 << 20 };
 /// The size limit of one message, which shares its connection with new records. A larger batch is sent alone.

@@ -10,10 +10,11 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_types::MutexExt as _;
-use trunkline_types::limits::{PAYLOAD_CHUNKS_IN_FLIGHT_MAX, UPLOAD_CHUNKS_AHEAD, UPLOADS_MAX};
+use trunkline_types::limits::{PAYLOAD_CHUNKS_IN_FLIGHT_MAX, UPLOAD_CHUNKS_AHEAD};
 
 use crate::disk::keys::{self, PayloadNo};
 use crate::disk::space::MessageSpace;
+use crate::limits::UPLOADS_MAX;
 
 /// If an incoming payload makes no progress for this long, its readers get an error and try another store.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);

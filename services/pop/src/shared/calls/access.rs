@@ -18,10 +18,10 @@ use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::{
     AccessPolicy, Authority, AuthorityHolder, NamePattern, Permission, Principal, PrincipalQuota,
 };
-use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{ClusterMap, ConsumerGroupName, TopicId, TopicName};
 
 use crate::error::{AccessError, PopError};
+use crate::limits::POP_BYTES_MAX;
 use crate::shared::stores::batches::{content_bytes, message_sizes};
 
 /// The permission checks and quotas of one pop server.

@@ -12,10 +12,9 @@ use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
-    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX,
-    NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
-    POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    READ_WITH_GAPS_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
+    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, EXPIRED_RANGES_MAX,
+    KEY_SHARDS_MAX, NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PEER_NUMBER_MAX, POP_MESSAGES_MAX,
+    READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
     UNACKNOWLEDGED_MAX,
 };
 use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
@@ -23,7 +22,19 @@ use trunkline_wire::convert::{duration, timestamp};
 
 use super::PopCall;
 use crate::error::{DeliveryError, PopError, invalid};
+use crate::limits::POP_BYTES_MAX;
 use crate::shared::positions::SubscriptionKey;
+
+/// The same limit for a Read with `accept_gaps`.
+const READ_WITH_GAPS_MESSAGES_MAX: usize = 10_000;
+/// Maximum number of subscriptions on one page of a listing, if the client also requests each subscription's
+/// backlog.
+const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
+/// Maximum length of `seek_id`, the idempotency key that a client can attach to a seek request.
+const SEEK_ID_BYTES_MAX: usize = 64;
+/// Maximum number of tokens in a Pop's `ack_tokens` field. It lets a client acknowledge everything in the previous
+/// response, which has one token per message and one per range of expired IDs.
+const POP_ACK_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 
 pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
     TopicName::new(name).map_err(|problem| invalid("topic", problem.to_string()))

@@ -10,11 +10,13 @@ use lru::LruCache;
 use trunkline_api::batch::{RecordBatch, Records};
 use trunkline_api::{Message as _, check, v1};
 use trunkline_delivery::dispatcher::BatchSize;
-use trunkline_types::limits::{ATTRIBUTES_MAX, DECOMPRESSED_CACHE_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::limits::{ATTRIBUTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::{MutexExt as _, TopicId};
 use trunkline_wire::convert::{KeptId, KeptIds, OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{ReadResponse, RecordProperties, StoredBatch};
 
+/// The memory in which a pop server keeps recently decompressed batches for further reads.
+const DECOMPRESSED_CACHE_BYTES_MAX: u64 = 32 << 20;
 /// An estimate of the memory that an opened batch needs whatever its size.
 const BATCH_OVERHEAD_BYTES: usize = 512;
 /// The memory for the position and the size of a record.

@@ -8,13 +8,14 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
-use trunkline_types::limits::{CONNECT_TIMEOUT, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
 };
 
 use crate::error::PopError;
+use crate::limits::FETCH_CHUNKS_AHEAD;
 
 /// A stream of payload chunks from one store.
 pub(crate) struct PayloadReader {

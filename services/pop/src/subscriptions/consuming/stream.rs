@@ -21,12 +21,11 @@ use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_delivery::dispatcher::StreamCredit;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
-use trunkline_types::limits::{
-    CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX,
-};
+use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, DEADLINE_DEFAULT, POP_MESSAGES_MAX};
 
 use super::{DeliveryHandler, Subscriber, record_reads};
 use crate::error::{PopError, invalid};
+use crate::limits::POP_BYTES_MAX;
 use crate::log::reading::ReadHandler;
 use crate::shared::Shared;
 use crate::shared::calls::access::delivered_bytes;
