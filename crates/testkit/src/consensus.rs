@@ -81,9 +81,17 @@ impl MemoryCluster {
         }
     }
 
-    /// Commits an entry directly, without a proposal.
-    pub fn commit(&self, group: GroupId, entry: Bytes) {
-        self.logs().entry(group).or_default().commit(entry);
+    /// Commits an entry directly, without a proposal. Returns the result of applying it.
+    pub fn commit(&self, group: GroupId, entry: Bytes) -> Bytes {
+        self.logs().entry(group).or_default().commit(entry).result
+    }
+
+    /// Makes every member of `group` replace its state with a snapshot of itself, as if it had fallen behind.
+    pub fn install_snapshot(&self, group: GroupId) {
+        for member in self.logs().entry(group).or_default().members.values_mut() {
+            let (index, snapshot) = (*member.applied.borrow(), member.machine.snapshot());
+            member.machine.restore(index, &snapshot).expect("the member has just taken the snapshot");
+        }
     }
 
     /// Returns the number of entries that `group` has committed.

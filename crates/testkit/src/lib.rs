@@ -11,7 +11,7 @@
 //! - [`network`]: the transport port, with latency, bandwidth, partitions, refused connections and resets.
 //! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
 //! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
-//! - [`fakes`]: fake stores, voters and public endpoints.
+//! - [`fakes`]: scripted public endpoints and webhooks.
 //! - [`hooks`]: hooks that wrap a node's ports.
 //! - [`mutants`]: deliberately injected bugs, built on those hooks.
 //! - [`traces`]: records the spans that nodes start.

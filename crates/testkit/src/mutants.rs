@@ -45,7 +45,7 @@ mod sessions;
 mod skips;
 mod storage_bug;
 mod streams;
-mod tamper;
+pub mod tamper;
 mod time;
 mod upgrade;
 

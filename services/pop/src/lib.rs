@@ -35,8 +35,6 @@ mod options;
 mod service;
 mod shared;
 mod subscriptions;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 

@@ -19,8 +19,6 @@ mod request;
 mod shared;
 mod stores;
 mod stream;
-#[cfg(test)]
-mod tests;
 mod topic_service;
 mod unary;
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use trunkline_ports::{DiskFill, Identity};
-use trunkline_runtime::Service;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     Client, Machine, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
@@ -23,7 +22,7 @@ pub use self::admin::{Admin, desired_cluster, node_reference};
 pub use self::gateways::Gateways;
 use self::maps::StoredMap;
 use crate::roles;
-use crate::services::{self, NoHooks, Options, PortHooks};
+use crate::services::{self, NoHooks, Options, PortHooks, Started};
 use crate::simulation::World;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +38,8 @@ pub struct Cluster {
     /// Addresses that nodes poll for the map, in addition to those of the voters at their start.
     seeds: Vec<String>,
     hooks: Arc<dyn PortHooks>,
-    options: Options,
+    /// The options of the nodes that start from now on.
+    pub options: Options,
     nodes: BTreeMap<String, Node>,
     disks: BTreeMap<String, Disk>,
     running: BTreeMap<String, RunningNode>,
@@ -105,16 +105,24 @@ fn all_nodes(map: &ClusterMap) -> Vec<Node> {
     map.nodes.iter().cloned().chain(stateless).collect()
 }
 
-struct RunningNode {
-    node: SimulatedNode,
+/// One incarnation of a node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct RunningNode {
+    /// The node's context and process.
+    pub node: SimulatedNode,
     /// `None` until the service has started.
-    service: Arc<Mutex<Option<Service>>>,
+    service: Arc<Mutex<Option<Started>>>,
 }
 
 impl RunningNode {
-    fn is_ready(&self) -> bool {
-        let service = self.service.lock().unwrap_or_else(PoisonError::into_inner);
-        service.as_ref().is_some_and(|service| (service.ready)())
+    /// Calls `access` with the node's service. Returns `None` if that has not started yet.
+    pub fn with_service<T>(&self, access: impl FnOnce(&mut Started) -> T) -> Option<T> {
+        self.service.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(access)
+    }
+
+    /// Returns whether the service has started and reports that it is ready.
+    pub fn is_ready(&self) -> bool {
+        self.with_service(|started| (started.service.ready)()) == Some(true)
     }
 }
 
@@ -244,8 +252,7 @@ impl Cluster {
 
     /// Returns the status of a node, or `None` if it has not started.
     pub fn status(&self, name: &str) -> Option<GetStatusResponse> {
-        let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
-        Some((service.as_ref()?.status)())
+        self.running.get(name)?.with_service(|started| (started.service.status)())
     }
 
     /// Returns the names of all nodes, running or not, except those that were removed.
@@ -289,6 +296,27 @@ impl Cluster {
         &self.disks[name].storage
     }
 
+    /// Replaces a node's storage, from its next start on.
+    pub fn replace_disk(&mut self, name: &str, storage: MemoryStorage) {
+        self.disks.get_mut(name).expect("every node has a disk").storage = storage;
+    }
+
+    /// Sets the incarnation counter of a node's last start.
+    pub fn set_starts(&mut self, name: &str, starts: u32) {
+        self.disks.get_mut(name).expect("every node has a disk").starts = starts;
+    }
+
+    /// Saves `map` on a node's disk, and gives it to the node if that is running. See [`Options::manual_maps`].
+    pub fn give_map(&self, name: &str, map: &ClusterMap) {
+        self.disks[name].map.set(map);
+        self.running.get(name).inspect(|running| running.node.set_map(map));
+    }
+
+    /// Returns the current incarnation of a node. Panics if it is not running.
+    pub fn running(&self, name: &str) -> &RunningNode {
+        &self.running[name]
+    }
+
     /// Gives a node a binary with other feature versions, from its next start on.
     pub fn install(&mut self, name: &str, supported: SupportedVersions) {
         self.disks.get_mut(name).expect("every node has a disk").supported = supported;
@@ -324,7 +352,10 @@ impl Cluster {
         let newest = self.map.borrow().clone();
         let voters = newest.members_of(Role::MessageId).map(|node| node.address.clone());
         let seeds = voters.chain(self.seeds.iter().cloned()).collect();
-        started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, seeds));
+        let follows_maps = !options.manual_maps;
+        if follows_maps {
+            started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, seeds));
+        }
         let identify = maps::identify(&ctx, storage.clone());
         if !ctx.map().should_run(ctx.identity.node, ctx.identity.role) {
             self.world.network.listen_while_starting(
@@ -343,14 +374,16 @@ impl Cluster {
             let process = ctx.process.clone();
             let started =
                 services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy, identify).await;
-            let services::Started { service, router, map_committed } =
-                started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
-            if let Some(committed) = map_committed {
+            let started = started.unwrap_or_else(|error| panic!("{name}: {error}"));
+            let service = &started.service;
+            node.listen(
+                started.router.clone().merge(maps::router(map, service)).merge(maps::status(service)),
+            );
+            if let Some(committed) = started.map_committed.clone().filter(|_| follows_maps) {
                 process.spawn("committed map", learner.apply_committed(committed));
             }
-            register(&service);
-            *running.lock().unwrap_or_else(PoisonError::into_inner) = Some(service);
+            register(service);
+            *running.lock().unwrap_or_else(PoisonError::into_inner) = Some(started);
         });
         self.running.insert(name.to_owned(), RunningNode { node: started, service });
     }
@@ -358,9 +391,15 @@ impl Cluster {
     /// Adds and starts another push or pop server.
     pub fn add_server(&mut self, node: Node) {
         let name = node.name.clone();
-        self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map()));
-        self.nodes.insert(name.clone(), node);
+        self.add_machine(node, &self.map());
         self.start_node(&name);
+    }
+
+    /// Adds a stopped node whose disk has only `map`. An earlier node with its name keeps running outside the cluster.
+    pub fn add_machine(&mut self, node: Node, map: &ClusterMap) {
+        self.running.remove(&node.name);
+        self.disks.insert(node.name.clone(), Disk::new(&self.world, &node.name, map));
+        self.nodes.insert(node.name.clone(), node);
     }
 
     /// Starts a node with an empty disk, which waits until a committed map lists it. If its name was in use before, the
@@ -372,8 +411,7 @@ impl Cluster {
         let name = node.name.clone();
         assert!(!self.has(&name), "{name} exists already");
         if !self.removed.remove(&name) {
-            self.disks.insert(name.clone(), Disk::new(&self.world, &name, &ClusterMap::default()));
-            self.nodes.insert(name.clone(), node);
+            self.add_machine(node, &ClusterMap::default());
         }
         self.start_node(&name);
         self.nodes[&name].clone()

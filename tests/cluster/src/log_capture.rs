@@ -66,7 +66,7 @@ impl LogEvents {
 ///
 /// If `TRUNKLINE_LOG` is set to a filter such as `debug` or `trunkline_pop=trace`, matching events go to
 /// standard error with simulated timestamps, and none go into the history.
-pub(crate) fn install(start: Instant, history: &History, events: &LogEvents) -> DefaultGuard {
+pub fn install(start: Instant, history: &History, events: &LogEvents) -> DefaultGuard {
     let capture = CaptureLayer { start, events: events.clone() };
     let capture =
         capture.with_filter(Targets::new().with_targets(SERVICES.map(|name| (name, LevelFilter::DEBUG))));

@@ -19,8 +19,9 @@ pub(crate) fn checked(router: Router, server: Role) -> Router {
     router.map(|path, handler| {
         let check = move |context: &CallContext| {
             let Authentication::Node(caller) = &context.caller.authentication else { return };
-            let caller: Role = caller.parse().expect("a simulated node has one role");
-            let is_allowed = may_call(path, &[caller.into()], server) && may_serve(path, &[server.into()]);
+            let roles =
+                Vec::from_iter(caller.split(',').map(|role| role.parse::<Role>().expect("a role").into()));
+            let is_allowed = may_call(path, &roles, server) && may_serve(path, &[server.into()]);
             assert!(is_allowed, "the role table does not allow {caller} to call {path} on {server}");
         };
         match handler {

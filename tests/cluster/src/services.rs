@@ -9,6 +9,7 @@ use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_ports::{Consensus, NodeContext, Storage};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown};
+use trunkline_testkit::MemoryCluster;
 use trunkline_types::{ClusterMap, Role};
 
 /// The options of all services of a cluster.
@@ -28,6 +29,12 @@ pub struct Options {
     pub webhooks: Option<WebhookPorts>,
     /// The CPU load that every node sees, in percent. At 0, no node waits for a tick.
     pub load_percent: u32,
+    /// The principals that need no grants at the pop servers.
+    pub superusers: Vec<String>,
+    /// Replaces Raft, for tests that choose the leaders or commit entries themselves.
+    pub memory_consensus: Option<MemoryCluster>,
+    /// Whether nodes get new cluster maps only from the test, and not from the voters.
+    pub manual_maps: bool,
 }
 
 pub use trunkline_testkit::{NoHooks, PortHooks};
@@ -39,6 +46,10 @@ pub struct Started {
     pub service: Service,
     /// All request handlers of the node, including those of Raft.
     pub router: Router,
+    /// The metrics of the service.
+    pub metrics: Registry,
+    /// Starts the draining of the service.
+    pub shutdown: Shutdown,
     /// The cluster map as committed by group 0. `None` except on message-id nodes.
     pub map_committed: Option<watch::Receiver<Option<Arc<ClusterMap>>>>,
 }
@@ -64,29 +75,41 @@ pub async fn start(
     let (mut raft, mut map_committed) = (Router::new(), None);
     let service = match identity.role {
         Role::Push => {
-            trunkline_push::start(ctx, options.push, shutdown, &mut metrics).await.map_err(as_text)?
+            trunkline_push::start(ctx, options.push, shutdown.clone(), &mut metrics).await.map_err(as_text)?
         }
-        Role::Pop => {
-            trunkline_pop::start(ctx, options.pop, Some(Vec::new()), options.webhooks, shutdown, &mut metrics)
-                .await
-                .map_err(as_text)?
-        }
-        Role::MessageStore => {
-            trunkline_message_store::start(ctx, storage, options.message_store, shutdown, &mut metrics)
-                .await
-                .map_err(as_text)?
-        }
+        Role::Pop => trunkline_pop::start(
+            ctx,
+            options.pop,
+            Some(options.superusers),
+            options.webhooks,
+            shutdown.clone(),
+            &mut metrics,
+        )
+        .await
+        .map_err(as_text)?,
+        Role::MessageStore => trunkline_message_store::start(
+            ctx,
+            storage,
+            options.message_store,
+            shutdown.clone(),
+            &mut metrics,
+        )
+        .await
+        .map_err(as_text)?,
         Role::SubscriptionPosition => {
-            let consensus =
-                open_consensus(hooks, &ctx, storage, options.consensus, is_copy, &mut raft).await?;
+            let consensus = open_consensus(hooks, &ctx, storage, &options, is_copy, &mut raft).await?;
             trunkline_subscription_position::start(ctx, consensus, &mut metrics).await.map_err(as_text)?
         }
         Role::Probe => return Err("the probe role is not supported in a simulated cluster".to_owned()),
         Role::MessageId => {
-            let consensus =
-                open_consensus(hooks, &ctx, storage, options.consensus, is_copy, &mut raft).await?;
-            let started =
-                trunkline_message_id::start(ctx, consensus, options.message_id, shutdown, &mut metrics);
+            let consensus = open_consensus(hooks, &ctx, storage, &options, is_copy, &mut raft).await?;
+            let started = trunkline_message_id::start(
+                ctx,
+                consensus,
+                options.message_id,
+                shutdown.clone(),
+                &mut metrics,
+            );
             let started = started.await.map_err(as_text)?;
             map_committed = Some(started.map);
             started.service
@@ -94,18 +117,22 @@ pub async fn start(
     };
     let router = router.merge(raft).merge(service.internal.clone()).merge(service.public.clone());
     let router = crate::roles::checked(router, identity.role);
-    Ok(Started { service, router: hooks.router(&identity, router), map_committed })
+    Ok(Started { service, router: hooks.router(&identity, router), metrics, shutdown, map_committed })
 }
 
 async fn open_consensus(
     hooks: &dyn PortHooks,
     ctx: &NodeContext,
     storage: Arc<dyn Storage>,
-    options: trunkline_consensus::Options,
+    options: &Options,
     is_copy: watch::Sender<bool>,
     raft: &mut Router,
 ) -> Result<Arc<dyn Consensus>, String> {
-    let opened = trunkline_consensus::open(ctx.clone(), storage, options, std::future::pending());
+    if let Some(memory) = &options.memory_consensus {
+        return Ok(Arc::new(memory.consensus(ctx.identity.node)));
+    }
+    let opened =
+        trunkline_consensus::open(ctx.clone(), storage, options.consensus.clone(), std::future::pending());
     let (node, router) = opened.await.map_err(as_text)?;
     if *is_copy.borrow() {
         let quarantine = node.quarantine();

@@ -36,6 +36,12 @@ pub struct World {
 }
 
 impl World {
+    /// Creates the environment of a run. Must be called on its runtime.
+    pub fn new(seed: u64, history: History) -> Self {
+        let network = SimulatedNetwork::new(&Random::new(seed));
+        Self { seed, random: scenario_random(seed), network, history, log_events: LogEvents::default() }
+    }
+
     /// Appends a line to the history with the current simulated time.
     pub fn log(&self, line: impl std::fmt::Display) {
         self.history.push(self.network.elapsed(), line);
@@ -86,12 +92,8 @@ impl Simulation {
             .build()
             .expect("a runtime without I/O always builds");
         let output = runtime.block_on(async {
-            let random = Random::new(self.seed);
-            let network = SimulatedNetwork::new(&random);
-            let log_events = LogEvents::default();
-            let _capture = install(Instant::now(), &history, &log_events);
-            let (random, history) = (scenario_random(self.seed), history.clone());
-            let world = World { seed: self.seed, random, network, history, log_events };
+            let world = World::new(self.seed, history.clone());
+            let _capture = install(Instant::now(), &history, &world.log_events);
             let output = tokio::select! {
                 biased;
                 output = scenario(world.clone()) => output,

@@ -39,7 +39,7 @@ struct GroupFeed {
     log: ChangeLog,
     /// `None` until the group has started.
     applied: Option<watch::Receiver<u64>>,
-    /// `None` for a fake voter. Weak, because the member's state machine holds this feed.
+    /// `None` until then, too. Weak, because the member's state machine holds this feed.
     member: Option<Weak<dyn Group>>,
     leases: BTreeMap<NodeId, Lease>,
     commit_time: Option<CommitTimeSource>,
@@ -84,12 +84,6 @@ impl Feed {
     pub fn attach(&self, group: &Arc<dyn Group>) {
         let (applied, member) = (Some(group.applied()), Some(Arc::downgrade(group)));
         self.update(group.id(), |feed| (feed.applied, feed.member) = (applied, member));
-    }
-
-    /// Like [`Feed::attach`], for tests that run no Raft group. `applied` supplies the last applied Raft index, and
-    /// the fake voter is never reported as lagging.
-    pub fn attach_fake(&self, group: GroupId, applied: watch::Receiver<u64>) {
-        self.update(group, |feed| feed.applied = Some(applied));
     }
 
     /// Adds the commit time of the ordering group `group` to every response. `range` returns its bounds,

@@ -30,7 +30,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 type Frames = BoxStream<'static, Result<Bytes, Status>>;
 
 /// An interceptor for a node's incoming calls and streams. The default methods change nothing.
-pub(super) trait Tamper: Send + Sync + 'static {
+pub trait Tamper: Send + Sync + 'static {
     /// Modifies a unary request before the handler sees it.
     fn request(&self, _path: &'static str, request: Bytes) -> Bytes {
         request
@@ -53,11 +53,13 @@ pub(super) trait Tamper: Send + Sync + 'static {
 }
 
 /// An interceptor for the frames of one stream.
-pub(super) trait TamperStream: Send + 'static {
+pub trait TamperStream: Send + 'static {
+    /// Modifies a request before the handler sees it.
     fn request(&mut self, frame: Bytes) -> Bytes {
         frame
     }
 
+    /// Modifies a response before it is sent.
     fn response(&mut self, frame: Bytes) -> Bytes {
         frame
     }
@@ -74,7 +76,7 @@ pub(super) trait TamperStream: Send + 'static {
 }
 
 /// Decodes a message, applies `change` and encodes it again. Returns `bytes` unchanged if decoding fails.
-pub(super) fn edit<M: Message + Default>(bytes: Bytes, change: impl FnOnce(&mut M)) -> Bytes {
+pub fn edit<M: Message + Default>(bytes: Bytes, change: impl FnOnce(&mut M)) -> Bytes {
     let Ok(mut message) = M::decode(bytes.clone()) else { return bytes };
     assert!(message.encoded_len() == bytes.len(), "the frame was decoded as the wrong message type");
     change(&mut message);
@@ -241,7 +243,7 @@ pub(super) fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
 }
 
 /// Wraps every handler of `router` with `tamper`.
-pub(super) fn intercept(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
+pub fn intercept(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
     router.map(|path, handler| match handler {
         Handler::Unary(handler) => {
             let tamper = tamper.clone();

@@ -41,6 +41,10 @@ impl StoredMap {
         self.on_disk.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    pub(super) fn set(&self, map: &ClusterMap) {
+        self.on_disk.lock().unwrap_or_else(PoisonError::into_inner).clone_from(map);
+    }
+
     pub(super) fn delay_from(&self, version: Option<u64>) {
         self.delayed_from.send_replace(version);
     }

@@ -249,7 +249,50 @@ pub(crate) fn open_records(received: &v1::ReceivedMessage) -> Option<Records> {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_delivery::token;
+    use trunkline_types::limits::{EXPIRED_RANGES_MAX, PARTITIONS_MAX, POP_MESSAGES_MAX};
+
     use super::*;
+
+    #[test]
+    fn framing_fits_beside_the_content() {
+        // A value of 128 bytes needs a second length byte.
+        let attributes = (0..FREE_ENTRIES_MAX).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
+        let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
+        let timestamp = Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 });
+        let message = v1::Message { payload, key, attributes, timestamp, ..Default::default() };
+        let content = usize::try_from(content_bytes(&message)).unwrap();
+        let received = v1::ReceivedMessage {
+            message_id: u64::MAX,
+            message: Some(message),
+            push_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+            due_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+            large: Some(v1::LargePayload { bytes: u64::MAX, checksum: u64::MAX }),
+            provenance: Some(Box::default()),
+            expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+            records: Bytes::new(),
+            message_ids: Vec::new(),
+            push_times_ms: Vec::new(),
+            partition: PARTITIONS_MAX,
+        };
+        let token = Bytes::from(vec![0; token::BYTES_MAX]);
+        let (attempt, nacks) = (u32::MAX, u32::MAX);
+        let delivery =
+            v1::Delivery { message: Some(received), attempt, token: token.clone(), nacks, order: u64::MAX };
+        let single_delivery = v1::ConsumeResponse { deliveries: vec![delivery], ..Default::default() };
+        let rest = v1::ConsumeResponse {
+            expired: vec![
+                v1::ExpiredRange { from: u64::MAX, to: u64::MAX, token, partition: PARTITIONS_MAX };
+                EXPIRED_RANGES_MAX
+            ],
+            topic_id: u64::MAX,
+            ack_deadline: Some(prost_types::Duration { seconds: 600, nanos: 999_000_000 }),
+            ..Default::default()
+        };
+        let framing = (single_delivery.encoded_len() - content) * POP_MESSAGES_MAX + rest.encoded_len();
+        // The default receive limit of gRPC clients.
+        assert!(usize::try_from(RESPONSE_CONTENT_BYTES_MAX).unwrap() + framing <= 4 << 20);
+    }
 
     fn compressed(bytes: usize) -> StoredBatch {
         let content = v1::Message { payload: vec![0; bytes].into(), ..v1::Message::default() };

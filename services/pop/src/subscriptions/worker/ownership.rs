@@ -230,3 +230,17 @@ fn parse_filters(
     let current = subscription.options.as_ref().map_or("", |options| &options.filter);
     earlier.parse(current).map(Arc::new).map_err(PopError::StoredFilter)
 }
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::{Code, v1};
+
+    use super::*;
+
+    #[test]
+    fn stored_filter_that_cannot_be_parsed_is_an_error() {
+        let options = v1::SubscriptionOptions { filter: "size > 3".to_owned(), ..Default::default() };
+        let stored = StoredSubscription { options: Some(options.into()), ..Default::default() };
+        assert_eq!(default_rules(&stored).unwrap_err().code(), Code::Internal);
+    }
+}

@@ -1,0 +1,69 @@
+//! Tests that pushes are throttled while the server is short of CPU, and batched while it is busy.
+
+use trunkline_ports::Resource;
+
+use super::streaming::{error, request, results};
+use super::*;
+
+async fn overloaded() -> Cluster {
+    let cluster = Cluster::start().await;
+    cluster.push("a", AckLevel::Ordered, TIMEOUT).await.expect("pushed");
+    cluster.server.ctx.load.record(Resource::Cpu, Duration::from_secs(1), Duration::from_millis(1));
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn excess_pushes_are_rejected_and_not_stored() {
+    let cluster = overloaded().await;
+    let pushed = join_all((0..100).map(|_| cluster.push("a", AckLevel::Ordered, TIMEOUT))).await;
+    let rejected: Vec<Status> = pushed.into_iter().filter_map(Result::err).collect();
+    assert!((70..100).contains(&rejected.len()), "{}", rejected.len());
+    for error in &rejected {
+        assert_eq!(reason_of(error).as_deref(), Some(reason::OVERLOADED));
+        assert!(
+            is_not_stored(error)
+                && retry_after(error).is_some()
+                && error.message().contains("bottleneck: cpu")
+        );
+    }
+    assert_eq!(cluster.topics.bodies("a").await.len(), 101 - rejected.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_push_at_a_time_is_never_rejected() {
+    let cluster = overloaded().await;
+    for _ in 0..5 {
+        let messages = request("a", AckLevel::Local, &[500_000]).messages;
+        cluster.push_all("a", messages, AckLevel::Local, TIMEOUT).await.expect("pushed");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_slows_down_and_loses_nothing() {
+    let cluster = overloaded().await;
+    let opened =
+        cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, CallOptions::default()).await;
+    let (mut stream, started) = (opened.expect("open"), Instant::now());
+    let sizes = 1_000_000..1_000_004;
+    for bytes in sizes.clone() {
+        stream.0.send(&request("a", AckLevel::Ordered, &[bytes])).await.expect("sent");
+    }
+    assert!(results(&mut stream, 4).await.iter().all(|result| error(result).is_none()));
+    assert!(started.elapsed() > Options::default().stream_deadline, "{:?}", started.elapsed());
+    assert!(cluster.topics.bodies("a").await[1..].iter().map(|body| body.content.payload.len()).eq(sizes));
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_pushes_wait_for_a_tick_only_if_concurrent_on_a_busy_server() {
+    let cluster = Cluster::start().await;
+    cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    for (load, callers, expected_ms) in [(100, 1, 0..100), (0, 2, 0..100), (100, 2, 280..400)] {
+        cluster.server.ctx.batching.set_load(load);
+        let started = Instant::now();
+        for _ in 0..10 {
+            let pushes = (0..callers).map(|_| cluster.push("a", AckLevel::Local, TIMEOUT));
+            assert!(join_all(pushes).await.iter().all(Result::is_ok));
+        }
+        assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    }
+}

@@ -1,0 +1,75 @@
+//! The measurement of stored bytes for the quotas of topic prefixes.
+
+use trunkline_cluster::append::Upload;
+use trunkline_cluster::storage_quotas::measure;
+use trunkline_placement::replicas_in;
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
+
+use super::full_disk::fill_disk;
+use super::*;
+
+/// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's primary in nyc.
+async fn start() -> (Cluster, TopicId, String) {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
+    let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
+    cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    let topic = cluster.groups.create_topic("a.1");
+    let primary = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[0].name.clone();
+    sleep(Duration::from_secs(2)).await;
+    (cluster, topic, primary)
+}
+
+/// Waits until the stores of nyc report `expected` bytes for the prefix.
+async fn wait_for_bytes(cluster: &Cluster, expected: u64) {
+    let (ctx, _) = cluster.client_context("nyc-message-store-1");
+    let is_reported = async || {
+        let measured = measure(&ctx.network, &cluster.map, &ctx.identity.datacenter).await?;
+        (measured.prefixes.get("a.").copied().unwrap_or(0) == expected).then_some(())
+    };
+    eventually(LONG, &format!("{expected} stored bytes"), is_reported).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_counts_once_from_its_append_until_it_expires() {
+    let (cluster, topic, primary) = start().await;
+    let other = cluster.groups.create_topic_beside("b", topic);
+    let (mut pusher, bodies) = (cluster.pusher(&primary).await, vec!["x".repeat(100); 200]);
+    cluster.groups.set_paused(true);
+    pusher.push(topic, &bodies).await;
+    pusher.push(other, &bodies).await;
+    wait_for_bytes(&cluster, 200 * stored_size(100)).await;
+    cluster.groups.set_paused(false);
+    cluster.read_all(&primary, topic, 200).await;
+    wait_for_bytes(&cluster, 200 * stored_size(100)).await;
+    cluster.groups.trim(topic, 201);
+    wait_for_bytes(&cluster, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
+    let (mut cluster, topic, primary) = start().await;
+    cluster.machines.cut_off("nyc");
+    cluster.pusher(&primary).await.push(topic, &vec!["x".repeat(100); 30]).await;
+    cluster.crash(&primary);
+    wait_for_bytes(&cluster, 30 * stored_size(100)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sibling_counts_the_records_that_a_full_store_lacks() {
+    let (cluster, topic, primary) = start().await;
+    fill_disk(&cluster, &primary).await;
+    let sibling = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[1].name.clone();
+    cluster.pusher(&sibling).await.push(topic, &vec!["x".repeat(100); 30]).await;
+    wait_for_bytes(&cluster, 30 * stored_size(100)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_counts_until_it_is_abandoned() {
+    let (cluster, topic, primary) = start().await;
+    let (ctx, address) = cluster.client_context(&primary);
+    let upload = Upload::open(&ctx, &address, topic, None, 1_000, 100).await.unwrap();
+    wait_for_bytes(&cluster, 1_000).await;
+    drop(upload);
+    wait_for_bytes(&cluster, 0).await;
+}
