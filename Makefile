@@ -119,5 +119,5 @@ plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365
 site: setup ## Build the documentation, with the Rust and Python API references, into target/site
 	@tools/site/build
 
-reference: build ## Write the generated parts of docs/ from the protos, the help texts, the settings, the metrics and the probe's tests
-	TRUNKLINE_WRITE_REFERENCE=1 cargo test --locked --lib -p trunkline-reference -p trunkline-probe
+reference: build ## Write the generated parts of docs/ from the protos, the help texts, the settings and the metrics
+	TRUNKLINE_WRITE_REFERENCE=1 cargo test --locked --lib -p trunkline-reference

@@ -32,8 +32,6 @@ mod report;
 mod run;
 mod service;
 mod summary;
-#[cfg(test)]
-mod tests;
 mod ticks;
 
 pub use coverage::Coverage;

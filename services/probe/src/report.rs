@@ -133,6 +133,22 @@ mod tests {
         }
     }
 
+    /// The rules in deploy/alerts fire when 2% of the error budget is spent in an hour, 5% in 6 hours, or 10% in 3 days.
+    /// Each also has a window that is a twelfth as long, which shows that the problem is still going on.
+    #[test]
+    fn alert_rules_match_burn_rates() {
+        let rules = include_str!("../../../deploy/alerts/trunkline.yml");
+        for (budget, hours, windows) in
+            [(0.02, 1.0, ["1h", "5m"]), (0.05, 6.0, ["6h", "30m"]), (0.10, 72.0, ["3d", "6h"])]
+        {
+            let burn = f64::floor(budget * 28.0 * 24.0 / hours * 1_000.0) / 1_000.0;
+            for window in windows {
+                let rule = format!("trunkline:operations_bad:ratio{window} > {burn} * 0.01");
+                assert!(rules.contains(&rule), "{rule}");
+            }
+        }
+    }
+
     #[test]
     fn windows_are_those_measured() {
         for (seconds, expected) in [(40, (40, 40)), (400, (340, 400)), (7_210, (310, 3_610))] {

@@ -13,5 +13,6 @@
 mod harness;
 mod message_id;
 mod pop;
+mod probe;
 mod push;
 mod store;

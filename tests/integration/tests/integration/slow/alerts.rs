@@ -1,5 +1,5 @@
 //! Injects faults into the calls of a real probe, and checks that the matching alert fires in a real
-//! Prometheus. `services/probe/src/tests/faults.rs` tests how soon the probe detects each fault, and that it
+//! Prometheus. `tests/cluster/tests/services/probe.rs` tests how soon the probe detects each fault, and that it
 //! reports no others.
 
 use std::fs;
