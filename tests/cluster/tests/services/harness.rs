@@ -1,4 +1,6 @@
-//! The cluster as these tests use it: they choose its leaders and its maps, and can intercept every node's calls.
+//! The cluster of these tests. A test chooses its leaders and its maps, and can intercept every node's calls.
+//!
+//! An idle cluster takes a few milliseconds of CPU time per simulated second, so shorten a long timeout if you can.
 
 pub(crate) mod appends;
 pub(crate) mod groups;

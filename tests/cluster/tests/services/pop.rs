@@ -102,3 +102,11 @@ fn tokens(deliveries: &[v1::Delivery]) -> Vec<Bytes> {
 fn reason_of(error: &Status) -> (Code, String) {
     (error.code(), status::reason_of(error).unwrap_or_default())
 }
+
+fn read_request() -> v1::ReadRequest {
+    v1::ReadRequest { topic: "t".to_owned(), ..Default::default() }
+}
+
+fn pop_request() -> v1::PopRequest {
+    v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() }
+}

@@ -193,3 +193,12 @@ fn single_result(response: &PushResponse) -> (&trunkline_api::v1::PushResult, Op
 fn code(response: &PushResponse) -> Option<Code> {
     single_result(response).1.map(|error| error.code())
 }
+
+fn message(bytes: usize) -> Message {
+    Message { payload: vec![1; bytes].into(), ..Message::default() }
+}
+
+#[track_caller]
+fn assert_reason(error: &Status, code: Code, reason: &str) {
+    assert_eq!((error.code(), reason_of(error).as_deref()), (code, Some(reason)), "{error}");
+}

@@ -59,3 +59,12 @@ const ONE: &str = "nyc-message-store-1";
 const SEA: &str = "sea-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
+
+fn one_datacenter() -> MapBuilder {
+    MapBuilder::with_datacenters(&["nyc"])
+}
+
+/// Returns three datacenters with one store each, and one bucket.
+fn one_store_each() -> MapBuilder {
+    MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1)
+}

@@ -6,7 +6,7 @@ use trunkline_test_cluster::services;
 use trunkline_testkit::MapBuilder;
 use trunkline_testkit::network::Side;
 use trunkline_types::ClusterMap;
-use trunkline_wire::internal::OrderCreateTopicResponse;
+use trunkline_wire::internal::{Envelope, OrderCreateTopicResponse};
 
 use super::*;
 use crate::harness::node::TestNode;
@@ -71,6 +71,10 @@ impl Cluster {
         &self.nodes[&format!("{datacenter}-message-id-1")]
     }
 
+    pub(super) fn envelope(&self) -> Option<Envelope> {
+        Some(self.peer.ctx.envelope())
+    }
+
     pub(super) fn id(&self, datacenter: &str) -> NodeId {
         node(Role::MessageId, &datacenter.into(), 1).id
     }
@@ -123,7 +127,7 @@ impl Cluster {
         name: &str,
     ) -> Result<OrderCreateTopicResponse, Status> {
         let request = OrderCreateTopicRequest {
-            envelope: Some(self.peer.ctx.envelope()),
+            envelope: self.envelope(),
             name: name.to_owned(),
             options: None,
             automatic: false,

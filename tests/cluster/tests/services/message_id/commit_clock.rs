@@ -57,7 +57,7 @@ impl Fixture {
     /// Asserts that the range in a voter's change feed contains the true time, and is narrow.
     async fn assert_feed_has_true_time(&self, datacenter: &str) {
         let request = WatchChangesRequest {
-            envelope: Some(self.cluster.peer.ctx.envelope()),
+            envelope: self.cluster.envelope(),
             cursors: vec![WatchCursor { group: self.cluster.group().to_u32(), seen: 0, lease: false }],
             wait: false,
         };

@@ -35,7 +35,7 @@ impl Fixture {
         // A producer is also remembered for as long as its topic retains messages, which is one week here.
         let week = prost_types::Duration { seconds: 7 * 24 * 3_600, nanos: 0 };
         let request = OrderCreateTopicRequest {
-            envelope: Some(cluster.peer.ctx.envelope()),
+            envelope: cluster.envelope(),
             name: "orders".to_owned(),
             options: Some(TopicOptions { retention_age: Some(week), ..TopicOptions::default() }),
             automatic: false,

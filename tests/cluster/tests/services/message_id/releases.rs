@@ -24,7 +24,7 @@ async fn delay_message(cluster: &Cluster) -> (u64, Vec<ScriptedStore>) {
 async fn compaction_cannot_be_turned_on_while_messages_are_delayed() {
     let cluster = Cluster::new().await;
     let (topic_id, _stores) = delay_message(&cluster).await;
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let update = OrderUpdateTopicRequest {
         envelope,
         name: "orders".to_owned(),
@@ -47,7 +47,7 @@ async fn round_waits_briefly_for_its_predecessor() {
     let (cluster, leader) = (&cluster, &cluster.leader());
     let is_accepted = |number, after_ms| async move {
         sleep(Duration::from_millis(after_ms)).await;
-        let envelope = Some(cluster.peer.ctx.envelope());
+        let envelope = cluster.envelope();
         let request =
             ReleaseRequest { envelope, topic_id, number, waiting_from: 1, ..ReleaseRequest::default() };
         cluster.call(leader, order_service::RELEASE, request).await.unwrap().accepted

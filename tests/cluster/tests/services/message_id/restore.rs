@@ -25,7 +25,7 @@ async fn begin(cluster: &Cluster, restore: TopicRestore) -> Result<Topic, Status
 
 async fn begin_with(cluster: &Cluster, options: TopicOptions) -> Result<Topic, Status> {
     let request = OrderBeginRestoreRequest {
-        envelope: Some(cluster.peer.ctx.envelope()),
+        envelope: cluster.envelope(),
         name: "orders".to_owned(),
         options: Some(options),
     };
@@ -33,18 +33,18 @@ async fn begin_with(cluster: &Cluster, options: TopicOptions) -> Result<Topic, S
 }
 
 async fn finish(cluster: &Cluster, topic_id: u64) -> Result<Topic, Status> {
-    let request = OrderFinishRestoreRequest { envelope: Some(cluster.peer.ctx.envelope()), topic_id };
+    let request = OrderFinishRestoreRequest { envelope: cluster.envelope(), topic_id };
     Ok(cluster.call("mci", order_service::FINISH_RESTORE, request).await?.topic.unwrap())
 }
 
 async fn create(cluster: &Cluster, name: &str, options: TopicOptions) -> Result<Topic, Status> {
-    let (envelope, options) = (Some(cluster.peer.ctx.envelope()), Some(options));
+    let (envelope, options) = (cluster.envelope(), Some(options));
     let request = OrderCreateTopicRequest { envelope, name: name.to_owned(), options, automatic: false };
     Ok(cluster.call("nyc", order_service::CREATE_TOPIC, request).await?.topic.unwrap())
 }
 
 async fn replace_options(cluster: &Cluster) -> Result<Topic, Status> {
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let request = OrderUpdateTopicRequest { envelope, name: "orders".to_owned(), ..Default::default() };
     Ok(cluster.call("nyc", order_service::UPDATE_TOPIC, request).await?.topic.unwrap())
 }
@@ -132,7 +132,7 @@ async fn restored_gaps_count_as_removed_tombstones() {
         let topic = begin_with(&cluster, options).await.unwrap();
         assert_eq!(topic.options.unwrap().partitions_added, partitions_added);
         let request = OrderFindTopicRequest {
-            envelope: Some(cluster.peer.ctx.envelope()),
+            envelope: cluster.envelope(),
             topic_id: topic.topic_id,
             confirmed: true,
             ..Default::default()
@@ -158,8 +158,7 @@ async fn create_topic_accepts_restored_topic() {
 #[tokio::test(start_paused = true)]
 async fn restored_producers_are_listed() {
     let cluster = Cluster::new().await;
-    let (topic_id, envelope) =
-        (begin(&cluster, source(4)).await.unwrap().topic_id, Some(cluster.peer.ctx.envelope()));
+    let (topic_id, envelope) = (begin(&cluster, source(4)).await.unwrap().topic_id, cluster.envelope());
     let saved = |id, from, to| SavedProducer {
         producer_id: vec![id; 16].into(),
         sequences: vec![SequenceRange { from, to }],

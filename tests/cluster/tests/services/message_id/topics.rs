@@ -21,7 +21,7 @@ async fn create(
     options: Option<TopicOptions>,
     automatic: bool,
 ) -> Result<(u64, bool, TopicOptions), Status> {
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let request = OrderCreateTopicRequest { envelope, name: "orders".to_owned(), options, automatic };
     let response = cluster.call("sea", order_service::CREATE_TOPIC, request).await?;
     let topic = response.topic.unwrap();
@@ -34,7 +34,7 @@ async fn find(
     name: &str,
     id: u64,
 ) -> Result<OrderFindTopicResponse, Status> {
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let request = OrderFindTopicRequest {
         envelope,
         name: name.to_owned(),
@@ -47,7 +47,7 @@ async fn find(
 
 async fn delete(cluster: &Cluster, datacenter: &str, name: &str) -> Result<OrderDeleteTopicResponse, Status> {
     let request = OrderDeleteTopicRequest {
-        envelope: Some(cluster.peer.ctx.envelope()),
+        envelope: cluster.envelope(),
         name: name.to_owned(),
         index_seen: None,
         if_drained: false,
@@ -60,7 +60,7 @@ async fn trim_ends_at_the_next_id() {
     let cluster = Cluster::new().await;
     let (topic_id, ..) = create(&cluster, None, false).await.unwrap();
     for (below, expected) in [(0, Ok(1)), (1, Ok(1)), (2, Err(Code::OutOfRange))] {
-        let envelope = Some(cluster.peer.ctx.envelope());
+        let envelope = cluster.envelope();
         let request = trunkline_wire::internal::OrderTrimPartitionRequest { envelope, topic_id, below };
         let result = cluster.call("sea", order_service::TRIM_PARTITION, request).await;
         assert_eq!(result.map(|response| response.below).map_err(|error| error.code()), expected);
@@ -72,7 +72,7 @@ async fn delayed_copy_neither_updates_nor_deletes_a_newer_topic() {
     let cluster = Cluster::new().await;
     create(&cluster, None, false).await.unwrap();
     let index_seen = Some(find(&cluster, "sea", "orders", 0).await.unwrap().index);
-    let (envelope, name) = (|| Some(cluster.peer.ctx.envelope()), || "orders".to_owned());
+    let (envelope, name) = (|| cluster.envelope(), || "orders".to_owned());
     let options = Some(labeled("a"));
     let update = OrderUpdateTopicRequest {
         envelope: envelope(),
@@ -120,7 +120,7 @@ async fn topic_is_found_until_deleted() {
 async fn feed_reports_updates_and_deletions() {
     let cluster = Cluster::new().await;
     let topic_id = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let request = OrderUpdateTopicRequest {
         envelope,
         name: "orders".to_owned(),
@@ -157,7 +157,7 @@ async fn write_waits_for_lease_holders() {
     let cluster = Cluster::new().await;
     cluster.create("nyc", "orders").await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    let (envelope, group) = (Some(cluster.peer.ctx.envelope()), cluster.group().to_u32());
+    let (envelope, group) = (cluster.envelope(), cluster.group().to_u32());
     let poll = async |seen| {
         let cursors = vec![WatchCursor { group, seen, lease: true }];
         let request = WatchChangesRequest { envelope, cursors, wait: false };
@@ -180,7 +180,7 @@ async fn list_page_respects_byte_limit() {
     let mut at_least = 0;
     for name in &names {
         let request = OrderCreateTopicRequest {
-            envelope: Some(cluster.peer.ctx.envelope()),
+            envelope: cluster.envelope(),
             name: name.clone(),
             options: Some(labeled(&"x".repeat(16_000))),
             automatic: false,
@@ -191,7 +191,7 @@ async fn list_page_respects_byte_limit() {
     let mut more = true;
     while more {
         let request = OrderListTopicsRequest {
-            envelope: Some(cluster.peer.ctx.envelope()),
+            envelope: cluster.envelope(),
             group: cluster.group().to_u32(),
             prefix: String::new(),
             after: listed.last().cloned().unwrap_or_default(),
@@ -239,7 +239,7 @@ async fn compacted_topic_grows_only_with_confirmation() {
     let options = TopicOptions { partitions: 2, ..created };
     assert_eq!(update(&cluster, options.clone(), "partitions").await, Err(Code::FailedPrecondition));
     let request = OrderUpdateTopicRequest {
-        envelope: Some(cluster.peer.ctx.envelope()),
+        envelope: cluster.envelope(),
         name: "orders".to_owned(),
         options: Some(options),
         update_mask: vec!["partitions".to_owned()],
@@ -251,7 +251,7 @@ async fn compacted_topic_grows_only_with_confirmation() {
 
 /// Returns the resulting option `partitions`.
 async fn update(cluster: &Cluster, options: TopicOptions, mask: &str) -> Result<u32, Code> {
-    let (envelope, options) = (Some(cluster.peer.ctx.envelope()), Some(options));
+    let (envelope, options) = (cluster.envelope(), Some(options));
     let update_mask = vec![mask.to_owned()];
     let request = OrderUpdateTopicRequest {
         envelope,
@@ -281,7 +281,7 @@ async fn partitions_are_added_and_deleted_with_their_topic() {
     let (topic_id, _, options) = create(&cluster, Some(partitioned(1)), false).await.unwrap();
     assert_eq!(create(&cluster, None, false).await.unwrap(), (topic_id, false, options));
     let last = cluster.map.partition_layout().partition_id(TopicId(topic_id), Partition::new(2).unwrap());
-    let envelope = Some(cluster.peer.ctx.envelope());
+    let envelope = cluster.envelope();
     let state = async || {
         let request = OrderFindTopicRequest {
             envelope,

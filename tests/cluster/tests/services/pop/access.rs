@@ -21,14 +21,13 @@ pub(super) async fn read(
     seconds: i64,
 ) -> Result<v1::ReadResponse, Status> {
     let wait = Some(prost_types::Duration { seconds, nanos: 0 });
-    let request = v1::ReadRequest { topic: "t".to_owned(), topic_id, wait, ..Default::default() };
+    let request = v1::ReadRequest { topic_id, wait, ..read_request() };
     cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await
 }
 
 /// Returns a cluster with the subscription t/c, from which alice and bob may consume. The caller is alice.
 pub(super) async fn shared_subscription(mode: v1::AckMode) -> TestCluster {
-    let mut cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(mode)).await.unwrap();
+    let mut cluster = TestCluster::subscribed_with(options(mode)).await;
     cluster.set_policy(&policy(&[("alice", Consume, "t"), ("bob", Consume, "t")]));
     cluster.act_as(principal("alice"));
     cluster
@@ -357,7 +356,7 @@ async fn tokens_are_valid_only_for_their_principal() {
     let mut cluster = shared_subscription(v1::AckMode::Explicit).await;
     cluster.topics.push("t", 2).await;
     cluster.topics.trim("t", 2).await;
-    let request = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    let request = pop_request();
     let response = cluster.call("nyc", pop_service::POP, &request, TIMEOUT).await.unwrap();
     let held = vec![response.expired[0].token.clone(), response.deliveries[0].token.clone()];
     let assert_rejected = |result: Result<(), Status>| {

@@ -32,12 +32,6 @@ pub(super) async fn append(cluster: &TestCluster, messages: &[StoredMessage]) ->
     batch
 }
 
-async fn subscribed(options: v1::SubscriptionOptions) -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
-    cluster
-}
-
 async fn pop_batches(cluster: &TestCluster, at: &str, max_messages: u32) -> Vec<v1::Delivery> {
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
     let request = v1::PopRequest {
@@ -72,7 +66,7 @@ fn select(token: &[u8], offsets: Range<u16>) -> Bytes {
 
 #[tokio::test(start_paused = true)]
 async fn whole_batch_is_delivered_as_stored_and_settled_in_parts() {
-    let cluster = subscribed(options(v1::AckMode::Explicit)).await;
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     append(&cluster, &numbered(1..3)).await;
     let second = append(&cluster, &numbered(3..7)).await;
     append(&cluster, &numbered(7..10)).await;
@@ -147,7 +141,7 @@ async fn read_exceeds_its_limit_only_for_its_first_batch() {
 #[tokio::test(start_paused = true)]
 async fn whole_batch_spends_the_credit_of_its_messages() {
     for (consumer, from) in [("c", 0), ("", 1)] {
-        let cluster = subscribed(options(v1::AckMode::Explicit)).await;
+        let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
         for numbers in [1..4, 4..7, 7..10] {
             append(&cluster, &numbered(numbers)).await;
         }
@@ -182,7 +176,7 @@ async fn whole_batch_spends_the_credit_of_its_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn all_fields_survive_dead_letter_redrive_and_restore() {
-    let cluster = subscribed(with_dead_letters()).await;
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     let header = |name: &str, value: Option<Vec<u8>>| v1::Header {
         name: name.to_owned(),
         value: value.map(Bytes::from),

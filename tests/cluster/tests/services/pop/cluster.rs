@@ -45,6 +45,26 @@ impl TestCluster {
         Self::with(Options::default()).await
     }
 
+    /// Starts a cluster with the subscription "c" of the empty topic "t".
+    pub(super) async fn subscribed() -> Self {
+        Self::with_backlog(0).await
+    }
+
+    /// Like [`Self::subscribed`], and pushes `messages`.
+    pub(super) async fn with_backlog(messages: u64) -> Self {
+        let start = Some(v1::StartPosition { at: Some(EARLIEST) });
+        let cluster = Self::subscribed_with(v1::SubscriptionOptions { start, ..Default::default() }).await;
+        cluster.topics.push("t", messages).await;
+        cluster
+    }
+
+    /// Like [`Self::subscribed`], with the given options.
+    pub(super) async fn subscribed_with(options: v1::SubscriptionOptions) -> Self {
+        let cluster = Self::new().await;
+        cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+        cluster
+    }
+
     pub(super) async fn with(options: Options) -> Self {
         Self::with_map(MapBuilder::three_datacenters().build(), options).await
     }
@@ -248,7 +268,7 @@ impl TestCluster {
             ack_tokens,
             max_messages,
             max_bytes: 0,
-            wait: prost_types::Duration::try_from(Duration::from_millis(wait_ms)).ok(),
+            wait: Duration::from_millis(wait_ms).try_into().ok(),
             key_shard: None,
             ..Default::default()
         };

@@ -90,7 +90,7 @@ async fn placeholder_after_a_gap_is_reported_by_the_read_that_starts_in_the_gap(
     cluster.topics.push_bodies("t", &placeholder, 1).await;
     cluster.compact(0, &[1, 4]).await;
     for (from, expired, next) in [(1, None, 2), (2, Some(2..5), 5)] {
-        let request = v1::ReadRequest { topic: "t".to_owned(), from, ..Default::default() };
+        let request = v1::ReadRequest { from, ..read_request() };
         let response = cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await.unwrap();
         assert_eq!((response.expired.first().map(|ids| ids.from..ids.to), response.next), (expired, next));
     }

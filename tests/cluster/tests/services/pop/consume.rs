@@ -52,8 +52,7 @@ impl ConsumeClient {
 
 #[tokio::test(start_paused = true)]
 async fn consume_reports_terms_and_confirms_extensions() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", 1).await;
     let mut consumer = cluster.consume("nyc", start(), 1).await;
     let mut response = consumer.response().await;
@@ -70,9 +69,7 @@ async fn consume_reports_terms_and_confirms_extensions() {
 
 #[tokio::test(start_paused = true)]
 async fn consume_rejects_invalid_acks_individually() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 4).await;
+    let cluster = TestCluster::with_backlog(4).await;
     let mut consumer = cluster.consume("nyc", start(), 4).await;
     let got = tokens(&consumer.deliveries().await);
     let delay = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
@@ -115,9 +112,7 @@ async fn consume_rejects_invalid_acks_individually() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_survives_dispatcher_changes() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     let with_n = tokens(&cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap());
     let mut consumer = cluster.consume("sea", start(), 1_000).await;
     let mut got = Vec::new();
@@ -156,8 +151,7 @@ async fn stream_survives_dispatcher_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn stop_clears_credit_and_keeps_deliveries() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", 1).await;
     let mut consumer = cluster.consume("nyc", start(), 100).await;
     let outstanding = tokens(&consumer.deliveries().await);
@@ -181,9 +175,7 @@ async fn stop_clears_credit_and_keeps_deliveries() {
 
 #[tokio::test(start_paused = true)]
 async fn deliveries_survive_server_drain() {
-    let mut cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 6).await;
+    let mut cluster = TestCluster::with_backlog(6).await;
     cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
     let mut consumer = cluster.consume("nyc", start(), 3).await;
     let outstanding = consumer.deliveries().await;
@@ -201,8 +193,7 @@ async fn deliveries_survive_server_drain() {
 
 #[tokio::test(start_paused = true)]
 async fn open_stream_follows_seek() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push_keys("t", &["a", "a", "b"]).await;
     for at in ["nyc", "mci"] {
         let mut consumer = cluster.consume(at, start(), 100).await;
@@ -249,8 +240,7 @@ async fn reader_detects_recreated_topic() {
 #[tokio::test(start_paused = true)]
 async fn only_a_clean_stop_releases_deliveries() {
     for (stops, closes, attempt) in [(true, true, 1), (false, true, 2), (true, false, 2)] {
-        let cluster = TestCluster::new().await;
-        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
         cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
         cluster.topics.push("t", 3).await;
         let mut consumer = cluster.consume("sea", start(), 3).await;
@@ -283,8 +273,7 @@ async fn only_a_clean_stop_releases_deliveries() {
 #[tokio::test(start_paused = true)]
 async fn disconnect_applies_last_acks_without_waiting_for_commit() {
     for datacenter in ["nyc", "sea"] {
-        let cluster = TestCluster::new().await;
-        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
         cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
         cluster.topics.push("t", 4).await;
         let mut consumer = cluster.consume(datacenter, start(), 3).await;
@@ -305,9 +294,7 @@ async fn disconnect_applies_last_acks_without_waiting_for_commit() {
 
 #[tokio::test(start_paused = true)]
 async fn single_acks_do_not_block_stream_during_commit() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 61).await;
+    let cluster = TestCluster::with_backlog(61).await;
     let mut consumer = cluster.consume("nyc", start(), 60).await;
     let held = tokens(&consumer.deliveries().await);
     assert_eq!(held.len(), 60);

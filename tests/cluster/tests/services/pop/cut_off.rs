@@ -4,15 +4,15 @@ use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use super::*;
 
-/// The fake voters always report being current, so the local one has to be stopped too.
+/// Without Raft, voters always report being current, so the local one has to be stopped too.
 fn cut_off_nyc(cluster: &TestCluster) {
     cluster.nodes["nyc-message-id-1"].process.pause();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
 }
 
 async fn read(cluster: &TestCluster, from: u64, wait_ms: u64) -> Result<usize, Status> {
-    let wait = prost_types::Duration::try_from(Duration::from_millis(wait_ms)).ok();
-    let request = v1::ReadRequest { topic: "t".to_owned(), from, wait, ..v1::ReadRequest::default() };
+    let wait = Duration::from_millis(wait_ms).try_into().ok();
+    let request = v1::ReadRequest { from, wait, ..read_request() };
     let response = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(10)).await?;
     Ok(response.messages.len())
 }
@@ -23,9 +23,7 @@ fn assert_cut_off(error: &Status) {
 
 #[tokio::test(start_paused = true)]
 async fn only_calls_that_find_nothing_fail() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 2).await;
+    let cluster = TestCluster::with_backlog(2).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cut_off_nyc(&cluster);
     assert_cut_off(&read(&cluster, 3, 9_000).await.unwrap_err());

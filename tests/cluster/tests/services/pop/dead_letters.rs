@@ -43,8 +43,7 @@ async fn another_server_moves_dead_letters_without_a_client() {
 
 #[tokio::test(start_paused = true)]
 async fn error_text_survives_forwarding_and_takeover() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 1).await;
     let tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
     let (topic, consumer, error) = ("t".to_owned(), "c".to_owned(), "no such user".to_owned());
@@ -77,8 +76,7 @@ async fn message_that_the_next_pop_leaves_out_has_its_own_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_does_not_duplicate_dead_letter() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 1).await;
     let last = last_attempt(&cluster).await;
     modes::nack(&cluster, "nyc", &last, 0).await.unwrap();
@@ -102,8 +100,7 @@ async fn takeover_does_not_duplicate_dead_letter() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letters_have_consecutive_sequences() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 5).await;
     let ack_tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap());
     modes::ack(&cluster, "nyc", &ack_tokens[1..4]).await.unwrap();
@@ -121,8 +118,7 @@ async fn dead_letters_have_consecutive_sequences() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letters_bypass_producer_limit() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.set_append_behavior(&AppendBehavior::RejectProducers);
     cluster.topics.push("t", 1).await;
     fail_twice(&cluster, "nyc").await;
@@ -136,8 +132,7 @@ async fn dead_letters_bypass_producer_limit() {
 
 /// Returns a cluster in which "nyc" is about to move the messages 1 to 3 in one batch.
 async fn with_exhausted_batch() -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 3).await;
     let last = last_attempt(&cluster).await;
     // The commit that precedes the push is repeated after the caller has prepared the stores.
@@ -207,8 +202,7 @@ async fn dead_letters_bypass_producer_limit_while_datacenter_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn seek_allows_second_dead_letter() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 1).await;
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     for expected in 1..=2 {
@@ -247,8 +241,7 @@ async fn update_adds_dead_letter_topic() {
 
 #[tokio::test(start_paused = true)]
 async fn removing_dead_letter_topic_resumes_delivery() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 1).await;
     last_attempt(&cluster).await;
     cluster.set_quorum(false);

@@ -23,8 +23,7 @@ fn expired(response: &v1::PopResponse) -> Vec<(u64, u64)> {
 
 #[tokio::test(start_paused = true)]
 async fn expiry_opens_a_full_window() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", UNACKNOWLEDGED_MAX + 1).await;
     let mut highest = 0;
     while highest < UNACKNOWLEDGED_MAX {

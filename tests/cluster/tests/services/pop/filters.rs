@@ -22,8 +22,7 @@ async fn push(cluster: &TestCluster, last: u64, matching: &[u64]) {
 
 #[tokio::test(start_paused = true)]
 async fn filter_applies_across_seeks_and_dispatchers() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_filter(FILTER)).await;
     push(&cluster, 3_000, &[2, 2_500]).await;
     cluster.topics.push_large("t", &[0; 25]).await;
     for at in ["nyc", "sea"] {
@@ -41,8 +40,7 @@ async fn filter_applies_across_seeks_and_dispatchers() {
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_record_is_read_again_before_it_is_filtered() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_filter(FILTER)).await;
     push(&cluster, 3, &[3]).await;
     cluster.stores("nyc", "t")[0].corrupt(2);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), [3]);
@@ -83,8 +81,7 @@ pub(super) async fn change(
 
 #[tokio::test(start_paused = true)]
 async fn new_filter_applies_from_its_id_across_seeks_and_dispatchers() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_filter(FILTER)).await;
     push(&cluster, 6, &[2, 4]).await;
     assert_eq!(drain(&cluster, "nyc").await, [2, 4]);
     assert_eq!(change(&cluster, "", Some(8)).await.unwrap_err().code(), Code::OutOfRange);
@@ -102,8 +99,7 @@ async fn new_filter_applies_from_its_id_across_seeks_and_dispatchers() {
 
 #[tokio::test(start_paused = true)]
 async fn new_filter_spares_the_backlog_by_default() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_filter("")).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_filter("")).await;
     push(&cluster, 2, &[]).await;
     assert_eq!(change(&cluster, FILTER, None).await.unwrap().filter_from, 3);
     cluster.topics.push("t", 1).await;

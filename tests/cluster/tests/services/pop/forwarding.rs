@@ -4,9 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn eight_remote_pops_move_dispatcher() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 100).await;
+    let cluster = TestCluster::with_backlog(100).await;
     let first = cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let mut previous = Vec::new();
     let mut got = ids(&first);
@@ -35,8 +33,7 @@ async fn eight_remote_pops_move_dispatcher() {
 
 #[tokio::test(start_paused = true)]
 async fn forwarded_long_poll_causes_no_takeover() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let committed = cluster.committed();
     let waiting = cluster.pop("sea", "s", Vec::new(), 1, 9_500);
@@ -52,8 +49,7 @@ async fn forwarded_long_poll_causes_no_takeover() {
 
 #[tokio::test(start_paused = true)]
 async fn forwarded_empty_pop_meets_deadline() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let began = Instant::now();
     assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 1, 60_000).await.unwrap()), [0_u64; 0]);
@@ -63,9 +59,7 @@ async fn forwarded_empty_pop_meets_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn anonymous_pop_survives_lost_forwarded_reply() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let cluster = TestCluster::with_backlog(3).await;
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
     cluster.network.cut_one_way(&pop("nyc"), &pop("sea"));
@@ -76,9 +70,7 @@ async fn anonymous_pop_survives_lost_forwarded_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn ack_is_forwarded_and_idempotent() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let cluster = TestCluster::with_backlog(3).await;
     let deliveries = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
     let ack = v1::AckRequest {
         topic: "t".to_owned(),

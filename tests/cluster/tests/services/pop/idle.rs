@@ -13,12 +13,6 @@ fn limited() -> v1::SubscriptionOptions {
     v1::SubscriptionOptions { delete_after_idle: LIMIT.try_into().ok(), ..Default::default() }
 }
 
-async fn subscribed() -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", limited()).await.unwrap();
-    cluster
-}
-
 /// Describes the subscription until it is deleted, and asserts that this happens on time.
 async fn assert_deleted_on_time(cluster: &TestCluster) {
     let since = Instant::now();
@@ -31,7 +25,7 @@ async fn assert_deleted_on_time(cluster: &TestCluster) {
 
 #[tokio::test(start_paused = true)]
 async fn deletion_reaches_the_dispatcher() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed_with(limited()).await;
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_deleted_on_time(&cluster).await;
     cluster.topics.push("t", 1).await;
@@ -42,7 +36,7 @@ async fn deletion_reaches_the_dispatcher() {
 #[tokio::test(start_paused = true)]
 async fn calls_keep_a_subscription() {
     for call in ["pop", "subscribe", "seek", "update"] {
-        let (cluster, since) = (subscribed().await, Instant::now());
+        let (cluster, since) = (TestCluster::subscribed_with(limited()).await, Instant::now());
         cluster.seek("nyc", LATEST, "").await.unwrap();
         while since.elapsed() < LONG {
             sleep(LIMIT - Duration::from_secs(1)).await;
@@ -62,7 +56,7 @@ async fn calls_keep_a_subscription() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_that_waits_for_a_quota_keeps_a_subscription() {
-    let mut cluster = subscribed().await;
+    let mut cluster = TestCluster::subscribed_with(limited()).await;
     let mut one_stream = policy(&[("alice", Consume, "t")]);
     one_stream.default_quota.streams = Some(1);
     cluster.set_policy(&one_stream);
@@ -81,7 +75,7 @@ async fn stream_that_waits_for_a_quota_keeps_a_subscription() {
 #[tokio::test(start_paused = true)]
 async fn open_stream_keeps_a_subscription() {
     for credit in [0, 1] {
-        let cluster = subscribed().await;
+        let cluster = TestCluster::subscribed_with(limited()).await;
         cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
         let stream = cluster.consume("sea", start(), credit).await;
         sleep(LONG / 2).await;
@@ -94,7 +88,7 @@ async fn open_stream_keeps_a_subscription() {
 
 #[tokio::test(start_paused = true)]
 async fn time_without_a_quorum_does_not_count() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed_with(limited()).await;
     sleep(LIMIT).await;
     cluster.set_quorum(false);
     sleep(LONG).await;

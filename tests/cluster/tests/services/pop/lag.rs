@@ -227,8 +227,7 @@ async fn history_is_recorded_without_calls_and_follows_the_grants() {
 
 #[tokio::test(start_paused = true)]
 async fn status_reports_a_growing_lag() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     let mut held = Vec::new();
     for _ in 0..10 {
         cluster.topics.push("t", 5).await;

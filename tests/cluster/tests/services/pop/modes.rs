@@ -52,8 +52,7 @@ pub(super) fn attempts(deliveries: &[v1::Delivery]) -> Vec<(u32, u32)> {
 
 #[tokio::test(start_paused = true)]
 async fn nack_extend_and_ack_work_remotely() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", 4).await;
     let delivered = cluster.pop("nyc", "a", Vec::new(), 3, 0).await.unwrap();
     let delivered = tokens(&delivered);

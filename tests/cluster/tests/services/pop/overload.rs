@@ -5,12 +5,6 @@ use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
 use super::*;
 
-async fn subscribed() -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster
-}
-
 /// Makes the pop server in nyc short of CPU time.
 async fn overload(cluster: &TestCluster) {
     cluster.pops["nyc"].ctx.load.record(Resource::Cpu, SECOND, SECOND);
@@ -19,8 +13,7 @@ async fn overload(cluster: &TestCluster) {
 
 #[tokio::test(start_paused = true)]
 async fn slow_store_keeps_its_reads() {
-    let cluster = subscribed().await;
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     let (first, reads) = (cluster.stores("nyc", "t")[0], cluster.reads());
     first.pause_reads(Instant::now() + 15 * SECOND, false);
     let error = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap_err();
@@ -31,7 +24,7 @@ async fn slow_store_keeps_its_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_that_a_slow_store_ends_keeps_its_deliveries() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     cluster.update("nyc", 600).await.unwrap();
     cluster.topics.push("t", 1).await;
     let mut consumer = cluster.consume("nyc", consume::start(), 9).await;
@@ -45,8 +38,7 @@ async fn stream_that_a_slow_store_ends_keeps_its_deliveries() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_disks_are_bypassed() {
-    let cluster = subscribed().await;
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     for store in cluster.stores("nyc", "t") {
         store.pause_reads(Instant::now() + 60 * SECOND, true);
     }
@@ -60,12 +52,7 @@ async fn reads_past_lagging_stores_have_a_budget() {
     cluster.hold_back_nyc();
     let message = stored(v1::Message { payload: vec![0; 1_000_000].into(), ..Default::default() });
     cluster.topics.push_bodies("t", &message, 1).await;
-    let request = v1::ReadRequest {
-        topic: "t".to_owned(),
-        from: 1,
-        wait: SECOND.try_into().ok(),
-        ..Default::default()
-    };
+    let request = v1::ReadRequest { from: 1, wait: SECOND.try_into().ok(), ..read_request() };
     let began = Instant::now();
     while began.elapsed() < 4 * SECOND {
         cluster.call("nyc", pop_service::READ, &request, 10 * SECOND).await.unwrap();
@@ -76,7 +63,7 @@ async fn reads_past_lagging_stores_have_a_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn congested_server_waits_longer_for_lagging_stores() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     overload(&cluster).await;
     cluster.hold_back_nyc();
     cluster.topics.push("t", 1).await;
@@ -84,19 +71,14 @@ async fn congested_server_waits_longer_for_lagging_stores() {
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 9_000).await.unwrap()), [1]);
     assert!((2 * SECOND..4 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
     sleep(6 * SECOND).await;
-    let read = v1::ReadRequest {
-        topic: "t".to_owned(),
-        from: 1,
-        wait: SECOND.try_into().ok(),
-        ..Default::default()
-    };
+    let read = v1::ReadRequest { from: 1, wait: SECOND.try_into().ok(), ..read_request() };
     let response = cluster.call("nyc", pop_service::READ, &read, 2 * SECOND).await.unwrap();
     assert_eq!(response.messages.len(), 1, "it waits only once");
 }
 
 #[tokio::test(start_paused = true)]
 async fn seek_by_push_time_waits_for_a_deferred_remote_read() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     overload(&cluster).await;
     cluster.hold_back_nyc();
     cluster.topics.push_dated("t", &[""], cluster.now_ms() + 10_000).await;
@@ -107,17 +89,12 @@ async fn seek_by_push_time_waits_for_a_deferred_remote_read() {
 /// A seek by time would skip the message if the batch were only empty.
 #[tokio::test(start_paused = true)]
 async fn read_that_times_out_after_a_lagging_store_is_deferred() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     let stores = cluster.stores("nyc", "t");
     cluster.topics.hold_back_records(stores[0]);
     stores[1].pause_reads(Instant::now() + 60 * SECOND, false);
     cluster.topics.push("t", 1).await;
-    let read = v1::ReadRequest {
-        topic: "t".to_owned(),
-        from: 1,
-        wait: (2 * SECOND).try_into().ok(),
-        ..Default::default()
-    };
+    let read = v1::ReadRequest { from: 1, wait: (2 * SECOND).try_into().ok(), ..read_request() };
     assert_eq!(cluster.call("nyc", pop_service::READ, &read, 5 * SECOND).await.unwrap().messages, []);
 }
 
@@ -149,7 +126,7 @@ async fn congested_server_slows_down_restores() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_dispatcher_is_not_taken_over() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     cluster.network.slow_one_way(&Side::node("nyc-pop-1"), &Side::node("sea-pop-1"), SECOND * 6 / 5);
     cluster.pop("sea", "s", Vec::new(), 1, 6_000).await.unwrap();
@@ -158,8 +135,7 @@ async fn slow_dispatcher_is_not_taken_over() {
 
 #[tokio::test(start_paused = true)]
 async fn pending_commit_replaces_the_ownership_check() {
-    let cluster = subscribed().await;
-    cluster.topics.push("t", 2).await;
+    let cluster = TestCluster::with_backlog(2).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     sleep(25 * SECOND).await;
     let lookups = cluster.request_count(FIND_SUBSCRIPTION.path());
@@ -171,7 +147,7 @@ async fn pending_commit_replaces_the_ownership_check() {
 
 #[tokio::test(start_paused = true)]
 async fn overloaded_server_slows_down_polls_that_find_nothing() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     let (topic, from) = ("t".to_owned(), 1);
     let partitions = vec![v1::PartitionRead { topic: topic.clone(), partition: 0, from, max_bytes: 1_000 }];
     let batches = v1::ReadBatchesRequest { partitions, max_bytes: 1_000, ..Default::default() };
@@ -201,13 +177,13 @@ async fn overloaded_server_slows_down_polls_that_find_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn held_pop_acknowledges_at_once_and_returns_later_messages() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     overload(&cluster).await;
     cluster.topics.push("t", 1).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap();
     // Reads from different IDs are not held, but use up the budget.
     for from in 10..50 {
-        let read = v1::ReadRequest { topic: "t".to_owned(), from, ..Default::default() };
+        let read = v1::ReadRequest { from, ..read_request() };
         cluster.call("nyc", pop_service::READ, &read, SECOND).await.unwrap();
     }
     let meanwhile = async {
@@ -221,7 +197,7 @@ async fn held_pop_acknowledges_at_once_and_returns_later_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn overloaded_server_redelivers_later() {
-    let cluster = subscribed().await;
+    let cluster = TestCluster::subscribed().await;
     cluster.update("nyc", 10).await.unwrap();
     overload(&cluster).await;
     cluster.topics.push("t", 1).await;

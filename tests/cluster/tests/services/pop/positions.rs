@@ -32,9 +32,7 @@ async fn set_up_position_eight(cluster: &TestCluster) -> Vec<Bytes> {
 
 #[tokio::test(start_paused = true)]
 async fn seek_wakes_waiting_pop() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 2).await;
+    let cluster = TestCluster::with_backlog(2).await;
     let two = cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap();
     for waits_at in ["nyc", "mci"] {
         let waiting = cluster.pop(waits_at, "a", tokens(&two), 1, 9_000);
@@ -70,9 +68,7 @@ async fn seek_fences_unreachable_dispatcher() {
 
 #[tokio::test(start_paused = true)]
 async fn commits_replace_ownership_checks() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 20).await;
+    let cluster = TestCluster::with_backlog(20).await;
     let lookups = || cluster.request_count(FIND_SUBSCRIPTION.path());
     let mut popped = Vec::new();
     let mut before: u64 = 0;
@@ -91,9 +87,7 @@ async fn commits_replace_ownership_checks() {
 
 #[tokio::test(start_paused = true)]
 async fn dispatcher_detects_seek_without_commits() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 2).await;
+    let cluster = TestCluster::with_backlog(2).await;
     let got = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap();
     ack(&cluster, "nyc", &tokens(&got)).await.unwrap();
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
@@ -124,11 +118,7 @@ async fn start_times_use_commit_time() {
     let [one, two] = [times_ms[0], times_ms[1]];
     for (ms, first) in [(0, 1), (one, 1), (one + 500, 6), (two, 6), (two + 500, 11), (FUTURE_MS, 11)] {
         assert_eq!(cluster.seek("sea", at_ms(ms), "").await.unwrap().position + 1, first, "{ms}");
-        let request = v1::ReadRequest {
-            topic: "t".to_owned(),
-            from_time: Some(timestamp::from_ms(ms)),
-            ..Default::default()
-        };
+        let request = v1::ReadRequest { from_time: Some(timestamp::from_ms(ms)), ..read_request() };
         let read = cluster.call("mci", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
         assert_eq!((read.messages.len() as u64, read.next), (11 - first, 11), "{ms}");
         assert!(read.expired.is_empty());
@@ -138,12 +128,7 @@ async fn start_times_use_commit_time() {
         let again = cluster.subscribe("nyc", "t", &consumer, at_ms(ms)).await.unwrap();
         assert_eq!(again, subscribed, "the same time is the same option");
     }
-    let both = v1::ReadRequest {
-        topic: "t".to_owned(),
-        from: 3,
-        from_time: Some(timestamp::from_ms(1)),
-        ..Default::default()
-    };
+    let both = v1::ReadRequest { from: 3, from_time: Some(timestamp::from_ms(1)), ..read_request() };
     let error = cluster.call("mci", pop_service::READ, &both, Duration::from_secs(5)).await.unwrap_err();
     assert_eq!(error.message(), "from_time cannot be set together with from");
 }
@@ -190,9 +175,7 @@ async fn seek_to_the_end_passes_messages_that_the_local_stores_lack() {
 
 #[tokio::test(start_paused = true)]
 async fn seek_to_the_present_uses_the_furthest_store_that_responds() {
-    let cluster = TestCluster::new().await;
-    cluster.topics.push("t", 5).await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::with_backlog(5).await;
     for (datacenter, end) in [("nyc", 3), ("mci", 5)] {
         cluster.stores(datacenter, "t").iter().for_each(|store| store.limit_time_index(end));
     }
@@ -203,9 +186,7 @@ async fn seek_to_the_present_uses_the_furthest_store_that_responds() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_messages_are_not_lag() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 10).await;
+    let cluster = TestCluster::with_backlog(10).await;
     for (earliest, lag, oldest) in [(1, 10, 1), (8, 3, 8), (11, 0, 0)] {
         cluster.topics.trim("t", earliest).await;
         let (subscription, status) = cluster.describe("nyc").await.unwrap();
@@ -218,8 +199,7 @@ async fn expired_messages_are_not_lag() {
 
 #[tokio::test(start_paused = true)]
 async fn lag_time_tracks_oldest_unacknowledged_message() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     let lag = async || {
         let status = cluster.describe("sea").await.unwrap().1;
         // The calls between the pauses take a few seconds in all.

@@ -114,8 +114,7 @@ async fn download_outlasts_a_long_debt_without_silence() {
 #[tokio::test(start_paused = true)]
 async fn throttled_download_keeps_the_delivery_that_it_names() {
     for (names_delivery, redeliveries) in [(true, 0), (false, 1)] {
-        let mut cluster = TestCluster::new().await;
-        cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+        let mut cluster = TestCluster::subscribed_with(with_dead_letters()).await;
         cluster.topics.push_large("t", &[7; 10 * 1_024]).await;
         let mut policy = policy(&[("alice", Consume, "t"), ("bob", Consume, "t")]);
         policy.default_quota.bytes_per_second = NonZeroU64::new(1_024);
@@ -227,7 +226,7 @@ async fn read_is_charged_for_decompressing_a_batch() {
     let cluster = with_quota(quota).await;
     append(&cluster, &numbered(1..1_001)).await;
     let wait = Some(prost_types::Duration { seconds: 1, nanos: 0 });
-    let request = v1::ReadRequest { topic: "t".to_owned(), max_messages: 1, wait, ..Default::default() };
+    let request = v1::ReadRequest { max_messages: 1, wait, ..read_request() };
     let read_one = || cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(10));
     assert_eq!(read_one().await.unwrap().messages.len(), 1);
     let error = read_one().await.unwrap_err();

@@ -10,12 +10,10 @@ async fn readers_share_one_long_poll() {
     cluster.topics.push("t", 3).await;
     let read = |max_messages| {
         let request = v1::ReadRequest {
-            topic: "t".to_owned(),
             from: 4,
             max_messages,
-            max_bytes: 0,
-            wait: prost_types::Duration::try_from(Duration::from_secs(9)).ok(),
-            ..v1::ReadRequest::default()
+            wait: Duration::from_secs(9).try_into().ok(),
+            ..read_request()
         };
         let cluster = &cluster;
         async move { cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(10)).await }
@@ -38,9 +36,7 @@ async fn readers_share_one_long_poll() {
 #[tokio::test(start_paused = true)]
 async fn infrequent_pops_are_not_cached() {
     for (pause_s, is_read_again) in [(1, false), (20, true)] {
-        let cluster = TestCluster::new().await;
-        cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-        cluster.topics.push("t", 1).await;
+        let cluster = TestCluster::with_backlog(1).await;
         let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
         cluster.topics.push("t", 1).await;
         sleep(Duration::from_secs(pause_s)).await;
@@ -57,12 +53,10 @@ async fn long_poll_fails_over() {
     let cluster = TestCluster::new().await;
     cluster.topics.push("t", 1).await;
     let request = v1::ReadRequest {
-        topic: "t".to_owned(),
         from: 2,
         max_messages: 1,
-        max_bytes: 0,
-        wait: prost_types::Duration::try_from(Duration::from_secs(20)).ok(),
-        ..v1::ReadRequest::default()
+        wait: Duration::from_secs(20).try_into().ok(),
+        ..read_request()
     };
     let reading = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(25));
     let meanwhile = async {
@@ -80,8 +74,7 @@ async fn long_poll_fails_over() {
 async fn unresponsive_store_costs_one_timeout() {
     use trunkline_testkit::network::Side;
 
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     let cut_and_push = async {
         sleep(Duration::from_millis(3_150)).await;
         cluster.network.cut(&Side::node("nyc-pop-1"), &Side::node(cluster.stores("nyc", "t")[0].name()));

@@ -9,8 +9,7 @@ use super::*;
 
 /// Returns a cluster in which message 1 has become dead letter 1, and the body of that dead letter.
 pub(super) async fn with_one_dead_letter() -> (TestCluster, StoredMessage) {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     cluster.topics.push("t", 1).await;
     fail_twice(&cluster, "nyc").await;
     assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap(), []);
@@ -107,8 +106,7 @@ pub(super) async fn drain(cluster: &TestCluster, at: &str) -> Vec<u64> {
 /// Returns a cluster in which the messages 1 to 3 have failed, and have been redriven as 4 to 6. A client has
 /// acknowledged message 4.
 async fn with_two_pending_copies() -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    let cluster = TestCluster::subscribed_with(with_dead_letters()).await;
     for count in 1..=3 {
         cluster.topics.push("t", 1).await;
         while cluster.topics.bodies("dead").await.len() < count {

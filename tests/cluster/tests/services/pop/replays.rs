@@ -5,8 +5,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn ack_mode_change_keeps_progress() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Immediate)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Immediate)).await;
     cluster.topics.push("t", 100).await;
     let mut got = ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap());
     got.extend(ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap()));

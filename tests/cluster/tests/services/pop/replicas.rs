@@ -4,9 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn data_loss_requires_all_replicas_corrupt() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let cluster = TestCluster::with_backlog(3).await;
     cluster.stores("nyc", "t")[0].corrupt(2);
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
     assert_eq!(ids(&deliveries), [1], "the intact prefix is delivered");
@@ -26,15 +24,13 @@ async fn data_loss_requires_all_replicas_corrupt() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_message_is_reported_and_skipped() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let cluster = TestCluster::with_backlog(3).await;
     cluster.declare_lost(2);
     let timeout = Duration::from_secs(10);
     let expired_ids =
         |expired: &[v1::ExpiredRange]| expired.iter().flat_map(|range| range.from..range.to).collect();
-    let pop = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
-    let mut read = v1::ReadRequest { topic: "t".to_owned(), from: 1, ..Default::default() };
+    let pop = pop_request();
+    let mut read = v1::ReadRequest { from: 1, ..read_request() };
     let (mut popped, mut lost): (Vec<u64>, Vec<u64>) = Default::default();
     for expected in [(vec![1], vec![]), (vec![], vec![2]), (vec![3], vec![]), (vec![], vec![])] {
         let page = cluster.call("nyc", pop_service::READ, &read, timeout).await.unwrap();
@@ -51,9 +47,7 @@ async fn lost_message_is_reported_and_skipped() {
 
 #[tokio::test(start_paused = true)]
 async fn previous_fits_tokens_of_full_response() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1_003).await;
+    let cluster = TestCluster::with_backlog(1_003).await;
     cluster.topics.trim("t", 3).await;
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
     let mut pop = v1::PopRequest { topic, consumer, client_id, max_messages: 1_000, ..Default::default() };
@@ -67,8 +61,7 @@ async fn previous_fits_tokens_of_full_response() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_fail_over_to_remote_stores() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     for store in cluster.stores("nyc", "t") {
         store.process.crash();
     }
@@ -78,9 +71,7 @@ async fn reads_fail_over_to_remote_stores() {
 
 #[tokio::test(start_paused = true)]
 async fn locally_missing_messages_are_read_remotely() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     cluster.hold_back_nyc();
     cluster.topics.push("t", 2).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
@@ -92,9 +83,7 @@ async fn locally_missing_messages_are_read_remotely() {
 
 #[tokio::test(start_paused = true)]
 async fn brief_lag_causes_no_remote_read() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     cluster.hold_back_nyc();
     cluster.topics.push("t", 2).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
@@ -110,8 +99,7 @@ async fn brief_lag_causes_no_remote_read() {
 
 #[tokio::test(start_paused = true)]
 async fn lagging_store_delays_only_one_message() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.topics.hold_back_records(cluster.stores("nyc", "t")[0]);
     let (mut took, mut last) = (Vec::new(), Vec::new());
     for _ in 0..5 {
@@ -132,8 +120,7 @@ async fn lagging_store_delays_only_one_message() {
 
 #[tokio::test(start_paused = true)]
 async fn nonblocking_pops_bypass_lagging_stores() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.hold_back_nyc();
     cluster.topics.push("t", 2).await;
     let (began, mut got) = (Instant::now(), Vec::new());
@@ -153,7 +140,7 @@ async fn topic_lookup_survives_hung_voter() {
     cluster.topics.push("t", 1).await;
     cluster.nodes["nyc-message-id-1"].process.pause();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
-    let request = v1::ReadRequest { topic: "t".to_owned(), ..v1::ReadRequest::default() };
+    let request = read_request();
     let began = Instant::now();
     let read = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
     assert_eq!(read.messages.len(), 1);
@@ -169,7 +156,7 @@ async fn topic_lookup_survives_hung_replica() {
         cluster.nodes[name].process.pause();
     }
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
-    let request = v1::ReadRequest { topic: "t".to_owned(), ..v1::ReadRequest::default() };
+    let request = read_request();
     let read = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
     assert_eq!(read.messages.len(), 1);
 }

@@ -47,8 +47,7 @@ fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mps
 
 #[tokio::test(start_paused = true)]
 async fn consume_waits_for_its_reader() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.topics.push_keys("t", &vec!["k".repeat(1_000).as_str(); 2_000]).await;
     let start =
         Some(v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() });
@@ -78,8 +77,7 @@ async fn fetch_counts_its_read_ahead() {
 
 #[tokio::test(start_paused = true)]
 async fn full_connection_releases_within_configured_timeout() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cluster.topics.push("t", 1).await;
     // The dispatcher needs longer for a release than the default failure timeout, but less than the configured one.
@@ -108,12 +106,7 @@ async fn full_connection_releases_within_configured_timeout() {
         meter: Some(Arc::new(Meter::default())),
         caller: Caller::UNRESTRICTED,
     };
-    let request = v1::PopRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
-        client_id: "b".to_owned(),
-        ..Default::default()
-    };
+    let request = v1::PopRequest { client_id: "b".to_owned(), ..pop_request() };
     let error =
         pop(context, request.encode_to_vec().into()).await.expect_err("the connection has no headroom");
     assert_eq!(error.code(), Code::ResourceExhausted);
@@ -123,8 +116,7 @@ async fn full_connection_releases_within_configured_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn pop_response_is_counted_before_the_handler_returns() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     cluster.topics.push_keys("t", &["k"]).await;
     let Some(Handler::Unary(pop)) = cluster.pops["nyc"].public().handler(pop_service::POP.path()).cloned()
     else {
@@ -134,7 +126,7 @@ async fn pop_response_is_counted_before_the_handler_returns() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let context =
         CallContext { deadline, trace: None, meter: Some(meter.clone()), caller: Caller::UNRESTRICTED };
-    let request = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    let request = pop_request();
     let response = pop(context, request.encode_to_vec().into()).await.unwrap();
     assert_eq!(meter.0.lock().unwrap().0, [response.len()]);
 }

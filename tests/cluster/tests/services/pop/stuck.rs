@@ -5,8 +5,7 @@ use super::modes::{ack, attempts, extend, nack, options};
 use super::*;
 
 async fn subscribed(messages: u64, options: v1::SubscriptionOptions) -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options).await;
     cluster.topics.push("t", messages).await;
     sleep(Duration::from_secs(2)).await;
     cluster

@@ -65,8 +65,7 @@ async fn repeated_subscribe_changes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_subscribe_creates_no_dead_letter_topic() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cluster = TestCluster::subscribed().await;
     let (options, created) = (dead_letters::with_dead_letters, cluster.topics.created());
     let differs = cluster.subscribe_with("nyc", "t", "c", options()).await.unwrap_err();
     assert_eq!((reason_of(&differs).1.as_str(), cluster.topics.created()), (reason::OPTIONS_DIFFER, created));
@@ -80,9 +79,7 @@ async fn rejected_subscribe_creates_no_dead_letter_topic() {
 
 #[tokio::test(start_paused = true)]
 async fn topic_deletion_ends_subscriptions() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     let waiting = cluster.pop("nyc", "b", Vec::new(), 1, 9_000);
     let delete = async {
@@ -106,9 +103,7 @@ async fn topic_deletion_ends_subscriptions() {
 
 #[tokio::test(start_paused = true)]
 async fn new_tokens_refresh_stale_topic_cache() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cluster.topics.delete("t");
     cluster.topics.push("t", 2).await;
@@ -120,9 +115,7 @@ async fn new_tokens_refresh_stale_topic_cache() {
 
 #[tokio::test(start_paused = true)]
 async fn topic_cache_does_not_expire() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let cluster = TestCluster::with_backlog(3).await;
     let mut previous = Vec::new();
     let before = cluster.topics.lookups();
     for id in 1..=3 {
@@ -145,9 +138,7 @@ async fn topic_cache_does_not_expire() {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_topic_is_not_delivered_from_memory() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 100).await;
+    let cluster = TestCluster::with_backlog(100).await;
     for at in ["nyc", "sea"] {
         assert_eq!(cluster.pop(at, at, Vec::new(), 1, 0).await.unwrap().len(), 1);
     }

@@ -4,9 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn restarted_server_reacquires_immediately() {
-    let mut cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 3).await;
+    let mut cluster = TestCluster::with_backlog(3).await;
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     cluster.pops["nyc"].process.crash();
     cluster.start_pop("nyc").await;
@@ -49,9 +47,7 @@ async fn replaced_dispatcher_redirects_callers() {
 
 #[tokio::test(start_paused = true)]
 async fn draining_server_commits_and_releases() {
-    let mut cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 4).await;
+    let mut cluster = TestCluster::with_backlog(4).await;
     let first = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
     let rest = cluster.pop("nyc", "n", tokens(&first), 1, 0).await.unwrap();
     let pop = cluster.pops.remove("nyc").unwrap();

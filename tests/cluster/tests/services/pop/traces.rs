@@ -26,16 +26,9 @@ pub(super) fn attributes(cluster: &TestCluster, name: &str, attribute: &str) -> 
 
 #[tokio::test(start_paused = true)]
 async fn store_read_joins_pop_trace() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.topics.push("t", 1).await;
+    let cluster = TestCluster::with_backlog(1).await;
     assert_eq!(cluster.traced_reads(), Vec::<String>::new());
-    let request = v1::PopRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
-        client_id: "a".to_owned(),
-        ..v1::PopRequest::default()
-    };
+    let request = v1::PopRequest { client_id: "a".to_owned(), ..pop_request() };
     let deadline = Some(Instant::now() + Duration::from_secs(10));
     let options = CallOptions { deadline, trace: Some(RECORDED.to_owned()) };
     let to = Peer::new(cluster.pops["nyc"].ctx.identity.address.as_str(), TrafficClass::Calls);
@@ -46,8 +39,7 @@ async fn store_read_joins_pop_trace() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_trace_only_their_sampled_messages() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", 1).await;
     push_sampled(&cluster).await;
     for (consumer, name) in [("c", "receive t"), ("", "read t")] {
@@ -64,8 +56,7 @@ async fn streams_trace_only_their_sampled_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_span_of_a_rejected_token_fails() {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
     cluster.topics.push("t", 2).await;
     let old = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 3_000).await.unwrap());
     cluster.seek("nyc", EARLIEST, "again").await.unwrap();

@@ -8,8 +8,7 @@ const END_MS: u64 = EPOCH_MS + 60_000;
 
 /// Returns a cluster whose topic has the messages 1 and 2 with a TTL, and 3 without one.
 async fn cluster(options: v1::SubscriptionOptions) -> TestCluster {
-    let cluster = TestCluster::new().await;
-    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+    let cluster = TestCluster::subscribed_with(options).await;
     for (payload, expire_time_ms) in [("1", END_MS), ("2", END_MS), ("3", 0)] {
         let mut body = stored(v1::Message { payload: payload.into(), ..Default::default() });
         body.properties.expire_time_ms = expire_time_ms;
@@ -40,7 +39,7 @@ async fn subscription_skips_expired_messages_but_read_returns_them() {
     assert_eq!(cluster.metric("nyc", "pop_ttl_expired_total"), 2);
     assert_eq!(cluster.metric("nyc", "subscription_ttl_expired_total"), 2);
 
-    let read = v1::ReadRequest { topic: "t".to_owned(), ..Default::default() };
+    let read = read_request();
     let messages = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap().messages;
     assert_eq!(Vec::from_iter(messages.iter().map(|message| message.expire_time)), [end, end, None]);
 }

@@ -6,10 +6,6 @@ use trunkline_wire::internal::{ResolveRequest, StoredBatch};
 use super::streaming::{end, error, open, request, results};
 use super::*;
 
-fn message(bytes: usize) -> Message {
-    Message { payload: vec![1; bytes].into(), ..Message::default() }
-}
-
 fn produced(producer_sequence: u64) -> Message {
     Message { producer_id: vec![7; 16].into(), producer_sequence, ..Message::default() }
 }

@@ -125,13 +125,7 @@ async fn open_streams_are_limited() {
 async fn rust_client_waits_out_debts_that_exceed_its_deadline() {
     let cluster = cluster(PrincipalQuota { streams: Some(1), ..bytes_per_second(10 << 10) }).await;
     let (client, started) = (rust_client(&cluster), Instant::now());
-    let push = |bytes| {
-        client.push_one(
-            "a",
-            Message { payload: vec![1; bytes].into(), ..Message::default() },
-            AckLevel::Ordered,
-        )
-    };
+    let push = |bytes| client.push_one("a", message(bytes), AckLevel::Ordered);
     // The third upload waits for the only stream, while the second one waits for the rate.
     for outcome in join_all([2 << 20; 3].map(push)).await {
         outcome.expect("uploaded");

@@ -74,10 +74,7 @@ async fn excess_or_invalid_producer_is_rejected() {
         .push_all("orders", with_sequences(&[1]), AckLevel::Local, TIMEOUT)
         .await
         .expect_err("refused");
-    assert_eq!(
-        (error.code(), reason_of(&error).as_deref()),
-        (Code::ResourceExhausted, Some(reason::PRODUCER_LIMIT))
-    );
+    assert_reason(&error, Code::ResourceExhausted, reason::PRODUCER_LIMIT);
     assert!(is_not_stored(&error) && second.received_count() == 0);
     let invalid = cluster
         .push_all("orders", with_sequences(&[0]), AckLevel::Local, TIMEOUT)

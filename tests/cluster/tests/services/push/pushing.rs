@@ -57,7 +57,7 @@ async fn no_store_means_not_stored() {
         store.process.crash();
     }
     let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("no store");
-    assert_eq!((error.code(), reason_of(&error).as_deref()), (Code::Unavailable, Some(reason::UNREACHABLE)));
+    assert_reason(&error, Code::Unavailable, reason::UNREACHABLE);
     assert!(is_not_stored(&error));
 }
 
@@ -108,10 +108,7 @@ async fn unreached_level_returns_receipt_in_time() {
     assert_eq!(started.elapsed().as_millis(), 9_900);
     let (result, error) = single_result(&response);
     let error = error.expect("not reached");
-    assert_eq!(
-        (error.code(), reason_of(&error).as_deref()),
-        (Code::Unavailable, Some(reason::LEVEL_NOT_REACHED))
-    );
+    assert_reason(&error, Code::Unavailable, reason::LEVEL_NOT_REACHED);
     assert!(!is_not_stored(&error));
     assert_eq!(result.reached(), AckLevel::Local);
     assert!(Receipt::from_text(&result.receipt).is_ok());
@@ -259,10 +256,7 @@ async fn full_disk_without_sibling_fails_fast() {
     first.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     let started = Instant::now();
     let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("full");
-    assert_eq!(
-        (error.code(), reason_of(&error).as_deref()),
-        (Code::ResourceExhausted, Some(reason::DISK_FULL))
-    );
+    assert_reason(&error, Code::ResourceExhausted, reason::DISK_FULL);
     assert!(is_not_stored(&error) && retry_after(&error).is_some(), "{error:?}");
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
 }

@@ -131,10 +131,7 @@ async fn rejected_stream_ends_and_next_has_higher_number() {
     let rejection = error(&rejected[0]).expect("it is rejected");
     assert!(is_not_stored(&rejection), "{rejection:?}");
     for error in [rejection, ended.expect_err("it ends")] {
-        assert_eq!(
-            (error.code(), reason_of(&error).as_deref()),
-            (Code::Unavailable, Some(reason::ORDER_NOT_KEPT))
-        );
+        assert_reason(&error, Code::Unavailable, reason::ORDER_NOT_KEPT);
     }
 
     let mut stream = open(&cluster).await;

@@ -26,10 +26,6 @@ fn total(bytes: u64) -> PrefixQuota {
     PrefixQuota { stored_bytes: Some(bytes), ..PrefixQuota::default() }
 }
 
-fn message(bytes: usize) -> Message {
-    Message { payload: vec![1; bytes].into(), ..Message::default() }
-}
-
 async fn push(cluster: &Cluster, topic: &str, message: Message) -> Result<(), Status> {
     cluster.push_all(topic, vec![message], AckLevel::Local, Duration::from_secs(10)).await.map(drop)
 }

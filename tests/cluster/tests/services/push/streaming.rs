@@ -78,10 +78,7 @@ async fn primary_crash_ends_stream() {
     assert_eq!(remaining.len(), 2, "both were sent, so both get a result");
     assert!(remaining.iter().all(|entry| error(entry).is_some_and(|cause| !is_not_stored(&cause))));
     let ended = ended.expect_err("order is lost");
-    assert_eq!(
-        (ended.code(), reason_of(&ended).as_deref()),
-        (Code::Unavailable, Some(reason::ORDER_NOT_KEPT))
-    );
+    assert_reason(&ended, Code::Unavailable, reason::ORDER_NOT_KEPT);
     assert_eq!(metadata_of(&ended, "accepted").as_deref(), Some("3"));
     assert_eq!(second.received_count(), 0, "nothing is moved silently");
 }

@@ -10,10 +10,6 @@ use super::*;
 
 const WRAP: u64 = 1 << 31;
 
-fn message(bytes: usize) -> Message {
-    Message { payload: vec![1; bytes].into(), ..Message::default() }
-}
-
 fn encoded(messages: &[Message]) -> EncodedBatch {
     let records = RecordBatch::encode(messages, 5).compress(Compression::Lz4).into_bytes();
     EncodedBatch { records, ..EncodedBatch::default() }

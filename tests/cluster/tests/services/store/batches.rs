@@ -142,8 +142,7 @@ async fn follower_resumes_inside_a_batch_after_a_skip() {
 
 #[tokio::test(start_paused = true)]
 async fn sibling_caches_a_bucket_only_while_it_has_readers() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let replicas = replicas_in(&cluster.map, topic.bucket(), &"nyc".into());
     let (first, sibling) = (replicas[0].name.as_str(), replicas[1].name.as_str());
     let wait_for_cache = async |is_filled: bool| {

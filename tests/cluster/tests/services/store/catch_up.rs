@@ -8,8 +8,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn lag_counts_from_disconnection() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     cluster.pusher(NYC).await.push(topic, &bodies("a", 0..5)).await;
     cluster.read_all(SEA, topic, 5).await;
     let is_up = |streams: &[ReplicationStatus]| {
@@ -27,8 +26,7 @@ async fn lag_counts_from_disconnection() {
 
 #[tokio::test(start_paused = true)]
 async fn healed_cut_starts_one_overtaking_log() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut sea = cluster.pusher(SEA).await;
     let mut nyc = cluster.pusher(NYC).await;
     sea.push(topic, &bodies("sea", 0..10)).await;
@@ -111,8 +109,7 @@ async fn backlog_yields_to_congestion_on_either_side_and_is_sent_once() {
 
 #[tokio::test(start_paused = true)]
 async fn closed_logs_survive_restart() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push(topic, &bodies("a", 0..100)).await;
     cluster.read_all("nyc-message-store-2", topic, 100).await;

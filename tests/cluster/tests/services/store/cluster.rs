@@ -45,6 +45,13 @@ impl Cluster {
         Self::with_options(builder, Options::default(), Duration::ZERO).await
     }
 
+    /// Starts a cluster with the topic "t".
+    pub(crate) async fn with_topic(builder: MapBuilder) -> (Self, TopicId) {
+        let cluster = Self::new(builder).await;
+        let topic = cluster.groups.create_topic("t");
+        (cluster, topic)
+    }
+
     pub(crate) async fn with_options(builder: MapBuilder, options: Options, sync: Duration) -> Self {
         let options = services::Options { message_store: options, ..Default::default() };
         let mut harness = Harness::new(Role::MessageStore, builder.build(), options).await;

@@ -13,9 +13,7 @@ const KEPT: [&[u64]; 4] = [&[3, 4], &[8, 10], &[13], &[16, 18]];
 /// Returns a cluster whose topic has the IDs 1 to 20, and has been compacted below 19 while `away` was down. A kept message
 /// has the commit time 10 × its ID.
 async fn compacted_cluster(away: Option<&str>) -> (Cluster, TopicId) {
-    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let mut cluster = Cluster::new(builder).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_store_each()).await;
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("own", 1..21)).await;
     cluster.read_all(SEA, topic, 20).await;

@@ -24,9 +24,7 @@ fn options(retention_bytes: u64) -> TopicOptions {
 
 /// Returns a cluster with a compacted topic, which has one batch of `writes`.
 async fn cluster_with(writes: &[(&str, &str)]) -> (Cluster, TopicId) {
-    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let cluster = Cluster::new(builder).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_store_each()).await;
     cluster.groups.configure(topic, &options(0));
     push(&cluster, topic, writes).await;
     (cluster, topic)

@@ -18,9 +18,7 @@ async fn outcomes(pusher: &mut Pusher, count: usize) -> Vec<Kind> {
 
 #[tokio::test(start_paused = true)]
 async fn conflict_lets_no_later_batch_of_its_stream_pass() {
-    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let cluster = Cluster::new(builder).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_store_each()).await;
     let (mut sea, mut nyc) = (cluster.pusher(SEA).await, cluster.pusher(NYC).await);
     cluster.groups.set_paused(true);
     sea.send_conditional(topic, "sea-1", 1).await;
@@ -48,8 +46,7 @@ async fn conflict_lets_no_later_batch_of_its_stream_pass() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_in_transit_does_not_follow_a_write_of_another_store() {
-    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let cluster = Cluster::new(builder).await;
+    let cluster = Cluster::new(one_store_each()).await;
     let options = TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..TopicOptions::default() };
     let topic = cluster.groups.create_with("t", &options);
     let (mut sea, mut nyc) = (cluster.pusher(SEA).await, cluster.pusher(NYC).await);

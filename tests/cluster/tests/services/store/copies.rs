@@ -291,8 +291,7 @@ async fn copy_converges_under_load_with_a_short_event_window() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_completes_waiting_pushes() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
     cluster.read_all(NYC, topic, 3).await;
@@ -320,8 +319,7 @@ async fn copy_completes_waiting_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn partial_copy_completes_no_pushes() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(NYC).await;
     let log = Some(pusher.push(topic, &bodies("a", 0..3)).await[0].log.into());
     cluster.read_all(NYC, topic, 3).await;
@@ -373,8 +371,7 @@ async fn partial_copy_completes_no_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn copying_store_rejects_unindexed_reads() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
     cluster.read_all(SEA, topic, 3).await;
@@ -401,8 +398,7 @@ async fn copying_store_rejects_unindexed_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_includes_closed_logs() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..10)).await;
     cluster.read_all(SEA, topic, 10).await;

@@ -45,8 +45,7 @@ async fn full_store_copies_nothing_and_frees_deleted_topics() {
 
 #[tokio::test(start_paused = true)]
 async fn push_is_rejected_while_no_replica_has_space_for_its_second_copy() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..1)).await;
 

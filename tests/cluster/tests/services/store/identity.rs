@@ -13,8 +13,7 @@ async fn push(cluster: &Cluster, topic: TopicId, range: std::ops::Range<u64>) {
 #[tokio::test(start_paused = true)]
 async fn rolled_back_store_exits() {
     for backed_up in [5, 0] {
-        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-        let topic = cluster.groups.create_topic("t");
+        let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
         push(&cluster, topic, 0..backed_up).await;
         let backup = cluster.disk(TWO).duplicate();
         push(&cluster, topic, backed_up..20).await;
@@ -36,8 +35,7 @@ async fn rolled_back_store_exits() {
 #[tokio::test(start_paused = true)]
 async fn losing_unsynced_records_is_no_rollback() {
     // Followers can have records that the origin sent before its own fsync.
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     push(&cluster, topic, 0..20).await;
     let slow = cluster.disk(ONE).duplicate().with_sync_latency(Duration::from_secs(9));
     cluster.crash(ONE);
@@ -63,8 +61,7 @@ async fn losing_unsynced_records_is_no_rollback() {
 /// Starts a copy of a directory with incarnation counter 2, after the original has run with that counter
 /// without writing a log. With `restart_peer`, the other store restarts in between.
 async fn assert_copied_directory_rejected(restart_peer: bool) {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     push(&cluster, topic, 0..5).await;
     cluster.crash(TWO);
     let copy = cluster.disk(TWO).duplicate();
@@ -94,8 +91,7 @@ async fn copied_directory_exits() {
 
 #[tokio::test(start_paused = true)]
 async fn later_logs_expose_rolled_back_counter() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let old = cluster.disk(TWO).duplicate();
     cluster.crash(TWO);
     cluster.start(TWO).await;
@@ -121,8 +117,7 @@ async fn seen_incarnations_survive_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_peer_exposes_a_rolled_back_store() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     push(&cluster, topic, 0..5).await;
     let backup = cluster.disk(TWO).duplicate();
     push(&cluster, topic, 5..20).await;
@@ -139,8 +134,7 @@ async fn restarted_peer_exposes_a_rolled_back_store() {
 
 #[tokio::test(start_paused = true)]
 async fn diverged_store_rejects_until_confirmed() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     push(&cluster, topic, 0..5).await;
     // Another history first, then a voter that cannot compare, then the original history.
     for (hash, is_served) in [("other", false), ("unknown", false), ("same", true)] {

@@ -145,8 +145,7 @@ async fn wait_until_deleted(cluster: &Cluster, store: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn payload_replicates_once_per_link() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(ONE).await;
     let mut open = Vec::new();
     for (name, bytes) in [(1, 1), (2, CHUNK), (3, 7 * CHUNK + 3), (4, 40 * CHUNK)] {
@@ -179,8 +178,7 @@ async fn payload_replicates_once_per_link() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_payload_blocks_only_its_record() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     let large = payload(1, 9 * CHUNK);
     let upload = Upload::complete(&cluster, ONE, topic, &large).await;
@@ -200,8 +198,7 @@ async fn missing_payload_blocks_only_its_record() {
 
 #[tokio::test(start_paused = true)]
 async fn unclaimed_upload_is_deleted() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let half = payload(1, 5 * CHUNK);
     let mut upload = Upload::begin(&cluster, ONE, topic, 10 * CHUNK).await.unwrap();
     upload.send(&half).await;
@@ -220,7 +217,7 @@ async fn unclaimed_upload_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn principal_has_one_share_of_the_uploads() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let cluster = Cluster::new(one_datacenter()).await;
     let topics = ["a", "b", "c"].map(|name| cluster.groups.create_topic(name));
     let mut open = Vec::new();
     for &topic in topics.iter().cycle().take(32) {
@@ -232,8 +229,7 @@ async fn principal_has_one_share_of_the_uploads() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_uploads_are_rejected() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     for (bytes, chunk) in [(10 * CHUNK, &payload(1, CHUNK - 1)[..]), (CHUNK, &payload(1, CHUNK + 1)[..])] {
         let mut upload = Upload::begin(&cluster, ONE, topic, bytes).await.unwrap();
         let (checksum, chunk) = (checksum(chunk), chunk.to_vec().into());
@@ -261,8 +257,7 @@ async fn invalid_uploads_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn restart_deletes_and_refetches_partial_payloads() {
     let sync = Duration::from_millis(20);
-    let mut cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), Options::default(), sync).await;
+    let mut cluster = Cluster::with_options(one_datacenter(), Options::default(), sync).await;
     let topic = cluster.groups.create_topic("t");
     let mut half = Upload::begin(&cluster, ONE, topic, 10 * CHUNK).await.unwrap();
     half.send(&payload(1, 5 * CHUNK)).await;
@@ -305,8 +300,7 @@ async fn fetch_resumes_from_another_source() {
 
 /// Stores one large payload on two stores, and damages one of its chunks on the second.
 async fn with_damaged_chunk(damage: Damage) -> (Cluster, TopicId, Vec<u8>) {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut large = payload(1, 9 * CHUNK);
     large[4 * CHUNK..5 * CHUNK].fill(b'!');
     let mut pusher = cluster.pusher(ONE).await;
@@ -353,8 +347,7 @@ async fn scrubbing_repairs_a_chunk() {
 #[tokio::test(start_paused = true)]
 async fn dropped_records_lose_their_chunks() {
     for restarted in [false, true] {
-        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-        let topic = cluster.groups.create_topic("t");
+        let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
         let mut pusher = cluster.pusher(ONE).await;
         let _first = push(&cluster, ONE, &mut pusher, topic, &payload(1, 3 * CHUNK), AckLevel::Ordered).await;
         pusher.results(2).await;
@@ -380,8 +373,7 @@ async fn dropped_records_lose_their_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn barrier_waits_for_earlier_records() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     let barrier = |lane: Lane| {
         let (bucket, lane) = (topic.bucket().0.into(), lane.0.into());
@@ -414,8 +406,7 @@ async fn barrier_waits_for_earlier_records() {
 
 #[tokio::test(start_paused = true)]
 async fn producer_barrier_ignores_other_producers() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     let barrier_for = |producer: u8| {
         let (bucket, producer_id) = (topic.bucket().0.into(), vec![producer; 16].into());
@@ -445,8 +436,7 @@ async fn wait_for_ordered(pusher: &mut Pusher, tag: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn read_payload_rejects_small_or_missing() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Ordered).await;
     pusher.results(2).await;
@@ -475,7 +465,7 @@ async fn wait_for_chunks(cluster: &Cluster, store: &str, count: usize) {
 #[tokio::test(start_paused = true)]
 async fn log_copy_skips_holes_without_pausing() {
     const HOLES: u8 = 40;
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let mut cluster = Cluster::new(one_datacenter()).await;
     let kept = cluster.groups.create_topic("t");
     let create = |n: u32| cluster.groups.create_topic(&format!("u{n}"));
     let trimmed = (0..1_000).map(create).find(|topic| topic.bucket() == kept.bucket()).unwrap();
@@ -503,8 +493,7 @@ async fn log_copy_skips_holes_without_pausing() {
 
 #[tokio::test(start_paused = true)]
 async fn trim_and_delete_purge_payloads() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     for id in 1..=3 {
         push_ordered(&cluster, &mut pusher, topic, id).await;

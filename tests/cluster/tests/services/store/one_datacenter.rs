@@ -7,8 +7,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn stored_requires_two_disks() {
     let sync = Duration::from_millis(40);
-    let cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), Options::default(), sync).await;
+    let cluster = Cluster::with_options(one_datacenter(), Options::default(), sync).await;
     let topic = cluster.groups.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("warm", 0..1)).await;
@@ -23,8 +22,7 @@ async fn stored_requires_two_disks() {
 
 #[tokio::test(start_paused = true)]
 async fn stored_waits_for_the_sibling() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     cluster.crash(TWO);
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Local).await;
@@ -36,17 +34,15 @@ async fn stored_waits_for_the_sibling() {
 
 #[tokio::test(start_paused = true)]
 async fn single_store_acknowledges_alone() {
-    let builder = MapBuilder::with_datacenters(&["nyc"]).nodes(Role::MessageStore, 1);
-    let cluster = Cluster::new(builder).await;
-    let topic = cluster.groups.create_topic("t");
+    let builder = one_datacenter().nodes(Role::MessageStore, 1);
+    let (cluster, topic) = Cluster::with_topic(builder).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_pushes_are_marked_not_stored() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     cluster.disk(ONE).set_has_room(false);
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Local).await;
@@ -63,7 +59,7 @@ async fn rejected_pushes_are_marked_not_stored() {
 #[tokio::test(start_paused = true)]
 async fn load_starves_no_group() {
     const GROUPS: u16 = 16;
-    let builder = MapBuilder::with_datacenters(&["nyc"]).buckets(64).groups(GROUPS, 1);
+    let builder = one_datacenter().buckets(64).groups(GROUPS, 1);
     let cluster = Cluster::new(builder).await;
     let mut topics = BTreeMap::new();
     for name in (0..).map(|n| format!("t-{n}")) {

@@ -15,13 +15,13 @@ use super::*;
 const OUT_OF_RANGE: [u64; 2] = [PEER_NUMBER_MAX + 1, u64::MAX];
 
 /// A scripted follower with a stream to `ONE`.
-struct FakeFollower {
+struct ScriptedFollower {
     sender: Sender<ReplicateRequest>,
     receiver: Receiver<ReplicateResponse>,
     aliases: AliasDecoder,
 }
 
-impl FakeFollower {
+impl ScriptedFollower {
     async fn open(cluster: &Cluster, node: &SimulatedNode) -> Self {
         let peer = Peer::new(cluster.node(ONE).address.clone(), TrafficClass::Replication);
         let opening = node.ctx.network.open(&peer, REPLICATE, CallOptions::default());
@@ -57,12 +57,12 @@ impl FakeFollower {
 }
 
 /// A scripted source that takes the place of `TWO`. `ONE` replicates from it.
-struct FakeSource {
+struct ScriptedSource {
     node: SimulatedNode,
     streams: mpsc::Receiver<SourceStream>,
 }
 
-/// One stream of a [`FakeSource`]. Dropping it closes the stream.
+/// One stream of a [`ScriptedSource`]. Dropping it closes the stream.
 struct SourceStream {
     requests: Receiver<ReplicateRequest>,
     responses: Responder<ReplicateResponse>,
@@ -70,7 +70,7 @@ struct SourceStream {
     _open: oneshot::Sender<()>,
 }
 
-impl FakeSource {
+impl ScriptedSource {
     fn listen(cluster: &Cluster, starts: u32) -> Self {
         let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), starts);
         let (sender, streams) = mpsc::channel(16);
@@ -122,8 +122,7 @@ fn one_record(topic: TopicId, log: LogId) -> ReplicateResponse {
 }
 
 async fn cluster_with_ten_messages() -> (Cluster, TopicId, LogId) {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let stored = cluster.pusher(ONE).await.push(topic, &bodies("a", 0..10)).await;
     cluster.read_all(ONE, topic, 10).await;
     cluster.crash(TWO);
@@ -135,7 +134,7 @@ async fn lower_end_is_rollback_unless_closed() {
     let (cluster, _, log) = cluster_with_ten_messages().await;
     let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 2);
     for closed in [true, false] {
-        let mut follower = FakeFollower::open(&cluster, &node).await;
+        let mut follower = ScriptedFollower::open(&cluster, &node).await;
         let on_disk = vec![DurableAck { log: Some(log.into()), end: 5, closed, ..DurableAck::default() }];
         let wants = vec![LogRequest { log: Some(log.into()), from: 5, ..LogRequest::default() }];
         follower
@@ -163,7 +162,7 @@ async fn closed_ack_is_not_durability() {
     let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 2);
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send(topic, &bodies("b", 0..1), AckLevel::Local).await;
-    let follower = FakeFollower::open(&cluster, &node).await;
+    let follower = ScriptedFollower::open(&cluster, &node).await;
     for closed in [true, false] {
         let on_disk = vec![DurableAck { log: Some(log.into()), end: 12, closed, ..DurableAck::default() }];
         follower.send(ReplicateRequest { on_disk, ..ReplicateRequest::default() }).await;
@@ -175,10 +174,10 @@ async fn closed_ack_is_not_durability() {
 #[tokio::test(start_paused = true)]
 async fn new_incarnation_is_resent_old_records() {
     let (cluster, topic, log) = cluster_with_ten_messages().await;
-    let mut source = FakeSource::listen(&cluster, 2);
+    let mut source = ScriptedSource::listen(&cluster, 2);
     let mut stream = source.stream().await;
     let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 3);
-    let mut follower = FakeFollower::open(&cluster, &node).await;
+    let mut follower = ScriptedFollower::open(&cluster, &node).await;
     let log = LogId { node: cluster.id(TWO), incarnation: source.node.ctx.identity.incarnation, ..log };
     send(&stream.responses, one_record(topic, log)).await;
     stream.receive_until(|message| message.on_disk.iter().any(|on_disk| on_disk.end == 2)).await;
@@ -190,12 +189,11 @@ async fn new_incarnation_is_resent_old_records() {
 #[tokio::test(start_paused = true)]
 async fn late_ack_uses_next_stream() {
     let slow = Duration::from_millis(900);
-    let mut cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), Options::default(), slow).await;
+    let mut cluster = Cluster::with_options(one_datacenter(), Options::default(), slow).await;
     let topic = cluster.groups.create_topic("t");
     let stored = cluster.pusher(ONE).await.push(topic, &bodies("a", 0..10)).await;
     cluster.crash(TWO);
-    let mut source = FakeSource::listen(&cluster, 2);
+    let mut source = ScriptedSource::listen(&cluster, 2);
     let log =
         LogId { node: cluster.id(TWO), incarnation: source.node.ctx.identity.incarnation, ..stored[0].log };
     let mut stream = source.stream().await;
@@ -228,7 +226,7 @@ async fn stale_source_incarnation_is_ignored() {
             cluster.crash(ONE);
             cluster.start(ONE).await;
         }
-        let mut source = FakeSource::listen(&cluster, connecting);
+        let mut source = ScriptedSource::listen(&cluster, connecting);
         let stream = source.stream().await;
         let again = tokio::time::timeout(DEFAULT_FAILURE_TIMEOUT * 3 / 4, source.stream()).await;
         assert_eq!(again.is_err(), is_accepted, "incarnation {connecting} after {starts}");
@@ -271,7 +269,7 @@ async fn invalid_numbers_close_follower_stream() {
                 ..ReplicateRequest::default()
             },
         ] {
-            let mut follower = FakeFollower::open(&cluster, &node).await;
+            let mut follower = ScriptedFollower::open(&cluster, &node).await;
             let began = Instant::now();
             follower.send(ReplicateRequest { cursors_done: true, ..message }).await;
             while follower.receive().await.is_some() {}

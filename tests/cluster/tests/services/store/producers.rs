@@ -49,8 +49,7 @@ async fn resolve_duplicate(
 
 #[tokio::test(start_paused = true)]
 async fn duplicate_resolves_to_original_everywhere() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let (mut nyc, mut sea) = (cluster.pusher(NYC).await, cluster.pusher(SEA).await);
     nyc.push(topic, &bodies("plain", 0..2)).await;
     assert_eq!(nyc.push_ordered(topic, key(1, 3), "three").await.1, ordered(3));
@@ -76,8 +75,7 @@ async fn duplicate_resolves_to_original_everywhere() {
 
 #[tokio::test(start_paused = true)]
 async fn retried_batch_resolves_in_ranges_of_consecutive_originals() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     // The sequence numbers 1 to 4 get the IDs 1 to 4, and 5 to 10 the IDs 6 to 11.
     for (first, count) in [(key(1, 1), 4), (key(2, 1), 1), (key(1, 5), 6)] {
@@ -116,8 +114,7 @@ async fn retried_batch_resolves_in_ranges_of_consecutive_originals() {
 
 #[tokio::test(start_paused = true)]
 async fn stored_result_flags_known_duplicates() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     for is_duplicate in [false, true, true] {
         let mut pusher = cluster.pusher(NYC).await;
         pusher.send_with_key(topic, key(1, 7), "seven", AckLevel::Local).await;
@@ -132,8 +129,7 @@ async fn stored_result_flags_known_duplicates() {
 
 #[tokio::test(start_paused = true)]
 async fn index_copy_replaces_producer_state() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
     nyc.push_ordered(topic, key(2, 1), "two").await;
@@ -157,8 +153,7 @@ async fn index_copy_replaces_producer_state() {
 
 #[tokio::test(start_paused = true)]
 async fn index_copy_keeps_the_keys_of_a_producer_with_delayed_messages() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     cluster.crash(SEA);
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
@@ -175,8 +170,7 @@ async fn index_copy_keeps_the_keys_of_a_producer_with_delayed_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn index_copy_replaces_a_producer_that_has_returned() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
     let sequences = |cluster: &Cluster| cluster.disk(SEA).reopen().len(ColumnFamily::new("sequences"));
@@ -196,8 +190,7 @@ async fn index_copy_replaces_a_producer_that_has_returned() {
 
 #[tokio::test(start_paused = true)]
 async fn forgotten_producer_no_longer_resolves() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
     let (again, _) = nyc.push_ordered(topic, key(1, 1), "one again").await;
@@ -213,8 +206,7 @@ async fn forgotten_producer_no_longer_resolves() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_of_trimmed_message_is_an_expired_duplicate() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     // The IDs do not rise with the sequence numbers.
     for (id, key) in (1..).zip([key(1, 9), key(2, 1), key(1, 3)]) {
@@ -240,8 +232,7 @@ async fn retry_of_trimmed_message_is_an_expired_duplicate() {
 
 #[tokio::test(start_paused = true)]
 async fn trim_keeps_rows_of_a_reused_sequence_number() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "old").await;
     cluster.groups.forget_producer(topic, key(1, 1).producer);
@@ -255,8 +246,7 @@ async fn trim_keeps_rows_of_a_reused_sequence_number() {
 
 #[tokio::test(start_paused = true)]
 async fn duplicate_row_expires_with_the_next_message() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
     let (again, _) = nyc.push_ordered(topic, key(1, 1), "one again").await;

@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn read_reports_unknown_topic() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let cluster = Cluster::new(one_datacenter()).await;
     let read = cluster.read(ONE, TopicId(99 << 16), 1, Duration::ZERO).await;
     assert!(read.unknown_topic && !read.topic_deleted);
     let rejected = cluster.try_read(ONE, TopicId(99 << 16), 0, Duration::ZERO).await;
@@ -16,8 +16,7 @@ async fn read_reports_unknown_topic() {
 
 #[tokio::test(start_paused = true)]
 async fn read_returns_records_only_to_pop_nodes() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..2)).await;
     cluster.read_all(ONE, topic, 2).await;
@@ -43,9 +42,7 @@ async fn read_returns_records_only_to_pop_nodes() {
 /// number of disk reads.
 async fn cold_reads_of_interleaved_topics(cache_bytes: u64) -> f64 {
     let options = Options { record_cache_bytes: ByteSize(cache_bytes), ..Options::default() };
-    let cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
-            .await;
+    let cluster = Cluster::with_options(one_datacenter(), options, Duration::from_millis(1)).await;
     let first = cluster.groups.create_topic("t");
     let mut others = (0..).map(|n| cluster.groups.create_topic(&format!("u{n}")));
     let topics = [first, others.find(|other| other.bucket() == first.bucket()).unwrap()];
@@ -81,9 +78,7 @@ async fn cache_serves_many_short_runs() {
 #[tokio::test(start_paused = true)]
 async fn small_cache_serves_fresh_messages() {
     let options = Options { record_cache_bytes: ByteSize(300_000), ..Options::default() };
-    let cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
-            .await;
+    let cluster = Cluster::with_options(one_datacenter(), options, Duration::from_millis(1)).await;
     let topic = cluster.groups.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     // The total far exceeds the cache, but each message is read right after its push.
@@ -102,8 +97,7 @@ async fn small_cache_serves_fresh_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_recovers_acknowledged_records() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     let stored = pusher.push(topic, &bodies("a", 0..50)).await;
     cluster.read_all(TWO, topic, 50).await;

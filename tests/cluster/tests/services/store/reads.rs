@@ -11,7 +11,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn ready_results_are_batched() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let cluster = Cluster::new(one_datacenter()).await;
     let topics: Vec<TopicId> = (0..20).map(|n| cluster.groups.create_topic(&format!("t{n}"))).collect();
     let mut pusher = cluster.pusher(ONE).await;
     let mut reader = cluster.reader(TWO).await;
@@ -38,8 +38,7 @@ async fn ready_results_are_batched() {
 
 #[tokio::test(start_paused = true)]
 async fn ready_reads_overtake_waiting_reads() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
     cluster.read_all(TWO, topic, 3).await;
@@ -74,8 +73,7 @@ async fn window_bounds_results_in_flight() {
     // From memory, and from disk.
     for record_cache_bytes in [ByteSize::mib(64), ByteSize(100_000)] {
         let options = Options { record_cache_bytes, ..Options::default() };
-        let cluster =
-            Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
+        let cluster = Cluster::with_options(one_datacenter(), options, Duration::ZERO).await;
         let topic = cluster.groups.create_topic("t");
         let large: Vec<String> = (0..4).map(|n| n.to_string().repeat(400_000)).collect();
         cluster.pusher(ONE).await.push(topic, &large).await;
@@ -104,8 +102,7 @@ async fn window_bounds_results_in_flight() {
 #[tokio::test(start_paused = true)]
 async fn replays_do_not_block_fresh_reads() {
     let options = Options { record_cache_bytes: ByteSize(100_000), ..Options::default() };
-    let cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
+    let cluster = Cluster::with_options(one_datacenter(), options, Duration::ZERO).await;
     let (old, fresh) = (cluster.groups.create_topic("old"), cluster.groups.create_topic("fresh"));
     let mut pusher = cluster.pusher(ONE).await;
     let large: Vec<String> = (0..4).map(|n| n.to_string().repeat(400_000)).collect();
@@ -133,8 +130,7 @@ async fn replays_do_not_block_fresh_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_reader_times_out() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..1)).await;
     cluster.read_all(TWO, topic, 1).await;
@@ -152,7 +148,7 @@ async fn idle_reader_times_out() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_limit_is_per_topic() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let cluster = Cluster::new(one_datacenter()).await;
     let (busy, other) = (cluster.groups.create_topic("busy"), cluster.groups.create_topic("other"));
     let mut pusher = cluster.pusher(ONE).await;
     for topic in [busy, other] {
@@ -174,7 +170,7 @@ async fn waiter_limit_is_per_topic() {
 
 #[tokio::test(start_paused = true)]
 async fn topics_take_turns_on_a_stream() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let cluster = Cluster::new(one_datacenter()).await;
     let (busy, other) = (cluster.groups.create_topic("busy"), cluster.groups.create_topic("other"));
     let mut pusher = cluster.pusher(ONE).await;
     for topic in [busy, other] {
@@ -190,8 +186,7 @@ async fn topics_take_turns_on_a_stream() {
 #[tokio::test(start_paused = true)]
 async fn queued_disk_reads_keep_their_turn_shrink_and_expire() {
     let options = Options { record_cache_bytes: ByteSize(10_000), ..Options::default() };
-    let cluster =
-        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
+    let cluster = Cluster::with_options(one_datacenter(), options, Duration::ZERO).await;
     let topic = cluster.groups.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     for digit in 0..4 {

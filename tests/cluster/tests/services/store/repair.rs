@@ -38,8 +38,7 @@ pub(crate) async fn damage_records(cluster: &mut Cluster, store: &str, which: &[
 #[tokio::test(start_paused = true)]
 async fn read_repairs_damaged_record() {
     for damage in DAMAGES {
-        let (mut cluster, topic) =
-            cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+        let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
         damage_records(&mut cluster, TWO, &["a-4", "a-7"], damage).await;
         let read = eventually(LONG, "a read", async || {
             let read = cluster.read(TWO, topic, 1, Duration::ZERO).await;
@@ -63,8 +62,7 @@ async fn read_repairs_damaged_record() {
 #[tokio::test(start_paused = true)]
 async fn loss_requires_all_replicas_corrupt() {
     for damage in DAMAGES {
-        let (mut cluster, topic) =
-            cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+        let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
         damage_records(&mut cluster, TWO, &["a-4"], damage).await;
         cluster.crash(ONE);
         sleep(Duration::from_secs(1)).await;
@@ -85,8 +83,7 @@ async fn loss_requires_all_replicas_corrupt() {
 
 #[tokio::test(start_paused = true)]
 async fn repair_precedes_declared_loss() {
-    let (mut cluster, topic) =
-        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
     damage_records(&mut cluster, ONE, &["a-4", "a-5"], Damage::Unreadable).await;
     damage_records(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Unreadable).await;
     cluster.groups.configure(topic, &TopicOptions { declared_lost_below: 6, ..TopicOptions::default() });
@@ -101,8 +98,7 @@ async fn repair_precedes_declared_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_delayed_message_does_not_block_the_index_of_later_ones() {
-    let (mut cluster, topic) =
-        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
     // No message is released.
     cluster.voters().for_each(|voter| voter.edit_results(GET_RELEASES, |_, _| Ok(Default::default())));
     let log = topic.delay_log();
@@ -120,8 +116,7 @@ async fn lost_delayed_message_does_not_block_the_index_of_later_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_read_error_is_not_loss() {
-    let (mut cluster, topic) =
-        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
     damage_records(&mut cluster, TWO, &["a-4"], Damage::Flipped).await;
     // Wait until the store has finished writing, because a failed write would stop it.
     sleep(Duration::from_secs(10)).await;
@@ -134,8 +129,7 @@ async fn replica_read_error_is_not_loss() {
 async fn store_starts_with_damaged_last_record() {
     for damage in DAMAGES {
         for store in [ONE, TWO] {
-            let (mut cluster, topic) =
-                cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+            let (mut cluster, topic) = cluster_with_ten_messages(one_datacenter(), &[ONE, TWO]).await;
             damage_records(&mut cluster, store, &["a-9"], damage).await;
             cluster.pusher(ONE).await.push(topic, &bodies("b", 0..5)).await;
             let expected = [bodies("a", 0..10), bodies("b", 0..5)].concat();

@@ -8,8 +8,7 @@ const SIBLING: &str = "nyc-message-store-2";
 /// Returns a cluster with closed logs from earlier incarnations, open logs from the current ones, and no
 /// retained events.
 async fn cluster_with_history(builder: MapBuilder) -> (Cluster, TopicId) {
-    let mut cluster = Cluster::new(builder).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(builder).await;
     for (round, store) in (0..).zip([NYC, MCI, SEA]) {
         cluster.pusher(store).await.push(topic, &bodies("a", round * 10..round * 10 + 10)).await;
         cluster.read_all(SEA, topic, (round + 1) * 10).await;
@@ -67,8 +66,7 @@ async fn copy_resumes_after_crash() {
 
 #[tokio::test(start_paused = true)]
 async fn replaced_store_exits_with_reason() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     cluster.pusher(NYC).await.push(topic, &bodies("a", 0..5)).await;
     let old = cluster.id(NYC);
     cluster.replace(NYC).await;
@@ -79,8 +77,7 @@ async fn replaced_store_exits_with_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn pending_pushes_complete_after_replacement() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     cluster.pusher(MCI).await.push(topic, &bodies("a", 0..5)).await;
     cluster.read_all(NYC, topic, 5).await;
     cluster.groups.set_paused(true);

@@ -8,7 +8,7 @@ use trunkline_wire::internal::RestoredRecord;
 
 use super::*;
 
-/// The original commit times of the restored messages. The fake orderer's times start at 1,000.
+/// The original commit times of the restored messages.
 const TIMES_MS: [u64; 4] = [10, 20, 20, 30];
 
 async fn cluster() -> Cluster {

@@ -15,9 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a cluster with one bucket, and a topic in it.
 async fn one_bucket(builder: MapBuilder) -> (Cluster, TopicId) {
-    let cluster = Cluster::new(builder.buckets(1).groups(1, 1)).await;
-    let topic = cluster.groups.create_topic("t");
-    (cluster, topic)
+    Cluster::with_topic(builder.buckets(1).groups(1, 1)).await
 }
 
 /// Starts a change that gives the buckets of `nyc` to the stores with these numbers.
@@ -99,7 +97,7 @@ async fn pushes_do_not_stall_during_a_change() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_of_a_learner_counts_only_after_the_switch() {
-    let (mut cluster, topic) = before_switch(MapBuilder::with_datacenters(&["nyc"]), [1, 3]).await;
+    let (mut cluster, topic) = before_switch(one_datacenter(), [1, 3]).await;
     assert_serves_nothing(&cluster, THREE, topic).await;
     cluster.crash(TWO);
     let mut pusher = cluster.pusher(ONE).await;
@@ -191,8 +189,8 @@ async fn new_replica_rejects_the_rest_of_a_stream_that_it_has_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn store_that_regains_a_bucket_continues_its_log_ordinals() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters().buckets(2).groups(1, 1)).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) =
+        Cluster::with_topic(MapBuilder::three_datacenters().buckets(2).groups(1, 1)).await;
     let moving = TopicName::new("t").unwrap().bucket(2);
     for round in 0..2_u8 {
         let mut pusher = cluster.pusher(TWO).await;
@@ -316,7 +314,7 @@ async fn everywhere_follows_the_list_of_datacenters() {
 
 #[tokio::test(start_paused = true)]
 async fn new_datacenter_fetches_each_record_once_and_counts_after_the_switch() {
-    let (mut cluster, topic) = one_bucket(MapBuilder::with_datacenters(&["nyc"])).await;
+    let (mut cluster, topic) = one_bucket(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &kilobytes(500)).await;
     let target =

@@ -4,8 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn third_datacenter_bridges_a_cut() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher("nyc-message-store-1").await;
     pusher.push(topic, &bodies("a", 0..10)).await;
     cluster.network.cut(&Side::datacenter("nyc"), &Side::datacenter("sea"));
@@ -31,8 +30,7 @@ async fn third_datacenter_bridges_a_cut() {
 
 #[tokio::test(start_paused = true)]
 async fn sibling_serves_crashed_origins_log() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     for other in ["mci", "sea"] {
         cluster.network.cut(&Side::node("nyc-message-store-1"), &Side::datacenter(other));
     }
@@ -84,8 +82,7 @@ async fn relay_fails_over_and_back() {
 
 #[tokio::test(start_paused = true)]
 async fn paused_voter_costs_one_timeout() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher("nyc-message-store-1").await;
     pusher.push(topic, &bodies("a", 0..1)).await;
     cluster.read_all("nyc-message-store-1", topic, 1).await;

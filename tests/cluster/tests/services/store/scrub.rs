@@ -14,7 +14,7 @@ fn records() -> ColumnFamily {
 
 /// Returns two stores that both have `messages`.
 async fn cluster_with(options: Options, messages: &[String]) -> (Cluster, TopicId) {
-    let builder = MapBuilder::with_datacenters(&["nyc"]);
+    let builder = one_datacenter();
     let cluster = Cluster::with_options(builder, options, Duration::from_millis(5)).await;
     let topic = cluster.groups.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;

@@ -28,8 +28,7 @@ async fn payload_crosses_each_wan_link_once() {
 
 #[tokio::test(start_paused = true)]
 async fn remote_store_substitutes_for_sibling() {
-    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     cluster.crash("nyc-message-store-2");
     let mut pusher = cluster.pusher("nyc-message-store-1").await;
     pusher.push(topic, &bodies("warm", 0..1)).await;

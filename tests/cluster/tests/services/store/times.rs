@@ -34,8 +34,7 @@ async fn push(cluster: &Cluster, store: &str, topics: [TopicId; 2], from: u64, u
 
 #[tokio::test(start_paused = true)]
 async fn commit_times_survive_restart_and_copy() {
-    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let mut cluster = Cluster::new(builder).await;
+    let mut cluster = Cluster::new(one_store_each()).await;
     let topics = [cluster.groups.create_topic("one"), cluster.groups.create_topic("some")];
     push(&cluster, NYC, topics, 0, 12).await;
     cluster.read_all(SEA, topics[1], 12).await;

@@ -6,8 +6,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn read_of_unreplicated_message_times_out() {
-    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..1)).await;
     cluster.read_all("sea-message-store-1", topic, 1).await;
@@ -38,8 +37,7 @@ async fn read_of_unreplicated_message_times_out() {
 
 #[tokio::test(start_paused = true)]
 async fn periodic_work_runs_under_load() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let other = cluster.groups.create_topic("u");
     cluster.pusher(ONE).await.push(other, &bodies("a", 0..1)).await;
     sleep(Duration::from_secs(2)).await;

@@ -21,8 +21,7 @@ async fn traced_push_records_each_level() {
         (AckLevel::Ordered, &["stored", "ordered"]),
         (AckLevel::Everywhere, &["stored", "ordered", "everywhere"]),
     ] {
-        let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-        let topic = cluster.groups.create_topic("t");
+        let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
         let mut pusher = cluster.pusher(ONE).await;
         pusher.send_traced(topic, &bodies("a", 0..1), level, RECORDED).await;
         pusher.results(events.len()).await;
@@ -33,8 +32,7 @@ async fn traced_push_records_each_level() {
 
 #[tokio::test(start_paused = true)]
 async fn span_ends_when_caller_disconnects() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     cluster.crash(TWO);
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send_traced(topic, &bodies("a", 0..1), AckLevel::Local, RECORDED).await;
@@ -49,8 +47,7 @@ async fn span_ends_when_caller_disconnects() {
 
 #[tokio::test(start_paused = true)]
 async fn untraced_push_has_no_span() {
-    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.groups.create_topic("t");
+    let (cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let mut pusher = cluster.pusher(ONE).await;
     for traceparent in ["", NOT_RECORDED] {
         pusher.send_traced(topic, &bodies("a", 0..1), AckLevel::Local, traceparent).await;
