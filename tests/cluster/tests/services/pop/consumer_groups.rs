@@ -174,11 +174,17 @@ async fn commit_reaches_a_recreated_topic_although_the_cache_has_the_deleted_one
     let cluster = with_topics().await;
     commit(&cluster, "nyc", "g", &[offset("u", 0, 3)]).await.unwrap();
     cluster.topics.hide_changes();
-    cluster.topics.delete("u");
-    cluster.topics.create("u");
-    let entries = [offset("t", 0, 2), offset("u", 0, 1)];
-    assert_eq!(commit(&cluster, "nyc", "g", &entries).await.unwrap(), [Unspecified; 2]);
-    assert_eq!(get(&cluster, &[]).await.unwrap().offsets, entries);
+    // The first commit starts an epoch, and the second one continues it.
+    let mut request = v1::CommitOffsetsRequest { consumer_group: "g".to_owned(), ..Default::default() };
+    for value in [1, 2] {
+        cluster.topics.delete("u");
+        cluster.topics.create("u");
+        request.offsets = vec![offset("t", 0, 2), offset("u", 0, value)];
+        let response = cluster.call("nyc", service::COMMIT_OFFSETS, &request, TIMEOUT).await.unwrap();
+        assert_eq!(Vec::from_iter(response.errors()), [Unspecified; 2]);
+        assert_eq!(get(&cluster, &[]).await.unwrap().offsets, request.offsets);
+        request.commit_epoch = response.commit_epoch;
+    }
 }
 
 #[tokio::test(start_paused = true)]
