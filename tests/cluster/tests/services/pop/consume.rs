@@ -308,3 +308,26 @@ async fn single_acks_do_not_block_stream_during_commit() {
     assert_eq!(ids(&consumer.deliveries().await), [61]);
     assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn sharded_stream_gets_only_its_keys() {
+    let cluster = TestCluster::subscribed().await;
+    let keys: Vec<String> = (0..40).map(|key| key.to_string()).collect();
+    cluster.topics.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let mut got = Vec::new();
+    for index in 0..2 {
+        let key_shard = Some(v1::KeyShard { index, count: 2 });
+        let mut consumer = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 100).await;
+        let deliveries = consumer.deliveries().await;
+        let hash = |delivery: &v1::Delivery| {
+            let received = delivery.message.as_ref().unwrap().message.as_ref().unwrap();
+            trunkline_types::hash64(received.key.as_bytes()) % 2
+        };
+        assert!(deliveries.iter().all(|delivery| hash(delivery) == u64::from(index)));
+        consumer.ack(tokens(&deliveries)).await;
+        consumer.response().await;
+        got.extend(ids(&deliveries));
+    }
+    got.sort_unstable();
+    assert_eq!(got, (1..=40).collect::<Vec<_>>());
+}

@@ -1,7 +1,7 @@
 //! Tests of the quotas on a principal's messages, bytes and streams.
 
 use trunkline_api::status::producer_limit;
-use trunkline_client::{Client, Endpoint, Endpoints};
+use trunkline_client::{Client, Endpoint, Endpoints, PendingPush, StreamOptions};
 
 use super::streaming::{end, error, request, results};
 use super::*;
@@ -169,4 +169,21 @@ async fn open_upload_counts_until_it_is_abandoned() {
     assert!(error(&abandoned.results[0]).is_some());
     sleep(Duration::from_secs(1)).await;
     alice.push("a", &[1]).await.expect("the unsent payload is refunded");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rust_client_streams_in_order_at_the_quota() {
+    let cluster = cluster(messages_per_second(20)).await;
+    let options = StreamOptions { level: AckLevel::Ordered, batch_bytes: 10_000, ..StreamOptions::default() };
+    let (stream, started) = (rust_client(&cluster).push_stream("a", options), Instant::now());
+    let mut pending = Vec::new();
+    for bytes in 0..1_200 {
+        pending.push(stream.send(message(bytes)).await.expect("queued"));
+    }
+    for outcome in join_all(pending.into_iter().map(PendingPush::outcome)).await {
+        outcome.expect("pushed");
+    }
+    // A request is admitted whole. The burst of 20 and the last request of up to 9 need no wait, which leaves 58.5 to 59 s.
+    assert!((58..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    assert!(cluster.topics.bodies("a").await.iter().map(|body| body.content.payload.len()).eq(0..1_200));
 }

@@ -83,3 +83,17 @@ async fn excess_or_invalid_producer_is_rejected() {
     assert_eq!(invalid.code(), Code::InvalidArgument);
     assert_eq!(invalid.message(), "messages[0].producer_sequence is 0, 1 to 9223372036854775807 are allowed");
 }
+
+#[tokio::test(start_paused = true)]
+async fn message_without_producer_prevents_retry() {
+    let cluster = Cluster::start().await;
+    let [first, second] = cluster.ranked("orders");
+    first.set_behavior(AppendBehavior::Silent);
+    let messages = [with_sequences(&[1]), vec![Message::default()]].concat();
+    let pushing = cluster.push_all("orders", messages, AckLevel::Local, TIMEOUT);
+    let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
+    for result in response.expect("answered").results {
+        assert!(!is_not_stored(&from_message(&result.error.expect("lost"))));
+    }
+    assert_eq!(second.received_count(), 0);
+}
