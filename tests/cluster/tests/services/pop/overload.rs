@@ -2,6 +2,8 @@
 
 use trunkline_ports::Resource;
 use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
+use trunkline_wire::internal::read_result::Kind;
+use trunkline_wire::internal::store_service;
 
 use super::*;
 
@@ -92,10 +94,21 @@ async fn read_that_times_out_after_a_lagging_store_is_deferred() {
     let cluster = TestCluster::subscribed().await;
     let stores = cluster.stores("nyc", "t");
     cluster.topics.hold_back_records(stores[0]);
-    stores[1].pause_reads(Instant::now() + 60 * SECOND, false);
-    cluster.topics.push("t", 1).await;
-    let read = v1::ReadRequest { from: 1, wait: (2 * SECOND).try_into().ok(), ..read_request() };
-    assert_eq!(cluster.call("nyc", pop_service::READ, &read, 5 * SECOND).await.unwrap().messages, []);
+    // The second store drops the first read that would have returned the message.
+    let (dropped, was_dropped) = tokio::sync::watch::channel(false);
+    stores[1].edit_responses(store_service::READS, move |response| {
+        for result in &mut response.results {
+            if matches!(&result.kind, Some(Kind::Read(read)) if read.count() > 0)
+                && !dropped.send_replace(true)
+            {
+                result.kind = Some(Kind::Failed(status::to_message(&status::deadline_exceeded())));
+            }
+        }
+    });
+    cluster.topics.push_dated("t", &[""], cluster.now_ms() + 10_000).await;
+    let time = At::Time(timestamp::from_ms(cluster.now_ms() + 5_000));
+    assert_eq!(cluster.seek("nyc", time, "").await.unwrap().position, 0);
+    assert!(*was_dropped.borrow());
 }
 
 #[tokio::test(start_paused = true)]
