@@ -154,12 +154,13 @@ impl<'a> CompactedLog<'a> {
         if position >= end_position {
             return Ok(below);
         }
+        if position == first_position {
+            // A reader that starts behind the first gap would be notified of missed tombstones, and could never rebuild.
+            return Ok(earliest);
+        }
         let id = match self.batch_at(position).await? {
             Some(batch) => batch.kept.iter().find(|kept| kept.commit_time_ms >= at_ms).map(|kept| kept.id),
-            None if position > first_position => {
-                self.batch_at(position - 1).await?.map(|batch| batch.last().id + 1)
-            }
-            None => None,
+            None => self.batch_at(position - 1).await?.map(|batch| batch.last().id + 1),
         };
         Ok(id.map_or(earliest, |id| id.max(earliest)))
     }

@@ -78,7 +78,7 @@ async fn reads_skip_gaps_after_a_restart_and_an_index_copy() {
 #[tokio::test(start_paused = true)]
 async fn times_and_counts_include_the_compacted_part() {
     let (cluster, topic) = compacted_cluster(None).await;
-    for (at_ms, id) in [(1, 3), (41, 8), (100, 10), (180, 18), (181, 19)] {
+    for (at_ms, id) in [(1, 1), (41, 8), (100, 10), (180, 18), (181, 19)] {
         assert_eq!(cluster.find_time(NYC, topic, at_ms, 0).await.0, id, "{at_ms}");
     }
     let rows = cluster.time_rows(NYC, topic, 12, 20).await.unwrap();
