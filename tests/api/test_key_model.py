@@ -251,13 +251,14 @@ class Walk:
         self.pulled = {}
 
     def drain_with_google(self):
+        """Returns None after a notice of missed tombstones, so that endless notices end in the caller's timeout."""
         while received := self.call_google("pull", maxMessages=1000, returnImmediately=True).get("receivedMessages"):
             self.call_google("acknowledge", ackIds=[one["ackId"] for one in received])
             for message in (one["message"] for one in received):
                 attributes, partition = message.get("attributes", {}), int(message["messageId"].rpartition(":")[0] or 0)
                 if "trunkline-missed-tombstones" in attributes:
                     self.rebuild_with_google()
-                    break
+                    return None
                 is_null = "trunkline-null-payload" in attributes
                 self.pulled[partition, message["orderingKey"]] = None if is_null else base64.b64decode(message["data"]).decode()
         return live(self.pulled)
