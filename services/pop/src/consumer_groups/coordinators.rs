@@ -64,7 +64,7 @@ impl Coordinators {
         deadline: Instant,
     ) -> Result<Response, PopError> {
         let call = MemberCall::new(request, caller, deadline);
-        let acquire = |token_seen: u64| self.acquire_if_needed(name, token_seen, &call);
+        let acquire = |seen: Route| self.acquire_if_needed(name, seen.fencing_token, &call);
         self.owners.run(name, &call, || self.find_route(name, deadline), acquire).await
     }
 

@@ -127,14 +127,14 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRouter<K, H> {
     /// Runs `call` at the owner of `key`. Routes it again until there is a response, an error, or its deadline has passed.
     ///
     /// - `find_route` reads the route from the position group.
-    /// - `acquire` tries to make this server the owner if the fencing token is still the given one, starting with
+    /// - `acquire` tries to make this server the owner if the fencing token is still that of the route, starting with
     ///   [`Self::claim`]. It either answers the call, or has it routed again.
     pub(crate) async fn run<C, F, A>(
         &self,
         key: &K,
         call: &C,
         find_route: impl Fn() -> F,
-        acquire: impl Fn(u64) -> A,
+        acquire: impl Fn(Route) -> A,
     ) -> Result<C::Response, PopError>
     where
         C: OwnerCall<K, H>,
@@ -161,7 +161,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRouter<K, H> {
                     reply
                 } else {
                     self.forget_route(key);
-                    Box::pin(acquire(route.fencing_token)).await
+                    Box::pin(acquire(route)).await
                 }
             };
             known = match reply {

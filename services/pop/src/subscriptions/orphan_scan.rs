@@ -112,5 +112,5 @@ async fn acquire(
         return Ok(false);
     }
     let principal = context.webhooks.access.owner(owner(stored)).principal_tag();
-    Ok(router.acquire(key, &topic, stored.fencing_token, principal, until).await?.is_none())
+    Ok(router.acquire(key, &topic, dispatcher_route(stored), principal, until).await?.is_none())
 }

@@ -72,11 +72,11 @@ impl DispatchRouter {
     ) -> Result<E::Response, PopError> {
         let (until, principal, may_acquire) = (call.deadline(), call.principal(), call.may_acquire());
         self.context.positions.sync_changes(key).await;
-        let acquire = |token_seen: u64| async move {
+        let acquire = |seen: Route| async move {
             if !may_acquire {
                 return Err(Unanswered::Failed(PopError::OwnerTimedOut(ROLE)));
             }
-            Err(Unanswered::Retry(self.acquire(key, topic, token_seen, principal, until).await?))
+            Err(Unanswered::Retry(self.acquire(key, topic, seen, principal, until).await?))
         };
         self.owners.run(key, call, || self.find_route(key, topic, until), acquire).await
     }
@@ -217,7 +217,7 @@ impl DispatchRouter {
         }
     }
 
-    /// Makes this server the dispatcher and starts a worker, if the fencing token is still `token_seen`. The worker
+    /// Makes this server the dispatcher and starts a worker, if the fencing token is still that of `seen`. The worker
     /// counts toward the shares of `principal`.
     ///
     /// Returns the current route if the token has changed. Returns `None` if the caller should check the
@@ -226,7 +226,7 @@ impl DispatchRouter {
         &self,
         key: &SubscriptionKey,
         topic: &TopicName,
-        token_seen: u64,
+        seen: Route,
         principal: Option<PrincipalTag>,
         until: Instant,
     ) -> Result<Option<Route>, PopError> {
@@ -239,13 +239,13 @@ impl DispatchRouter {
         else {
             return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
         };
-        let last_change = self.context.positions.required_index(key);
+        let (last_change, token_seen) = (self.context.positions.required_index(key), seen.fencing_token);
         match self.context.positions.acquire(key, token_seen, until).await {
             Ok(AcquireResult::Acquired(subscription)) => {
                 self.context.metrics.record_acquire("acquired");
                 tracing::debug!(%topic, consumer = %key.consumer, token_seen, "acquired the subscription");
                 let (handle, inbox) = WorkerHandle::new();
-                let worker = Worker::new(
+                let mut worker = Worker::new(
                     self.context.clone(),
                     key.clone(),
                     topic.clone(),
@@ -254,6 +254,9 @@ impl DispatchRouter {
                     partitions,
                     (handle.clone(), inbox),
                 )?;
+                if seen.owner.is_some() {
+                    worker.follow_predecessor();
+                }
                 let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.
                 if self.context.positions.required_index(key) != last_change

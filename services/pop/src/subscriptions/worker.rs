@@ -134,6 +134,11 @@ impl Worker {
         })
     }
 
+    /// Records that another dispatcher has served the subscription since its creation or latest seek.
+    pub(crate) fn follow_predecessor(&mut self) {
+        self.reads.require_all_tombstones();
+    }
+
     /// Serves the subscription until it is released or lost, or the server stops.
     ///
     /// The worker is boxed because a future stores its arguments twice, and there are tens of thousands of workers. For

@@ -88,6 +88,13 @@ impl Reads {
         reads
     }
 
+    /// Reports removed tombstones even to a read from the start, because clients may have received any value before.
+    pub(super) fn require_all_tombstones(&mut self) {
+        for partition in PartitionCount::MAX.partitions().take(self.filters.len()) {
+            self.tombstones.on_read(partition.get(), false, 0, 0);
+        }
+    }
+
     pub(super) fn partition_count(&self) -> usize {
         self.filters.len()
     }

@@ -213,12 +213,18 @@ async fn calls_check_the_cleanup_policy() {
 
 #[tokio::test(start_paused = true)]
 async fn subscription_that_may_have_missed_a_tombstone_gets_expired_ranges() {
-    for (partitions, has_values) in [(1, true), (3, true), (1, false), (3, false)] {
-        let (cluster, last) = (cluster(partitions).await, partitions - 1);
+    for (partitions, has_values, restarts) in
+        [(1, true, false), (3, true, false), (1, true, true), (1, false, false), (3, false, false)]
+    {
+        let (mut cluster, last) = (cluster(partitions).await, partitions - 1);
         cluster.topics.partition(last).push("t", 40).await;
         cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
         if has_values {
             assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 4, 1_000).await.unwrap()), [1, 2, 3, 4]);
+        }
+        if restarts {
+            cluster.pops["nyc"].process.crash();
+            cluster.start_pop("nyc").await;
         }
         // The second compaction may remove the tombstones that the first one has covered.
         let (cleanup_policy, tombstone_retention) =
@@ -237,6 +243,8 @@ async fn subscription_that_may_have_missed_a_tombstone_gets_expired_ranges() {
             expired.extend(response.expired.iter().map(|ids| ids.from..ids.to));
         }
         assert!(delivered.ends_with(&[9, 20, 31, 40]), "{delivered:?}");
-        assert_eq!(expired, if has_values { vec![5..9, 10..20] } else { Vec::new() });
+        // Without a restart, the client still holds the first messages.
+        let missed = if restarts { vec![1..3, 5..9, 10..20] } else { vec![5..9, 10..20] };
+        assert_eq!(expired, if has_values { missed } else { Vec::new() });
     }
 }
