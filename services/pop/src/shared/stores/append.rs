@@ -195,10 +195,9 @@ impl Push<'_> {
         let size = |copy: &StoredMessage| check::size(&copy.content) + copy.properties.encoded_len();
         // A store reads a whole batch to release one of its delayed messages.
         let due_ms = |copy: &StoredMessage| self.topic.is_delay_log().then_some(copy.properties.due_ms);
-        // Kafka's clients show the batch's push time for each message without a timestamp, and a restore must not change it.
-        let shown_ms = |StoredMessage { content, properties, .. }: &StoredMessage| {
-            (properties.restored.is_some() && content.timestamp.is_none()).then_some(properties.push_time_ms)
-        };
+        // Beside a message with a timestamp, Kafka's clients would no longer show the push time of a restored one without.
+        let shows_push_time =
+            |copy: &StoredMessage| copy.properties.restored.is_some() && copy.content.timestamp.is_none();
         let (upload, large) = uploaded.unzip();
         let mut copies = ids.iter().map(|&id| (id, self.copy_of(id, large.clone()))).peekable();
         let (mut batches, mut tags) = (Vec::new(), BTreeMap::new());
@@ -209,7 +208,7 @@ impl Push<'_> {
                 && let Some((id, next)) = copies.next_if(|(_, next)| {
                     bytes + size(next) <= BATCH_BYTES_TARGET
                         && due_ms(next) == due_ms(&messages[0])
-                        && shown_ms(next) == shown_ms(&messages[0])
+                        && shows_push_time(next) == shows_push_time(&messages[0])
                 })
             {
                 tags.insert(first_id.0 + messages.len() as u64, id);

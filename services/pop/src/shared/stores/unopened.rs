@@ -31,7 +31,7 @@ pub(crate) struct UnopenedBatch {
     records: RecordBatch,
     /// The positions of the messages in `records`.
     offsets: Vec<Range<u32>>,
-    /// In a batch of a compacted log, replaces `offsets`. See [`RecordBatch::with_gaps`]. A timestamp applies only if its
+    /// In a compacted or restored batch, replaces `offsets`. See [`RecordBatch::with_gaps`]. A timestamp applies only if its
     /// record has none.
     kept: Vec<(u32, u32, ShownTimestamp)>,
 }
@@ -43,7 +43,7 @@ impl UnopenedBatch {
     }
 
     /// Returns record batches with exactly these messages, each with its first ID. These are the stored bytes, unless those
-    /// have others too, or are from a compacted log and need gaps or timestamps. Only different append times need several.
+    /// have others too, or are compacted or restored and need gaps or timestamps. Only different append times need several.
     pub(crate) fn encoded(&self) -> Result<Vec<(MessageId, Bytes)>, PopError> {
         let is_whole = self.count() == u64::from(self.records.count());
         if !self.kept.is_empty() {
@@ -132,6 +132,18 @@ impl ReadBatch {
                         kept: Vec::new(),
                     }),
                 }
+            }
+        }
+        // A restore joins many pushes. If they have no timestamps, the header has only the time of the last one.
+        if let [_, .., (_, last)] = &runs[..]
+            && last.restored.is_some()
+            && header_timestamp_ms(records.as_bytes()) == Some(last.push_time_ms)
+        {
+            let shown =
+                |offset: u32| runs[runs.partition_point(|(run, _)| run.end <= offset)].1.shown_timestamp();
+            for batch in &mut self.unopened[earlier..] {
+                let offsets = batch.offsets.iter().cloned().flatten().zip(0_u32..);
+                batch.kept = offsets.map(|(offset, delta)| (offset, delta, shown(offset))).collect();
             }
         }
         Some(())
@@ -223,6 +235,24 @@ mod tests {
     use trunkline_wire::convert::{KeptId, KeptIds, StoredMessage};
 
     use super::*;
+
+    #[test]
+    fn restored_messages_show_their_own_push_times() {
+        let messages = [70, 70, 90].map(|push_time_ms| StoredMessage {
+            properties: RecordProperties {
+                push_time_ms,
+                restored: Some(Default::default()),
+                ..Default::default()
+            },
+            ..Default::default()
+        });
+        let stored = StoredBatch::encode(TopicId(1 << 16), &messages, v1::Compression::Lz4);
+        let mut read = ReadBatch { first_id: MessageId::FIRST, ..Default::default() };
+        read.add_unopened(&SelectedBatch::whole(stored)).unwrap();
+        let parts = read.unopened[0].encoded().unwrap();
+        let shown = Vec::from_iter(parts.iter().map(|(id, bytes)| (id.0, header_timestamp_ms(bytes))));
+        assert_eq!(shown, [(1, Some(70)), (3, Some(90))]);
+    }
 
     #[test]
     fn compaction_changes_nothing_in_a_record() {

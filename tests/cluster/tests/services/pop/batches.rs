@@ -259,7 +259,7 @@ async fn backup_calls_use_the_partition_that_they_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_batch_has_one_due_time_and_push_time_and_is_compressed() {
+async fn restored_batch_has_one_due_time_and_is_compressed() {
     check_restored_batches(v1::Compression::Lz4, v1::Compression::Lz4).await;
     check_restored_batches(v1::Compression::Unspecified, v1::Compression::Gzip).await;
 }
@@ -291,6 +291,6 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
     let summary = |batch: StoredBatch| (batch.count, batch.verify().unwrap().compression());
     assert_eq!(
         Vec::from_iter(appends.into_iter().filter_map(|append| append.batch).map(summary)),
-        [(2, expected), (1, expected), (1, expected)]
+        [(2, expected), (2, expected)]
     );
 }
