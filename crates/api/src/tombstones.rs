@@ -87,7 +87,8 @@ pub fn missed_notice(range: ExpiredRange, now_ms: u64) -> Delivery {
     let attributes = [("trunkline-missed-tombstones".to_owned(), "true".to_owned())].into();
     let received = ReceivedMessage {
         partition: range.partition,
-        message_id: range.from,
+        // Receivers deduplicate by ID, and may know those of the range. The IDs of a compacted topic are below 2^48.
+        message_id: range.to + (1 << 48),
         push_time: Some(from_ms(now_ms)),
         message: Some(Message { null_payload: true, attributes, ..Message::default() }),
         ..ReceivedMessage::default()

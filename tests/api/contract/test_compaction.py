@@ -75,7 +75,9 @@ def test_google_and_webhook_readers_get_a_notice_of_missed_tombstones(shared, ny
         google.ok("POST", f"{subscription}:acknowledge", {"ackIds": [received["ackId"]]})
         return received["message"]
 
-    assert pull()["attributes"] == {"trunkline-missed-tombstones": "true", "trunkline-null-payload": "true"}
+    notice = pull()
+    assert int(notice["messageId"]) > 2**48
+    assert notice["attributes"] == {"trunkline-missed-tombstones": "true", "trunkline-null-payload": "true"}
     assert pull()["orderingKey"] == "lamp"
     nyc.UpdateSubscription(options={"webhook": {"url": receiver.url}}, update_mask={"paths": ["webhook"]})
     assert {receiver.next().headers["Trunkline-Attributes"] for _ in range(2)} == {"trunkline-missed-tombstones=true", None}
