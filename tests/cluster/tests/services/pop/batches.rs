@@ -168,7 +168,12 @@ async fn whole_batch_spends_the_credit_of_its_messages() {
             .send(&v1::ConsumeRequest { credit_messages, credit_bytes, ..Default::default() })
             .await
             .unwrap();
-        assert_eq!(extents(&stream.deliveries().await), [(5, 1), (6, 1), (7, 3)]);
+        // Messages that the stream has read ahead can arrive in a response of their own.
+        let mut next = Vec::new();
+        while next.len() < 3 {
+            next.extend(extents(&stream.deliveries().await));
+        }
+        assert_eq!(next, [(5, 1), (6, 1), (7, 3)]);
         append(&cluster, &numbered(10..12)).await;
         assert_eq!(extents(&stream.deliveries().await), [(10, 1)], "one byte was left");
     }
