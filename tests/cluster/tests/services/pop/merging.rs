@@ -290,11 +290,13 @@ async fn queue_of_a_stream_counts_toward_the_memory_budget() {
         let mut options = Options::default();
         options.buffer_bytes_max.0 = budget_bytes;
         let cluster = TestCluster::with(options).await;
+        // With one partition, a stream would not read beyond its credit.
+        cluster.topics.set_partitions("t", 2);
         let message = stored(v1::Message { payload: vec![0; 4_000].into(), ..Default::default() });
         batches::append(&cluster, &vec![message; 100]).await;
-        let mut without_credit = cluster.consume("nyc", reading(&[1]), 1).await;
+        let mut without_credit = cluster.consume("nyc", reading(&[1, 1]), 1).await;
         without_credit.deliveries().await;
-        let (mut stream, mut counts) = (cluster.consume("nyc", reading(&[1]), 100).await, Vec::new());
+        let (mut stream, mut counts) = (cluster.consume("nyc", reading(&[1, 1]), 100).await, Vec::new());
         while counts.iter().sum::<usize>() < 100 {
             counts.push(stream.deliveries().await.len());
         }
