@@ -122,13 +122,24 @@ fn check_key_order(label: &str, subscription: &Subscription, findings: &mut Find
     for ((&(key, before), before_at), (&(other, id), at)) in
         subscription.keyed.iter().zip(subscription.keyed.iter().skip(1))
     {
-        if key == other && before_at > at {
+        if key == other && before_at > at && !is_stale_dead_letter(subscription, before, id) {
             let (at, before_at) = (at.as_millis(), before_at.as_millis());
             findings.push(format!(
                 "{label} got {id} of key {key} at {at} ms, and {before} only at {before_at} ms"
             ));
         }
     }
+}
+
+/// Returns whether `before` was dead-lettered, and first reached a client from an older dispatcher than `id` did.
+///
+/// A message can use up its attempts in responses that no client reads, which frees its key. A replaced dispatcher may still
+/// deliver it afterwards.
+fn is_stale_dead_letter(subscription: &Subscription, before: u64, id: u64) -> bool {
+    let dispatcher =
+        |id: u64| subscription.holds.iter().find(|hold| hold.id == id).map(|hold| hold.dispatcher);
+    subscription.dead_letters.contains_key(&before)
+        && dispatcher(before).zip(dispatcher(id)).is_some_and(|(old, new)| old < new)
 }
 
 fn check_later_pushes(
