@@ -119,8 +119,8 @@ def test_restore_keeps_a_subscription_unless_its_name_is_taken(dev):
 
 @pytest.mark.slow
 def test_deletion_counts_a_message_that_has_no_id_yet(dev):
-    pubsub, sea = PubSub(dev.endpoints["nyc"]), dev.client("sea", "orders")
-    subscription = pubsub.subscription(topic := pubsub.topic("orders"))
+    pubsub, sea = PubSub(dev.endpoints["nyc"]), dev.client("sea", "stranded")
+    subscription = pubsub.subscription(topic := pubsub.topic("stranded"))
     sea.push(b"first", level="ACK_LEVEL_EVERYWHERE")
     pubsub.ack(subscription, pubsub.pull(subscription))
     dev.cli("cut", "sea")
