@@ -13,10 +13,10 @@ use crate::admin::{call, read};
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::policy::{TopicsArgs, describe_topics, note_stale, print_change};
+use crate::policy::{TopicsArgs, note_stale, print_change};
 use crate::printer::Listing;
 
-const PREFIX_HELP: &str = "The topics, or for `group` the consumer groups, whose names start with this text. End it \
+const PREFIX_HELP: &str = "The topics, consumer groups or transactional IDs whose names start with this text. End it \
                            with a separator: `orders` also matches `orders2`";
 
 pub(crate) const WHOAMI_EXAMPLES: &str = "Examples:
@@ -26,12 +26,12 @@ pub(crate) const WHOAMI_EXAMPLES: &str = "Examples:
 /// The subcommands of `trunkline acl`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Give a principal or an identity group permissions on topics, on consumer groups or on the cluster. Safe to repeat
+    /// Give a principal or an identity group permissions on topics, consumer groups, transactional IDs or the cluster. Safe to repeat
     #[command(after_help = "Examples:
   trunkline acl grant shop push,manage --prefix orders.
   trunkline acl grant corp:auditor consume --all-topics
   trunkline acl grant group:corp:/billing consume --topic orders.paid
-  trunkline acl grant shop group --prefix billing.
+  trunkline acl grant shop group,transaction --prefix billing.
   trunkline acl grant nightly backup
   trunkline acl grant alice admin", mut_arg("prefix", |arg| arg.help(PREFIX_HELP)))]
     Grant {
@@ -59,7 +59,7 @@ pub enum Command {
         #[command(flatten)]
         names: NamesArgs,
         /// Remove all of its grants. A principal keeps those of its identity groups
-        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics", "topic", "consumer_group", "all_groups"])]
+        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics", "topic", "consumer_group", "all_groups", "transactional_ids"])]
         all: bool,
         #[command(flatten)]
         connection: AdminConnection,
@@ -74,7 +74,7 @@ pub enum Command {
     },
 }
 
-/// The flags that select the topics or consumer groups of a grant.
+/// The flags that select the topics, consumer groups or transactional IDs of a grant.
 #[derive(Clone, Debug, clap::Args)]
 pub struct NamesArgs {
     /// Only the topic with this name
@@ -98,6 +98,18 @@ pub struct NamesArgs {
     /// All consumer groups
     #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
     all_groups: bool,
+    /// Only this transactional ID
+    #[arg(
+        long,
+        value_name = "ID",
+        value_parser = |text: &str| TopicName::new(text),
+        group = "transactional_ids",
+        conflicts_with_all = ["prefix", "all_topics"]
+    )]
+    transactional_id: Option<TopicName>,
+    /// All transactional IDs
+    #[arg(long, group = "transactional_ids", conflicts_with_all = ["prefix", "all_topics"])]
+    all_transactional_ids: bool,
 }
 
 /// The arguments of `trunkline whoami`.
@@ -118,6 +130,8 @@ pub enum PermissionArg {
     Manage,
     /// Join, describe, reset and delete Kafka's consumer groups, and commit their offsets
     Group,
+    /// Run, describe and abort Kafka's transactions
+    Transaction,
     /// Read the status, the metrics, and all names, options and lags, but no message
     Monitor,
     /// Create backups and exports, which contain every message. Includes monitor
@@ -135,6 +149,7 @@ impl From<PermissionArg> for Permission {
             PermissionArg::Consume => Self::Consume,
             PermissionArg::Manage => Self::Manage,
             PermissionArg::Group => Self::Group,
+            PermissionArg::Transaction => Self::Transaction,
             PermissionArg::Monitor => Self::Monitor,
             PermissionArg::Backup => Self::Backup,
             PermissionArg::Operate => Self::Operate,
@@ -192,7 +207,9 @@ fn grant_request(
     let usage = |problem: &str| Failure::Usage(problem.to_owned());
     let permissions = Vec::from_iter(permissions.iter().copied().map(Permission::from));
     let has_group = permissions.contains(&Permission::Group);
-    // Each of these flags names only one kind, but the request would apply it to both.
+    let has_transaction = permissions.contains(&Permission::Transaction);
+    // Each of these flags names only one kind, but the request would apply it to all.
+    let selects_ids = names.all_transactional_ids || names.transactional_id.is_some();
     let selects_groups = names.all_groups || names.consumer_group.is_some();
     let selects_topics = names.topic.is_some() || names.topics.prefix() == Some("");
     if (selects_groups && permissions != [Permission::Group]) || (selects_topics && has_group) {
@@ -201,8 +218,16 @@ fn grant_request(
              and manage; use a command for each",
         ));
     }
-    let name = names.topic.as_ref().or(names.consumer_group.as_ref()).map(TopicName::as_str);
-    let selected = name.or(names.topics.prefix()).or(names.all_groups.then_some(""));
+    let name = [&names.topic, &names.consumer_group, &names.transactional_id].into_iter().flatten().next();
+    let all = (names.all_groups || names.all_transactional_ids).then_some("");
+    let selected = name.map(TopicName::as_str).or(names.topics.prefix()).or(all);
+    if (selects_ids && permissions != [Permission::Transaction])
+        || (has_transaction && (selects_topics || selected.is_none()))
+    {
+        return Err(usage(
+            "transaction needs --prefix, or a command of its own with --transactional-id or --all-transactional-ids",
+        ));
+    }
     let prefix = match (permissions.iter().filter(|one| one.is_cluster_wide()).count(), selected) {
         (0, Some(prefix)) => prefix,
         (0, None) if has_group => {
@@ -229,8 +254,7 @@ fn grant_request(
 fn applies_to(grant: &AccessGrant) -> String {
     match (grant.prefix.as_str(), permission(grant.permission)) {
         (_, Some(granted)) if granted.is_cluster_wide() => "(the cluster)".to_owned(),
-        ("", Some(Permission::Group)) => "(all consumer groups)".to_owned(),
-        ("", _) => "(all topics)".to_owned(),
+        ("", granted) => format!("(all {}s)", granted.map_or("topic", Permission::resource)),
         (name, _) if grant.exact => name.to_owned(),
         (prefix, _) => format!("{prefix}*"),
     }
@@ -275,17 +299,15 @@ fn permission_name(number: i32) -> String {
 
 /// Returns a phrase such as `push, manage on all topics`.
 fn describe(permissions: &[i32], prefix: &str, exact: bool) -> String {
-    let is_group = |number: &i32| permission(*number) == Some(Permission::Group);
-    let names = Vec::from_iter(permissions.iter().copied().filter(|one| !is_group(one)).map(permission_name));
-    if permissions.iter().any(|&number| permission(number).is_some_and(Permission::is_cluster_wide)) {
-        return format!("{} on the cluster", names.join(", "));
-    }
-    let topics = if exact { format!("the topic {prefix:?}") } else { describe_topics(prefix) };
-    let on_topics = (!names.is_empty()).then(|| format!("{} on {topics}", names.join(", ")));
-    let on_groups = permissions.iter().any(is_group).then(|| match prefix {
-        "" => "group on all consumer groups".to_owned(),
-        _ if exact => format!("group on the consumer group {prefix:?}"),
-        _ => format!("group on the consumer groups that start with {prefix:?}"),
+    let resource = |number: &i32| permission(*number).map_or("topic", Permission::resource);
+    let phrases = permissions.chunk_by(|one, next| resource(one) == resource(next)).map(|same| {
+        let names = Vec::from_iter(same.iter().copied().map(permission_name)).join(", ");
+        match resource(&same[0]) {
+            "cluster" => format!("{names} on the cluster"),
+            resource if prefix.is_empty() => format!("{names} on all {resource}s"),
+            resource if exact => format!("{names} on the {resource} {prefix:?}"),
+            resource => format!("{names} on the {resource}s that start with {prefix:?}"),
+        }
     });
-    Vec::from_iter(on_topics.into_iter().chain(on_groups)).join(", and ")
+    Vec::from_iter(phrases).join(", and ")
 }

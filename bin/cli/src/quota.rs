@@ -85,8 +85,15 @@ pub struct Limits {
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["prefix", "all_topics"])]
     streams: Option<LimitUpdate>,
     /// For a principal: producer IDs that each store remembers, at most 1500000. `default` is 500000
-    #[arg(long, value_name = "COUNT", value_parser = producer_limit, conflicts_with_all = ["prefix", "all_topics"])]
+    #[arg(long, value_name = "COUNT", value_parser = count_or_default, conflicts_with_all = ["prefix", "all_topics"])]
     producers: Option<LimitUpdate>,
+    /// For a principal: Kafka's transactional IDs that each position group remembers, at most 100000. `default` is 10000
+    #[arg(long, value_name = "COUNT", value_parser = count_or_default, conflicts_with_all = ["prefix", "all_topics"])]
+    transactional_ids: Option<LimitUpdate>,
+    /// For a principal: the highest transaction.timeout.ms of a producer that starts, from 1s to 1h. `default` is 15m. With
+    /// --default, it also applies to superusers and without authentication
+    #[arg(long, value_name = "TIME", value_parser = time_or_default, conflicts_with_all = ["prefix", "all_topics"])]
+    transaction_timeout: Option<LimitUpdate>,
     /// For a prefix: the number of topics. Each partition counts as one
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["principal", "default"])]
     topics: Option<LimitUpdate>,
@@ -113,7 +120,7 @@ fn count_limit(text: &str) -> Result<LimitUpdate, String> {
     limit(text, |text| text.parse().map_err(|_| format!("must be a whole number, or `{UNLIMITED}`")))
 }
 
-fn producer_limit(text: &str) -> Result<LimitUpdate, String> {
+fn count_or_default(text: &str) -> Result<LimitUpdate, String> {
     let value = (text != "default").then(|| text.parse::<u64>()).transpose();
     value.map(|value| LimitUpdate { value }).map_err(|_| "must be a whole number, or `default`".to_owned())
 }
@@ -123,7 +130,15 @@ fn size_limit(text: &str) -> Result<LimitUpdate, String> {
 }
 
 fn age_limit(text: &str) -> Result<LimitUpdate, String> {
-    limit(text, |text| duration(text).map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
+    limit(text, milliseconds)
+}
+
+fn time_or_default(text: &str) -> Result<LimitUpdate, String> {
+    Ok(LimitUpdate { value: (text != "default").then(|| milliseconds(text)).transpose()? })
+}
+
+fn milliseconds(text: &str) -> Result<u64, String> {
+    duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
@@ -172,6 +187,8 @@ async fn change(
             messages_per_second: limits.messages_per_second,
             streams: limits.streams,
             producers: limits.producers,
+            transactional_ids: limits.transactional_ids,
+            transaction_timeout_ms: limits.transaction_timeout,
             delete,
         };
         let response = call(context, connection, access_service::SET_PRINCIPAL_QUOTA, &request).await?;
@@ -205,8 +222,18 @@ fn write_tables(response: &ListQuotasResponse, out: &mut dyn Write) -> io::Resul
     fn cell(limit: Option<impl ToString>) -> String {
         limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
     }
-    let mut principals =
-        output::table(&["principal", "bytes/s", "messages/s", "streams", "producers"], &[1, 2, 3, 4]);
+    let mut principals = output::table(
+        &[
+            "principal",
+            "bytes/s",
+            "messages/s",
+            "streams",
+            "producers",
+            "transactional IDs",
+            "transaction timeout",
+        ],
+        &[1, 2, 3, 4, 5, 6],
+    );
     let headings = [
         "topic prefix",
         "topics",
@@ -224,6 +251,8 @@ fn write_tables(response: &ListQuotasResponse, out: &mut dyn Write) -> io::Resul
             cell(quota.messages_per_second),
             cell(quota.streams),
             cell(quota.producers),
+            quota.limits().transactional_ids_max().to_string(),
+            output::age(quota.limits().transaction_timeout_max().as_secs()),
         ]);
     }
     for quota in &response.prefixes {

@@ -248,6 +248,8 @@ pub enum Permission {
     Backup,
     /// Change nodes and datacenters. It reveals no message, and changes no grant.
     Operate,
+    /// Run, describe and abort Kafka's transactions. Its prefix applies to transactional IDs, not to topics.
+    Transaction,
 }
 
 impl Permission {
@@ -261,11 +263,22 @@ impl Permission {
         Self::Monitor,
         Self::Backup,
         Self::Operate,
+        Self::Transaction,
     ];
 
     /// Returns whether the permission applies to the whole cluster, so that its grant has no name or prefix.
     pub fn is_cluster_wide(self) -> bool {
         matches!(self, Self::Admin | Self::Monitor | Self::Backup | Self::Operate)
+    }
+
+    /// Returns the noun for the things to which the permission applies.
+    pub fn resource(self) -> &'static str {
+        match self {
+            Self::Push | Self::Consume | Self::Manage => "topic",
+            Self::Group => "consumer group",
+            Self::Transaction => "transactional ID",
+            Self::Admin | Self::Monitor | Self::Backup | Self::Operate => "cluster",
+        }
     }
 
     /// Returns whether this permission allows all that `other` allows.
@@ -286,11 +299,12 @@ impl fmt::Display for Permission {
             Self::Monitor => "monitor",
             Self::Backup => "backup",
             Self::Operate => "operate",
+            Self::Transaction => "transaction",
         })
     }
 }
 
-/// A permission on the topics, or for [`Permission::Group`] the consumer groups, with one name or one prefix.
+/// A permission on the topics, consumer groups or transactional IDs with one name or one prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Grant {
@@ -348,11 +362,27 @@ pub struct PrincipalQuota {
     /// [`PRODUCERS_PER_PRINCIPAL_DEFAULT`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub producers: Option<u64>,
+    /// Transactional IDs that each position group remembers. See [`Self::transactional_ids_max`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transactional_ids: Option<u64>,
+    /// The highest `transaction.timeout.ms` that a producer may request. See [`Self::transaction_timeout_max`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transaction_timeout: Option<Duration>,
 }
 
 impl PrincipalQuota {
     /// The lowest byte rate that can be set.
     pub const BYTES_PER_SECOND_MIN: u64 = 1_024;
+
+    /// Returns the limit on transactional IDs. There is always one, by default 10,000.
+    pub fn transactional_ids_max(&self) -> u64 {
+        self.transactional_ids.unwrap_or(10_000)
+    }
+
+    /// Returns the longest time for which a transaction may stay open. There is always one, by default Kafka's 15 minutes.
+    pub fn transaction_timeout_max(&self) -> Duration {
+        self.transaction_timeout.unwrap_or(Duration::from_secs(15 * 60))
+    }
 }
 
 /// Limits on the topics whose names start with one prefix. `None` means no limit.
@@ -408,7 +438,7 @@ impl AccessPolicy {
     }
 
     /// Returns whether `principal` has `permission` on the topic named `topic`. For [`Permission::Group`], that is the
-    /// name of a consumer group.
+    /// name of a consumer group, and for [`Permission::Transaction`] a transactional ID.
     pub fn allows(&self, principal: &Principal, permission: Permission, topic: &str) -> bool {
         self.scopes(principal)
             .any(|(granted, prefix, exact)| granted.includes(permission) && is_match(prefix, exact, topic))
@@ -444,6 +474,11 @@ impl AccessPolicy {
     /// Like [`Self::visible_topics`], for consumer groups.
     pub fn visible_consumer_groups(&self, principal: &Principal) -> Vec<NamePattern> {
         self.patterns(principal, &[Permission::Group])
+    }
+
+    /// Like [`Self::visible_topics`], for transactional IDs.
+    pub fn visible_transactional_ids(&self, principal: &Principal) -> Vec<NamePattern> {
+        self.patterns(principal, &[Permission::Transaction])
     }
 
     /// Like [`Self::visible_topics`], for the topics whose subscriptions `principal` may list.
@@ -483,6 +518,13 @@ impl AccessPolicy {
         let is_exempt = principal.is_superuser || principal.name.as_str() == PROBE_PRINCIPAL;
         let default = if is_exempt { PrincipalQuota::default() } else { self.default_quota };
         self.principal_quotas.get(&principal.name).copied().unwrap_or(default)
+    }
+
+    /// Returns the quota that limits the transactions of `principal`, or of a caller without one. The default quota has no
+    /// exemptions here, because an open transaction delays the readers of every principal.
+    pub fn transaction_quota_of(&self, principal: Option<&Principal>) -> PrincipalQuota {
+        let own = principal.and_then(|principal| self.principal_quotas.get(&principal.name));
+        own.copied().unwrap_or(self.default_quota)
     }
 
     /// Returns the name and the limit on producer IDs of each principal that the policy names, and of the probes.

@@ -1,7 +1,6 @@
 //! Implements the calls that a backup or a restore makes, with the client and the admin listeners.
 
 use std::cell::RefCell;
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,8 +15,8 @@ use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota, 
 use trunkline_types::{FeatureState, MapHeader, Partition, SupportedVersions};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
-    AccessGrant, AddRevocationRequest, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse,
-    ListQuotasRequest, ListQuotasResponse, ListRevocationsRequest, SetPrefixQuotaRequest,
+    self, AccessGrant, AddRevocationRequest, GrantRequest, LimitUpdate, ListGrantsRequest,
+    ListGrantsResponse, ListQuotasRequest, ListQuotasResponse, ListRevocationsRequest, SetPrefixQuotaRequest,
     SetPrincipalQuotaRequest, StatusRequest, access_service, admin_service,
 };
 
@@ -178,12 +177,16 @@ impl Cluster for RemoteCluster {
             Some(("", &policy.default_quota)).filter(|(_, quota)| **quota != PrincipalQuota::default());
         let own = policy.principal_quotas.iter().map(|(name, quota)| (name.as_str(), quota));
         for (principal, quota) in own.chain(default) {
+            let quota = internal::PrincipalQuota::new(principal, quota);
             let request = SetPrincipalQuotaRequest {
-                principal: principal.to_owned(),
-                bytes_per_second: set(quota.bytes_per_second.map(NonZeroU64::get)),
-                messages_per_second: set(quota.messages_per_second.map(NonZeroU64::get)),
+                principal: quota.principal,
+                bytes_per_second: set(quota.bytes_per_second),
+                messages_per_second: set(quota.messages_per_second),
                 streams: set(quota.streams),
                 producers: set(quota.producers),
+                // A cluster whose feature version lacks transactions rejects any update of these.
+                transactional_ids: quota.transactional_ids.and(set(quota.transactional_ids)),
+                transaction_timeout_ms: quota.transaction_timeout_ms.and(set(quota.transaction_timeout_ms)),
                 delete: false,
             };
             self.call_admin(access_service::SET_PRINCIPAL_QUOTA, &request).await?;
@@ -257,12 +260,7 @@ fn decode_policy(grants: &ListGrantsResponse, quotas: &ListQuotasResponse) -> Op
         policy.grants.entry(listed.principal.parse().ok()?).or_default().insert(grant);
     }
     for listed in &quotas.principals {
-        let quota = PrincipalQuota {
-            bytes_per_second: listed.bytes_per_second.and_then(NonZeroU64::new),
-            messages_per_second: listed.messages_per_second.and_then(NonZeroU64::new),
-            streams: listed.streams,
-            producers: listed.producers,
-        };
+        let quota = listed.limits();
         if listed.principal.is_empty() {
             policy.default_quota = quota;
         } else {

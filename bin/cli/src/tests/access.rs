@@ -122,6 +122,7 @@ async fn grant_applies_to_one_name_or_to_the_cluster() {
     for (flags, prefix, text) in [
         ("push --topic a", "a", "push on the topic \"a\""),
         ("group --consumer-group a", "a", "group on the consumer group \"a\""),
+        ("transaction --transactional-id a", "a", "transaction on the transactional ID \"a\""),
         ("backup,operate", "", "backup, operate on the cluster"),
     ] {
         let args = format!("acl grant group:corp:/ops {flags}");
@@ -202,9 +203,10 @@ async fn lists_are_tables() {
         ..Default::default()
     };
     let (_, out, _) = exchange("quota list", access_service::LIST_QUOTAS, quotas).await;
-    for row in
-        ["(default) unlimited unlimited 5 500000", "a. unlimited unlimited 7days unlimited unlimited 12 B"]
-    {
+    for row in [
+        "(default) unlimited unlimited 5 500000 10000 15m",
+        "a. unlimited unlimited 7days unlimited unlimited 12 B",
+    ] {
         assert!(words(&out).contains(row), "{out}");
     }
 }

@@ -193,13 +193,7 @@ impl AccessService for AdminState {
         let default = (policy.default_quota != access::PrincipalQuota::default())
             .then_some(("", &policy.default_quota));
         let own = policy.principal_quotas.iter().map(|(name, quota)| (name.as_str(), quota));
-        let principals = default.into_iter().chain(own).map(|(name, quota)| PrincipalQuota {
-            principal: name.to_owned(),
-            bytes_per_second: quota.bytes_per_second.map(NonZeroU64::get),
-            messages_per_second: quota.messages_per_second.map(NonZeroU64::get),
-            streams: quota.streams,
-            producers: quota.producers,
-        });
+        let principals = default.into_iter().chain(own).map(|(name, quota)| PrincipalQuota::new(name, quota));
         let prefixes = policy.prefix_quotas.iter().map(|(prefix, quota)| PrefixQuota {
             prefix: prefix.to_string(),
             topics: quota.topics,
@@ -368,7 +362,7 @@ fn grants(permissions: &[i32], prefix: &str, exact: bool) -> Result<BTreeSet<Gra
         Some(permission) => Ok(Grant { permission, prefix: prefix.clone(), exact }),
         None => Err(status::invalid(
             "permissions",
-            "must be push, consume, manage, group, monitor, backup, operate or admin",
+            "must be push, consume, manage, group, transaction, monitor, backup, operate or admin",
         )),
     };
     permissions.iter().map(grant).collect()
@@ -392,7 +386,14 @@ fn principal_quota_change(request: &SetPrincipalQuotaRequest) -> Result<PolicyCh
     let principal = optional_principal(&request.principal)?;
     check_deletion(
         request.delete,
-        &[request.bytes_per_second, request.messages_per_second, request.streams, request.producers],
+        &[
+            request.bytes_per_second,
+            request.messages_per_second,
+            request.streams,
+            request.producers,
+            request.transactional_ids,
+            request.transaction_timeout_ms,
+        ],
     )?;
     if request.delete {
         return Ok(PolicyChange::DeletePrincipalQuota(principal));
@@ -403,6 +404,8 @@ fn principal_quota_change(request: &SetPrincipalQuotaRequest) -> Result<PolicyCh
         messages_per_second: rate("messages_per_second", request.messages_per_second)?,
         streams: limit(request.streams, u64::from),
         producers: limit(request.producers, u64::from),
+        transactional_ids: limit(request.transactional_ids, u64::from),
+        transaction_timeout: limit(request.transaction_timeout_ms, Duration::from_millis),
     })
 }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AccessPolicy, Grant, Grantee, IssuedCredential, PrefixQuota, Principal, PrincipalName, PrincipalQuota,
-    Revocation, TopicPrefix, UNIX_SECONDS_MAX,
+    AccessPolicy, Grant, Grantee, IssuedCredential, Permission, PrefixQuota, Principal, PrincipalName,
+    PrincipalQuota, Revocation, TopicPrefix, UNIX_SECONDS_MAX,
 };
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
@@ -17,10 +17,11 @@ use crate::limits::{
 };
 
 /// The change of one limit of a quota.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LimitChange<T> {
     /// Leaves the limit as it is.
+    #[default]
     Keep,
     /// Removes the limit.
     Unlimited,
@@ -29,6 +30,10 @@ pub enum LimitChange<T> {
 }
 
 impl<T: Copy> LimitChange<T> {
+    fn is_keep(&self) -> bool {
+        matches!(self, Self::Keep)
+    }
+
     fn applied_to(self, limit: Option<T>) -> Option<T> {
         match self {
             Self::Keep => limit,
@@ -61,6 +66,12 @@ pub enum PolicyChange {
         streams: LimitChange<u64>,
         /// See [`PrincipalQuota::producers`]. `Unlimited` restores the default.
         producers: LimitChange<u64>,
+        /// See [`PrincipalQuota::transactional_ids`]. `Unlimited` restores the default.
+        #[serde(default, skip_serializing_if = "LimitChange::is_keep")]
+        transactional_ids: LimitChange<u64>,
+        /// See [`PrincipalQuota::transaction_timeout`]. `Unlimited` restores the default.
+        #[serde(default, skip_serializing_if = "LimitChange::is_keep")]
+        transaction_timeout: LimitChange<Duration>,
     },
     /// Deletes a principal's quota, so that the default quota applies. `None` clears the default quota.
     DeletePrincipalQuota(Option<PrincipalName>),
@@ -138,6 +149,19 @@ pub enum InvalidPolicy {
 }
 
 impl PolicyChange {
+    /// Returns whether the change names a permission or a limit of transactions, which older nodes cannot read.
+    pub fn concerns_transactions(&self) -> bool {
+        match self {
+            Self::Grant(_, grants) | Self::Revoke(_, grants) => {
+                grants.iter().any(|grant| grant.permission == Permission::Transaction)
+            }
+            Self::SetPrincipalQuota { transactional_ids, transaction_timeout, .. } => {
+                !(transactional_ids.is_keep() && transaction_timeout.is_keep())
+            }
+            _ => false,
+        }
+    }
+
     /// Checks the values in this change, independently of any policy.
     ///
     /// # Errors
@@ -170,6 +194,8 @@ impl AccessPolicy {
                 messages_per_second,
                 streams,
                 producers,
+                transactional_ids,
+                transaction_timeout,
             } => {
                 let own = principal.as_ref().and_then(|principal| self.principal_quotas.get(principal));
                 let old = own.copied().unwrap_or(self.default_quota);
@@ -178,6 +204,8 @@ impl AccessPolicy {
                     messages_per_second: messages_per_second.applied_to(old.messages_per_second),
                     streams: streams.applied_to(old.streams),
                     producers: producers.applied_to(old.producers),
+                    transactional_ids: transactional_ids.applied_to(old.transactional_ids),
+                    transaction_timeout: transaction_timeout.applied_to(old.transaction_timeout),
                 };
                 match principal {
                     Some(principal) => self.principal_quotas.insert(principal.clone(), new) != Some(new),
@@ -259,6 +287,9 @@ impl AccessPolicy {
             require(is_valid, "bytes_per_second", "must be at least 1024")?;
             let is_valid = quota.producers.is_none_or(|count| count <= PRODUCERS_PER_PRINCIPAL_MAX);
             require(is_valid, "producers", "must be at most 1500000")?;
+            require(quota.transactional_ids_max() <= 100_000, "transactional_ids", "must be at most 100000")?;
+            let is_valid = (1_000..=3_600_000).contains(&quota.transaction_timeout_max().as_millis());
+            require(is_valid, "transaction_timeout", "must be from 1 s to 1 h")?;
         }
         for quota in self.prefix_quotas.values() {
             let (ages, sizes) =
@@ -305,7 +336,7 @@ fn require(is_valid: bool, field: &'static str, rule: &'static str) -> Result<()
 mod tests {
     use super::LimitChange::{Keep, Set, Unlimited};
     use super::*;
-    use crate::access::Permission::{self, Admin, Backup, Consume, Push};
+    use crate::access::Permission::{Admin, Backup, Consume, Push};
 
     fn alice() -> PrincipalName {
         "alice".parse().unwrap()
@@ -342,6 +373,8 @@ mod tests {
             messages_per_second: Keep,
             streams,
             producers: Keep,
+            transactional_ids: Keep,
+            transaction_timeout: Keep,
         }
     }
 

@@ -1,8 +1,11 @@
 //! Conversions of permissions and grants.
 
+use std::num::NonZeroU64;
+use std::time::Duration;
+
 use trunkline_api::{Status, status};
 use trunkline_types::access::{
-    CredentialId, Grant, Grantee, Permission, PrincipalName, Revocation, UNIX_SECONDS_MAX,
+    CredentialId, Grant, Grantee, Permission, PrincipalName, PrincipalQuota, Revocation, UNIX_SECONDS_MAX,
 };
 
 use crate::internal::{self, AccessGrant};
@@ -18,6 +21,7 @@ impl From<Permission> for internal::Permission {
             Permission::Monitor => Self::Monitor,
             Permission::Backup => Self::Backup,
             Permission::Operate => Self::Operate,
+            Permission::Transaction => Self::Transaction,
         }
     }
 }
@@ -34,6 +38,36 @@ pub fn permission(number: i32) -> Option<Permission> {
         internal::Permission::Monitor => Some(Permission::Monitor),
         internal::Permission::Backup => Some(Permission::Backup),
         internal::Permission::Operate => Some(Permission::Operate),
+        internal::Permission::Transaction => Some(Permission::Transaction),
+    }
+}
+
+impl internal::PrincipalQuota {
+    /// Converts the quota of `principal`, which is empty for the default quota.
+    pub fn new(principal: &str, quota: &PrincipalQuota) -> Self {
+        Self {
+            principal: principal.to_owned(),
+            bytes_per_second: quota.bytes_per_second.map(NonZeroU64::get),
+            messages_per_second: quota.messages_per_second.map(NonZeroU64::get),
+            streams: quota.streams,
+            producers: quota.producers,
+            transactional_ids: quota.transactional_ids,
+            transaction_timeout_ms: quota
+                .transaction_timeout
+                .and_then(|time| time.as_millis().try_into().ok()),
+        }
+    }
+
+    /// Reverses [`Self::new`].
+    pub fn limits(&self) -> PrincipalQuota {
+        PrincipalQuota {
+            bytes_per_second: self.bytes_per_second.and_then(NonZeroU64::new),
+            messages_per_second: self.messages_per_second.and_then(NonZeroU64::new),
+            streams: self.streams,
+            producers: self.producers,
+            transactional_ids: self.transactional_ids,
+            transaction_timeout: self.transaction_timeout_ms.map(Duration::from_millis),
+        }
     }
 }
 

@@ -51,7 +51,15 @@ pub(super) async fn show(session: Session, Query(search): Query<Search>) -> Resu
     let prefixes = paged(&quotas.prefixes, search.prefixes, ROWS_PER_PAGE, |offset| url("prefixes", offset));
     let revocations =
         paged(&revoked.revocations, search.revocations, ROWS_PER_PAGE, |offset| url("revocations", offset));
-    let principal_headings = ["Principal", ">Throughput", ">Messages/s", ">Streams", ">Producers"];
+    let principal_headings = [
+        "Principal",
+        ">Throughput",
+        ">Messages/s",
+        ">Streams",
+        ">Producers",
+        ">Transactional IDs",
+        ">Transaction timeout",
+    ];
     let prefix_headings = [
         "Topics",
         ">Topic count",
@@ -110,6 +118,7 @@ fn grant_cells(grant: &AccessGrant) -> Markup {
     let name = grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase();
     let all = match permission(grant.permission) {
         Some(Permission::Group) => "all consumer groups",
+        Some(Permission::Transaction) => "all transactional IDs",
         Some(granted) if granted.is_cluster_wide() => "the cluster",
         _ => "all topics",
     };
@@ -127,6 +136,8 @@ fn principal_cells(quota: &PrincipalQuota) -> Markup {
         (limit(quota.messages_per_second, format::count))
         (limit(quota.streams, format::count))
         (limit(quota.producers.or(Some(PRODUCERS_PER_PRINCIPAL_DEFAULT)), format::count))
+        (limit(Some(quota.limits().transactional_ids_max()), format::count))
+        (limit(quota.limits().transaction_timeout_max().as_millis().try_into().ok(), format::millis))
     }
 }
 
