@@ -7,11 +7,12 @@
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use trunkline_types::MutexExt as _;
 
 use crate::socket::Socket;
 
@@ -47,10 +48,6 @@ pub fn coalesce_writes<S: Socket>(socket: S) -> (CoalescingSocket<S>, WriteCoale
     (CoalescingSocket(shared.clone()), WriteCoalescer(shared))
 }
 
-fn lock<S>(shared: &Mutex<WriteBuffer<S>>) -> MutexGuard<'_, WriteBuffer<S>> {
-    shared.lock().expect("the lock is not poisoned")
-}
-
 impl<S: Socket> WriteCoalescer<S> {
     /// Runs the future `connection` to completion. After each poll of the future, sends the bytes that the future
     /// wrote to the [`CoalescingSocket`] during that poll.
@@ -73,7 +70,7 @@ impl<S: Socket> WriteCoalescer<S> {
                 context.waker().wake_by_ref();
                 return polled;
             }
-            let mut shared = lock(&self.0);
+            let mut shared = self.0.locked();
             if let Poll::Ready(Err(error)) = shared.poll_send(context) {
                 shared.failed = Some(error);
                 context.waker().wake_by_ref();
@@ -125,7 +122,7 @@ impl<S: Socket> AsyncRead for CoalescingSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut shared = lock(&self.0);
+        let mut shared = self.0.locked();
         match shared.failed.take() {
             Some(error) => Poll::Ready(Err(error)),
             None => Pin::new(&mut shared.socket).poll_read(context, buffer),
@@ -135,7 +132,7 @@ impl<S: Socket> AsyncRead for CoalescingSocket<S> {
 
 impl<S: Socket> AsyncWrite for CoalescingSocket<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_write(context, &[IoSlice::new(bytes)])
+        self.0.locked().poll_write(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -143,7 +140,7 @@ impl<S: Socket> AsyncWrite for CoalescingSocket<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_write(context, slices)
+        self.0.locked().poll_write(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -156,7 +153,7 @@ impl<S: Socket> AsyncWrite for CoalescingSocket<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut shared = lock(&self.0);
+        let mut shared = self.0.locked();
         ready!(shared.poll_send(context))?;
         Pin::new(&mut shared.socket).poll_shutdown(context)
     }

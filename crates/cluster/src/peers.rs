@@ -1,6 +1,6 @@
 //! Ranks stores and voters by proximity, and fails over between them.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
@@ -13,7 +13,7 @@ use trunkline_placement::{BucketRole, holders, is_replica, role, voters_by_dista
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
 use trunkline_types::limits::{DEADLINE_MARGIN, SUSPECT_AFTER};
-use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Role};
+use trunkline_types::{Bucket, ClusterMap, GroupId, MutexExt as _, Node, NodeId, Role};
 
 /// Time allowed for a voter's response in addition to the network round trips.
 const VOTER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
@@ -117,13 +117,13 @@ impl PeerSelector {
     /// Returns the ranking for `target`, with recently unreachable nodes moved to the end.
     fn ranked(&self, target: Target) -> Arc<[Candidate]> {
         let map = self.ctx.map();
-        let mut ranked = self.ranked.lock().expect("the lock is not poisoned");
+        let mut ranked = self.ranked.locked();
         if ranked.version != map.version {
             *ranked = Rankings { version: map.version, by_target: FxHashMap::default() };
         }
         let candidates = ranked.by_target.entry(target).or_insert_with(|| self.rank(&map, target)).clone();
         drop(ranked);
-        let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
+        let mut avoided = self.avoided.locked();
         let now = Instant::now();
         avoided.retain(|_, until| now < *until);
         if avoided.is_empty() {
@@ -173,11 +173,11 @@ impl PeerSelector {
     /// Moves `node` to the end of all candidate lists for the next two seconds. Call it when the node was
     /// unreachable. It has no effect while the node's heartbeats arrive, because the node is then only slow.
     pub fn avoid(&self, node: NodeId) {
-        let heartbeat = self.heartbeats.lock().expect("the lock is not poisoned").get(&node).copied();
+        let heartbeat = self.heartbeats.locked().get(&node).copied();
         if heartbeat.is_some_and(|at| at.elapsed() < SUSPECT_AFTER) {
             return;
         }
-        let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
+        let mut avoided = self.avoided.locked();
         if avoided.len() < AVOIDED_MAX {
             avoided.insert(node, Instant::now() + AVOIDED_FOR);
         }
@@ -185,7 +185,7 @@ impl PeerSelector {
 
     /// Records that a stream has received a message from a healthy `node`, or else that it has ended or reported a failure.
     pub fn record_health(&self, node: NodeId, is_healthy: bool) {
-        let mut heartbeats = self.heartbeats.lock().expect("the lock is not poisoned");
+        let mut heartbeats = self.heartbeats.locked();
         if is_healthy {
             heartbeats.insert(node, Instant::now());
         } else {
@@ -255,10 +255,6 @@ impl PeerSelector {
         self.fail_over(&self.voters(group), method, request, deadline, attempt_timeout, unreachable).await
     }
 
-    fn attempts(&self) -> MutexGuard<'_, AttemptHistory> {
-        self.attempts.lock().expect("the lock is not poisoned")
-    }
-
     async fn fail_over<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
@@ -277,8 +273,9 @@ impl PeerSelector {
                 started_at,
                 timeout,
             });
-            let until = attempt
-                .map_or(deadline, |attempt| deadline.min(started_at + self.attempts().timeout(attempt)));
+            let until = attempt.map_or(deadline, |attempt| {
+                deadline.min(started_at + self.attempts.locked().timeout(attempt))
+            });
             let is_conclusive = until >= Instant::now() + AVOID_TIMEOUT_MIN;
             match self.ctx.network.call(&candidate.peer, method, request, trace::call_options(until)).await {
                 Err(error) if is_retryable_elsewhere(&error) => {
@@ -288,7 +285,7 @@ impl PeerSelector {
                     let next = attempt
                         .filter(|_| has_timed_out && !is_last && !status::is_not_stored(&error))
                         .map_or(AfterTimeout::Repeat, |attempt| {
-                            self.attempts().record_timeout(attempt, Instant::now())
+                            self.attempts.locked().record_timeout(attempt, Instant::now())
                         });
                     if is_unreachable(&error) {
                         if is_conclusive && next != AfterTimeout::NodeIsSlow {
@@ -304,7 +301,7 @@ impl PeerSelector {
                 }
                 result => {
                     if let Some(attempt) = attempt.filter(|_| result.is_ok()) {
-                        self.attempts().record_success(attempt, Instant::now());
+                        self.attempts.locked().record_success(attempt, Instant::now());
                     }
                     return result.map(|response| Answer { response, is_only_attempt: is_not_stored });
                 }

@@ -12,7 +12,7 @@ use trunkline_placement::{all_voters, required_voters};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
 use trunkline_rpc::{CallContext, Process};
-use trunkline_types::{ConsumerName, GroupId, TopicId};
+use trunkline_types::{ConsumerName, GroupId, MutexExt as _, TopicId};
 use trunkline_wire::internal::{Envelope, GetStatusResponse, GroupStatus, MetadataChange};
 
 use crate::error::{PositionError, StartError};
@@ -157,7 +157,7 @@ pub(crate) struct SharedState(Arc<Mutex<Positions>>);
 
 impl SharedState {
     pub(crate) fn read(&self) -> MutexGuard<'_, Positions> {
-        self.0.lock().expect("the lock is not poisoned")
+        self.0.locked()
     }
 }
 

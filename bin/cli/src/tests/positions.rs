@@ -7,6 +7,7 @@ use trunkline_api::v1::{
     SubscriptionStatus, UpdateSubscriptionResponse,
 };
 use trunkline_testkit::fakes::delivery;
+use trunkline_types::MutexExt as _;
 use trunkline_wire::convert::timestamp;
 
 use super::*;
@@ -42,7 +43,7 @@ type RequestLog = Arc<Mutex<Vec<String>>>;
 /// Returns a fake server with subscriptions, and its request log.
 fn start_server() -> (Fixture, RequestLog) {
     let requests = RequestLog::default();
-    let record = |requests: &RequestLog, entry: String| requests.lock().expect("not poisoned").push(entry);
+    let record = |requests: &RequestLog, entry: String| requests.locked().push(entry);
     let [seek, update, delete, read] = std::array::from_fn(|_| requests.clone());
     let router = Router::new()
         .unary(topic_service::GET_TOPIC, |_, request| async move {
@@ -108,7 +109,7 @@ fn received(id: u64) -> ReceivedMessage {
 }
 
 fn take(requests: &RequestLog) -> Vec<String> {
-    std::mem::take(&mut *requests.lock().expect("not poisoned"))
+    std::mem::take(&mut *requests.locked())
 }
 
 #[tokio::test(start_paused = true)]

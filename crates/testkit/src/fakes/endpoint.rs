@@ -14,6 +14,7 @@ use trunkline_api::v1::{
     push_service, topic_service,
 };
 use trunkline_rpc::{Receiver, Responder, Router};
+use trunkline_types::MutexExt as _;
 use trunkline_types::checksum;
 
 use super::subscription::delivery;
@@ -219,7 +220,7 @@ impl FakeEndpoint {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.locked()
     }
 
     fn router(&self) -> Router {
@@ -229,7 +230,7 @@ impl FakeEndpoint {
             .unary(push_service::GET_RECEIPT, move |context, request| {
                 let is_ping = request.receipt.is_empty();
                 if is_ping {
-                    lock(&ping).pings.push(context.trace);
+                    ping.locked().pings.push(context.trace);
                 }
                 async move {
                     if is_ping {
@@ -239,7 +240,7 @@ impl FakeEndpoint {
                 }
             })
             .unary(push_service::PUSH, move |context, request| {
-                let mut state = lock(&push);
+                let mut state = push.locked();
                 state.traces.push(context.trace);
                 let response = state.next_failure().map(|()| PushResponse {
                     results: request.messages.into_iter().map(|message| state.accept(message)).collect(),
@@ -255,11 +256,11 @@ impl FakeEndpoint {
             .unary(pop_service::POP, move |_, request| serve_pop(pop.clone(), request))
             .unary(pop_service::ACK, move |_, request| serve_ack(ack.clone(), request))
             .unary(pop_service::RELEASE, move |_, request| {
-                lock(&release).released.extend(request.tokens);
+                release.locked().released.extend(request.tokens);
                 async { Ok(ReleaseResponse {}) }
             })
             .unary(pop_service::SEEK, move |_, request| {
-                let mut state = lock(&seek);
+                let mut state = seek.locked();
                 state.seeks.push(request.seek_id);
                 let response = state.next_failure();
                 async move {
@@ -270,21 +271,17 @@ impl FakeEndpoint {
                 }
             })
             .unary(topic_service::LIST_TOPICS, move |_, _| {
-                let response = lock(&list).next_failure();
+                let response = list.locked().next_failure();
                 async move { response.map(|()| ListTopicsResponse::default()) }
             })
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().expect("not poisoned")
-}
-
 async fn serve_pop(state: Arc<Mutex<State>>, request: PopRequest) -> Result<PopResponse, Status> {
-    if lock(&state).stalls_acking_pops && !request.ack_tokens.is_empty() {
+    if state.locked().stalls_acking_pops && !request.ack_tokens.is_empty() {
         return std::future::pending().await;
     }
-    let mut state = lock(&state);
+    let mut state = state.locked();
     state.pop_tokens.push(request.ack_tokens);
     state.next_failure()?;
     let deliveries = (0..request.max_messages.clamp(1, 2)).map(|_| {
@@ -295,9 +292,9 @@ async fn serve_pop(state: Arc<Mutex<State>>, request: PopRequest) -> Result<PopR
 }
 
 async fn serve_ack(state: Arc<Mutex<State>>, request: AckRequest) -> Result<AckResponse, Status> {
-    let pause = lock(&state).pause;
+    let pause = state.locked().pause;
     tokio::time::sleep(pause).await;
-    let mut state = lock(&state);
+    let mut state = state.locked();
     state.acked.extend(request.tokens);
     state.next_failure().map(|()| AckResponse {})
 }
@@ -307,18 +304,18 @@ async fn serve_push_stream(
     mut requests: Receiver<PushStreamRequest>,
     responses: Responder<PushStreamResponse>,
 ) -> Result<(), Status> {
-    let rejection = lock(&state).failures.pop_front();
+    let rejection = state.locked().failures.pop_front();
     if let Some(rejection) = rejection {
         return Err(rejection);
     }
-    let pause = lock(&state).pause;
+    let pause = state.locked().pause;
     let mut index = 0;
     // The large message being uploaded, the number of missing bytes, and the bytes received so far.
     let mut large: Option<(Message, u64, Vec<u8>)> = None;
     while let Some(request) = requests.next().await? {
         let mut results = Vec::new();
         if let Some(header) = request.large {
-            let scripted = lock(&state).results.pop_front();
+            let scripted = state.locked().results.pop_front();
             match scripted {
                 None => {
                     let message = header.message.expect("a message");
@@ -336,7 +333,7 @@ async fn serve_push_stream(
             bytes.extend_from_slice(&chunk.data);
             if *missing == 0 {
                 assert_eq!(chunk.payload_checksum, Some(checksum(bytes)));
-                let mut state = lock(&state);
+                let mut state = state.locked();
                 state.accepted.push(Message { payload: std::mem::take(bytes).into(), ..message.clone() });
                 if let Some((_, end)) = state.stream_end.clone().filter(|(after, _)| index >= *after) {
                     return Err(end);
@@ -346,10 +343,10 @@ async fn serve_push_stream(
                 index += 1;
             }
         }
-        lock(&state).batches.push(request.messages.len());
+        state.locked().batches.push(request.messages.len());
         let mut ended = None;
         for message in request.messages {
-            let mut state = lock(&state);
+            let mut state = state.locked();
             if let Some((_, end)) = state.stream_end.clone().filter(|(after, _)| index >= *after) {
                 ended = Some(end);
                 break;
@@ -376,7 +373,7 @@ async fn serve_fetch(
 ) -> Result<(), Status> {
     let request = requests.next().await?.expect("a fetch request");
     let (payload, chunks) = {
-        let state = lock(&state);
+        let state = state.locked();
         (state.payload.clone(), state.chunks_per_fetch)
     };
     let whole = LargePayload { bytes: payload.len() as u64, checksum: checksum(&payload) };
@@ -388,7 +385,7 @@ async fn serve_fetch(
             return Err(Status::unavailable("it fails"));
         }
         let mut data = chunk.to_vec();
-        data[0] ^= u8::from(std::mem::take(&mut lock(&state).corrupt_next));
+        data[0] ^= u8::from(std::mem::take(&mut state.locked().corrupt_next));
         let response =
             FetchResponse { data: data.into(), checksum: checksum(chunk), ..FetchResponse::default() };
         let _ = responses.send(&response).await;

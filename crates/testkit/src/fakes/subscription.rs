@@ -13,6 +13,7 @@ use trunkline_api::v1::{
     pop_service,
 };
 use trunkline_rpc::{Receiver, Responder, Router};
+use trunkline_types::MutexExt as _;
 
 /// The state of a [`FakeSubscription`], which tests inspect and change.
 #[derive(Debug, Default)]
@@ -86,7 +87,7 @@ impl Default for FakeSubscription {
 impl FakeSubscription {
     /// Calls `act` with the state.
     pub fn with<T>(&self, act: impl FnOnce(&mut SubscriptionState) -> T) -> T {
-        act(&mut self.state.lock().expect("not poisoned"))
+        act(&mut self.state.locked())
     }
 
     /// Makes these messages available for delivery.

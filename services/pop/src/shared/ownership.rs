@@ -27,6 +27,7 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, CallContext};
 use trunkline_runtime::Shutdown;
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_wire::internal::{PopNode, Route};
 
@@ -208,11 +209,11 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRouter<K, H> {
     }
 
     pub(crate) fn forget_route(&self, key: &K) {
-        self.routes.lock().expect("the lock is not poisoned").pop(&hash_of(key));
+        self.routes.locked().pop(&hash_of(key));
     }
 
     fn cached_route(&self, key: &K) -> Option<Route> {
-        self.routes.lock().expect("the lock is not poisoned").get(&hash_of(key)).cloned()
+        self.routes.locked().get(&hash_of(key)).cloned()
     }
 
     /// Forwards `call` along `route`. Returns `None` if no other live server is the owner.
@@ -231,7 +232,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRouter<K, H> {
             }
             Ok(Err(Unanswered::Retry(_))) => ("released", None),
             Ok(reply) => {
-                self.routes.lock().expect("the lock is not poisoned").put(hash_of(key), route.clone());
+                self.routes.locked().put(hash_of(key), route.clone());
                 ("ok", Some(reply))
             }
             Err(SendError::Dead) => ("unreachable", None),

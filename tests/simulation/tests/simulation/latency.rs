@@ -11,7 +11,7 @@ use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_types::{ClusterMap, TopicName};
+use trunkline_types::{ClusterMap, MutexExt as _, TopicName};
 
 /// Enough topics to give each group some.
 const TOPICS: u32 = 8;
@@ -35,13 +35,13 @@ struct Latencies(Arc<Mutex<BTreeMap<String, Vec<u128>>>>);
 
 impl Latencies {
     fn add(&self, label: String, took: Duration) {
-        self.0.lock().expect("the lock is not poisoned").entry(label).or_default().push(took.as_millis());
+        self.0.locked().entry(label).or_default().push(took.as_millis());
     }
 
     /// Asserts that all samples whose label starts with `label` are within `min..=max`, and that there are at least
     /// `labels_min` such labels.
     fn check(&self, label: &str, labels_min: usize, min: u128, max: u128) {
-        let latencies = self.0.lock().expect("the lock is not poisoned");
+        let latencies = self.0.locked();
         let mut found = 0;
         for (name, all) in latencies.iter().filter(|(name, _)| name.starts_with(label)) {
             let (low, high) = (all.iter().min().expect("one"), all.iter().max().expect("one"));

@@ -14,7 +14,7 @@
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lru::LruCache;
@@ -28,7 +28,7 @@ use trunkline_ports::{Load, Resource};
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Budget, Caller};
 use trunkline_runtime::Shutdown;
-use trunkline_types::RateLimiter;
+use trunkline_types::{MutexExt as _, RateLimiter};
 
 use crate::error::PopError;
 use crate::metrics::Outcome;
@@ -116,7 +116,7 @@ impl Tenant {
     }
 
     fn debt(&self) -> Duration {
-        lock(&self.budget).wait(Instant::now())
+        self.budget.locked().wait(Instant::now())
     }
 }
 
@@ -190,8 +190,8 @@ impl Pacer {
             return Ok(Paced { wait: wait.try_into().ok(), deadline, charge: None });
         }
         let poller = poller();
-        let tenant = lock(&self.tenants).get_or_insert(poller.principal, Tenant::new).clone();
-        let small_at = lock(&self.small_at).peek(&poller).copied();
+        let tenant = self.tenants.locked().get_or_insert(poller.principal, Tenant::new).clone();
+        let small_at = self.small_at.locked().peek(&poller).copied();
         let slot_at = small_at.map(|at| self.started_at + poller.slot_after(at - self.started_at));
         let until = slot_at.unwrap_or(now).min(now + wait_max);
         if until > now && (!tenant.debt().is_zero() || tenant.turn.try_lock().is_err()) {
@@ -205,7 +205,7 @@ impl Pacer {
             let _ = timeout_at(until, self.wait_for_turn(&tenant)).await;
         }
         let (at, unpaid) = (Instant::now(), if tenant.debt() < DEBT_MAX { 0 } else { POLL_COST });
-        lock(&tenant.budget).charge(POLL_COST - unpaid, at);
+        tenant.budget.locked().charge(POLL_COST - unpaid, at);
         Ok(Paced { wait: None, deadline, charge: Some(Charge { pacer: self, poller, tenant, at, unpaid }) })
     }
 
@@ -241,17 +241,13 @@ impl Paced<'_> {
     /// Records a response whose `size` comes from [`Self::measure`]. `next` identifies the caller's next poll.
     pub(crate) fn finish(self, size: u64, next: impl FnOnce() -> Poller) {
         let Some(Charge { pacer, poller, tenant, at, unpaid }) = self.charge else { return };
-        lock(&tenant.budget).refund(size.saturating_sub(unpaid), Instant::now());
-        let (next, mut small_at) = (next(), lock(&pacer.small_at));
+        tenant.budget.locked().refund(size.saturating_sub(unpaid), Instant::now());
+        let (next, mut small_at) = (next(), pacer.small_at.locked());
         small_at.pop(&poller);
         if size < POLL_COST {
             small_at.put(next, at);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("the lock is not poisoned")
 }
 
 #[cfg(test)]

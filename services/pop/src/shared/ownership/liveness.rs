@@ -20,6 +20,7 @@ use trunkline_api::retry;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
 use trunkline_wire::internal::{PingRequest, PopNode};
@@ -97,7 +98,7 @@ impl PeerMonitor {
 
     /// Returns a watch on the liveness of `to`. Starts pinging it if necessary.
     pub(crate) fn watch_peer(&self, to: &PopNode) -> LivenessWatch {
-        let mut watched = self.watched.lock().expect("the lock is not poisoned");
+        let mut watched = self.watched.locked();
         if let Some(entry) = watched.get_mut(&to.node) {
             let users = entry.users.upgrade().unwrap_or_else(|| Arc::new(entry.liveness.clone()));
             entry.users = Arc::downgrade(&users);
@@ -174,13 +175,13 @@ impl PeerMonitor {
     }
 
     fn is_used(&self, to: &PopNode) -> bool {
-        let watched = self.watched.lock().expect("the lock is not poisoned");
+        let watched = self.watched.locked();
         watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0)
     }
 
     /// Removes the peer's entry and returns `true`, unless the peer is in use again.
     fn remove_if_unused(&self, to: &PopNode) -> bool {
-        let mut watched = self.watched.lock().expect("the lock is not poisoned");
+        let mut watched = self.watched.locked();
         if watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0) {
             return false;
         }

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{Budget, Reservation};
+use trunkline_types::MutexExt as _;
 
 /// The state of a key in an [`OwnerRegistry`].
 #[derive(Clone, Debug)]
@@ -64,7 +65,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRegistry<K, H> {
     }
 
     pub(crate) fn find(&self, key: &K) -> Option<Slot<H>> {
-        self.slots.lock().expect("the lock is not poisoned").get(key).cloned()
+        self.slots.locked().get(key).cloned()
     }
 
     /// Returns the handle of the task that owns `key`. Waits for an acquisition in progress, at most until `until`.
@@ -83,7 +84,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRegistry<K, H> {
         key: &K,
         principal: Option<PrincipalTag>,
     ) -> Result<Claim<K, H>, ClaimError> {
-        let mut slots = self.slots.lock().expect("the lock is not poisoned");
+        let mut slots = self.slots.locked();
         if slots.contains_key(key) {
             return Err(ClaimError::Taken);
         }
@@ -99,7 +100,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRegistry<K, H> {
 
     /// Returns the handles of the owned keys that match.
     pub(crate) fn handles(&self, matches: impl Fn(&K) -> bool) -> Vec<H> {
-        let slots = self.slots.lock().expect("the lock is not poisoned");
+        let slots = self.slots.locked();
         let owned = slots.iter().filter_map(|(key, slot)| match slot {
             Slot::Owned(handle) if matches(key) => Some(handle.clone()),
             _ => None,
@@ -116,7 +117,7 @@ impl<K: Clone + Eq + Hash, H: Clone> OwnerRegistry<K, H> {
 impl<K: Clone + Eq + Hash, H> Claim<K, H> {
     /// Registers the task after a successful acquisition.
     pub(crate) fn register(mut self, handle: H) -> Registration<K, H> {
-        let mut slots = self.registry.slots.lock().expect("the lock is not poisoned");
+        let mut slots = self.registry.slots.locked();
         slots.insert(self.key.clone(), Slot::Owned(handle));
         self.registry.count.send_modify(|count| *count += 1);
         self.registry.owned.inc();
@@ -126,7 +127,7 @@ impl<K: Clone + Eq + Hash, H> Claim<K, H> {
 
 impl<K: Eq + Hash, H> Drop for Claim<K, H> {
     fn drop(&mut self) {
-        let mut slots = self.registry.slots.lock().expect("the lock is not poisoned");
+        let mut slots = self.registry.slots.locked();
         if matches!(slots.get(&self.key), Some(Slot::Claimed(_))) {
             slots.remove(&self.key);
         }
@@ -136,7 +137,7 @@ impl<K: Eq + Hash, H> Drop for Claim<K, H> {
 impl<K: Eq + Hash, H> Drop for Registration<K, H> {
     fn drop(&mut self) {
         // The slot is still this task's, because an occupied slot cannot be claimed.
-        self.registry.slots.lock().expect("the lock is not poisoned").remove(&self.key);
+        self.registry.slots.locked().remove(&self.key);
         self.registry.count.send_modify(|count| *count -= 1);
         self.registry.owned.dec();
     }

@@ -9,7 +9,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Message as _, Status};
 use trunkline_cluster::peers::{Answer, PeerSelector};
 use trunkline_types::limits::PAGE_BYTES_MAX;
-use trunkline_types::{ConsumerGroupName, GroupId};
+use trunkline_types::{ConsumerGroupName, GroupId, MutexExt as _};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::offset_service::{
     CHANGE_CONSUMER_GROUP, FIND_CONSUMER_GROUP, SCAN_CONSUMER_GROUPS,
@@ -118,7 +118,7 @@ impl OffsetClient {
 
     /// Records an `index` from `group`, and returns the highest one so far.
     fn observe(&self, group: GroupId, index: u64) -> u64 {
-        let mut indexes = self.indexes.lock().expect("the lock is not poisoned");
+        let mut indexes = self.indexes.locked();
         let highest = indexes.entry(group).or_default();
         *highest = index.max(*highest);
         *highest

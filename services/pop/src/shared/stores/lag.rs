@@ -6,13 +6,13 @@
 //! A slow WAN link causes lag too, and reading the same messages over it once per subscription would make it slower.
 //! Such reads therefore have a [`RemoteBudget`].
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_THROUGH_AFTER};
-use trunkline_types::{MessageId, NodeId, RateLimiter, TopicId};
+use trunkline_types::{MessageId, MutexExt as _, NodeId, RateLimiter, TopicId};
 
 /// How long a store counts as lagging. After that it may have caught up, so reads wait for it again.
 const LAGGING_FOR: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl RemoteBudget {
 
     /// Reserves bytes for a read of up to `messages`, and returns their number. Returns `None` if the budget is used up.
     pub(super) fn reserve(&self, messages: u64) -> Option<u64> {
-        let (mut limiter, now) = (self.lock(), Instant::now());
+        let (mut limiter, now) = (self.0.locked(), Instant::now());
         let bytes = messages.saturating_mul(MESSAGE_BYTES_ASSUMED).min(READ_RESPONSE_BYTES_MAX);
         limiter.wait(now).is_zero().then(|| {
             limiter.charge(bytes, now);
@@ -51,14 +51,14 @@ impl RemoteBudget {
 
     /// Replaces the `reserved` bytes of a remote read with those that it has `read`.
     pub(super) fn settle(&self, reserved: u64, read: u64) {
-        let (mut limiter, now) = (self.lock(), Instant::now());
+        let (mut limiter, now) = (self.0.locked(), Instant::now());
         limiter.charge(read, now);
         limiter.refund(reserved, now);
     }
 
     /// Notes that a remote read took `delay` longer than normal. If the link is full, replication needs it more.
     pub(super) fn record_delay(&self, delay: Duration) {
-        let (mut limiter, now) = (self.lock(), Instant::now());
+        let (mut limiter, now) = (self.0.locked(), Instant::now());
         if delay >= QUEUED_FROM && limiter.wait(now).as_secs() < QUEUED_PAUSE_SECONDS {
             *limiter = RateLimiter::new(REMOTE_BYTES_PER_SECOND, REMOTE_BURST, now);
             limiter.charge(REMOTE_BYTES_PER_SECOND * QUEUED_PAUSE_SECONDS, now);
@@ -66,11 +66,7 @@ impl RemoteBudget {
     }
 
     pub(super) fn record_local_read(&self, bytes: u64) {
-        self.lock().refund(bytes / LOCAL_BYTES_PER_REMOTE_BYTE, Instant::now());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RateLimiter<Instant>> {
-        self.0.lock().expect("the lock is not poisoned")
+        self.0.locked().refund(bytes / LOCAL_BYTES_PER_REMOTE_BYTE, Instant::now());
     }
 }
 
@@ -100,25 +96,24 @@ impl MissingMessage {
 }
 
 impl LagTracker {
-    fn lock(&self) -> MutexGuard<'_, FxHashMap<(NodeId, TopicId), MissingMessage>> {
-        self.missing.lock().expect("the lock is not poisoned")
-    }
-
     /// Returns whether `store` was recently lagging on `topic`.
     pub(super) fn is_lagging(&self, store: NodeId, topic: TopicId) -> bool {
-        let missing = self.lock();
+        let missing = self.missing.locked();
         missing.get(&(store, topic)).is_some_and(|missing| missing.is_lagging() && !missing.is_expired())
     }
 
     /// Returns for how long `store` has lacked one message of `topic`.
     pub(super) fn lagging_for(&self, store: NodeId, topic: TopicId) -> Duration {
-        self.lock().get(&(store, topic)).map_or(Duration::ZERO, |missing| missing.missing_since.elapsed())
+        self.missing
+            .locked()
+            .get(&(store, topic))
+            .map_or(Duration::ZERO, |missing| missing.missing_since.elapsed())
     }
 
     /// Records a store's watermark. Clears its entry if the missing message has arrived, and starts another grace
     /// period if the entry has expired.
     pub(super) fn record_watermark(&self, store: NodeId, topic: TopicId, watermark: MessageId) {
-        let mut missing = self.lock();
+        let mut missing = self.missing.locked();
         let Some(entry) = missing.get_mut(&(store, topic)) else { return };
         if entry.id <= watermark {
             missing.remove(&(store, topic));
@@ -131,7 +126,7 @@ impl LagTracker {
     /// store has already waited out the grace period.
     pub(super) fn record_missing(&self, store: NodeId, topic: TopicId, id: MessageId, waited: bool) -> bool {
         let now = Instant::now();
-        let mut missing = self.lock();
+        let mut missing = self.missing.locked();
         if missing.len() >= TRACKED_MAX && !missing.contains_key(&(store, topic)) {
             missing.clear();
         }

@@ -129,11 +129,11 @@ struct Congestion(Arc<Mutex<Option<Instant>>>);
 
 impl Congestion {
     fn is_recent(&self) -> bool {
-        self.0.lock().expect("the lock is not poisoned").is_some_and(|at| at.elapsed() < 2 * SUSPECT_AFTER)
+        self.0.locked().is_some_and(|at| at.elapsed() < 2 * SUSPECT_AFTER)
     }
 
     fn record(&self, at: Instant) {
-        let mut last = self.0.lock().expect("the lock is not poisoned");
+        let mut last = self.0.locked();
         *last = (*last).max(Some(at));
     }
 }

@@ -5,7 +5,7 @@
 //! of 8 bytes, however large the cluster is.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use trunkline_api::v1::{HistorySample, TopicStats};
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
+use trunkline_types::MutexExt as _;
 use trunkline_types::access::NamePattern;
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
@@ -129,12 +130,8 @@ impl MetricsHistory {
         history
     }
 
-    fn lock(&self) -> MutexGuard<'_, Samples> {
-        self.0.lock().expect("the lock is not poisoned")
-    }
-
     fn due(&self) -> Instant {
-        self.lock().due
+        self.0.locked().due
     }
 
     /// Adds a sample. `traffic` or `lags` is `None` if the topics or the subscriptions could not be listed.
@@ -144,7 +141,7 @@ impl MetricsHistory {
         traffic: Option<Traffic>,
         lags: Option<impl IntoIterator<Item = &'a SubscriptionLag>>,
     ) {
-        let mut samples = self.lock();
+        let mut samples = self.0.locked();
         let Samples { due, first, times, topics } = &mut *samples;
         if at > *due + LATE_AFTER {
             times.push_back(SampleTime { at: *due, has_topics: false, has_subscriptions: false });
@@ -188,7 +185,7 @@ impl MetricsHistory {
         let covers =
             |patterns: &[NamePattern], name: &str| patterns.iter().any(|pattern| pattern.matches(name));
         let is_wanted = |name: &str, wanted: &str| wanted.is_empty() || name == wanted;
-        let samples = self.lock();
+        let samples = self.0.locked();
         let [mut messages, mut bytes, mut lags] = [(); 3].map(|()| vec![0.0_f64; samples.times.len()]);
         for (name, topic) in samples.topics.iter().filter(|(name, _)| is_wanted(name, query.topic)) {
             if covers(query.traffic_topics, name) {
@@ -232,7 +229,7 @@ impl MetricsHistory {
         if age.is_none_or(|age| age < GROWING_AGE_MIN) {
             return false;
         }
-        let (samples, now) = (self.lock(), Instant::now());
+        let (samples, now) = (self.0.locked(), Instant::now());
         let Some(series) = samples.topics.get(topic).and_then(|topic| topic.lags.get(consumer)) else {
             return false;
         };
@@ -373,7 +370,7 @@ mod tests {
             record(&history, Some(vec![rate("idle", 0.0)]), &[lag("idle", "c", 0), lag("busy", "c", 1)])
                 .await;
         }
-        let samples = history.lock();
+        let samples = history.0.locked();
         assert_eq!(Vec::from_iter(samples.topics.keys()), ["busy"]);
         assert_eq!((samples.times.len(), samples.topics["busy"].lags["c"].0.len()), (361, 361));
     }

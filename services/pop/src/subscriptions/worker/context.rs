@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -19,7 +19,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Process};
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::{MetricWriter, collector};
-use trunkline_types::{ConsumerName, TopicName, hash64};
+use trunkline_types::{ConsumerName, MutexExt as _, TopicName, hash64};
 
 use super::commands::WorkerRegistry;
 use crate::metrics::Metrics;
@@ -207,7 +207,7 @@ pub(crate) struct WorkerCounters {
 
 impl Drop for WorkerCounters {
     fn drop(&mut self) {
-        self.table.lock().by_key.remove(&self.key);
+        self.table.0.locked().by_key.remove(&self.key);
     }
 }
 
@@ -224,7 +224,7 @@ impl SubscriptionMetrics {
     pub(crate) fn add(&self, topic: &TopicName, consumer: &ConsumerName) -> WorkerCounters {
         let counters: [Counter; SERIES.len()] = Default::default();
         let names = Arc::new((topic.clone(), consumer.clone()));
-        let mut entries = self.lock();
+        let mut entries = self.0.locked();
         entries.last_key += 1;
         let key = entries.last_key;
         entries.by_key.insert(key, (names, counters.clone()));
@@ -245,7 +245,7 @@ impl SubscriptionMetrics {
         if !out.wants_labeled() {
             return Ok(());
         }
-        let entries = self.lock();
+        let entries = self.0.locked();
         let counts = entries
             .by_key
             .iter()
@@ -271,10 +271,6 @@ impl SubscriptionMetrics {
             out.counters(name, &help, series)?;
         }
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().expect("the lock is not poisoned")
     }
 }
 

@@ -13,6 +13,7 @@ use trunkline_api::v1::AckLevel;
 use trunkline_integration::{Client, Load, TestCluster, eventually};
 use trunkline_launcher::ALL_ROLES;
 use trunkline_runtime::OsProcess;
+use trunkline_types::MutexExt as _;
 
 const VOTERS: &str = "message-id,subscription-position";
 const STORE: &str = "message-store";
@@ -75,7 +76,7 @@ impl Traffic {
             let failed = failed_pushes.clone();
             let log = Arc::new(move |event: String| {
                 if event.contains("is not stored") || event.contains("may be stored") {
-                    failed.lock().expect("not poisoned").push(event);
+                    failed.locked().push(event);
                 }
             });
             let topic = format!("{prefix}-{number}");
@@ -94,7 +95,7 @@ impl Traffic {
     async fn stop_and_verify(self) {
         self.wait_for_acks().await;
         join_all(self.loads.into_iter().map(Load::stop_and_verify)).await;
-        let failed = self.failed_pushes.lock().expect("not poisoned");
+        let failed = self.failed_pushes.locked();
         assert!(failed.is_empty(), "{failed:#?}");
     }
 }
