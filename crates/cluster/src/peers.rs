@@ -255,6 +255,13 @@ impl PeerSelector {
         self.fail_over(&self.voters(group), method, request, deadline, attempt_timeout, unreachable).await
     }
 
+    /// Records that a call to `node` alone has timed out, and returns whether the budget of [`Self::call`] allows repeating
+    /// it at another node.
+    pub fn may_repeat(&self, node: NodeId, path: &'static str, started_at: Instant) -> bool {
+        let attempt = Attempt { node, path, started_at, timeout: started_at.elapsed() };
+        self.attempts.locked().record_timeout(attempt, Instant::now()) == AfterTimeout::Repeat
+    }
+
     async fn fail_over<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
@@ -280,8 +287,7 @@ impl PeerSelector {
             match self.ctx.network.call(&candidate.peer, method, request, trace::call_options(until)).await {
                 Err(error) if is_retryable_elsewhere(&error) => {
                     is_not_stored &= status::is_not_stored(&error);
-                    // A server responds a little before the deadline.
-                    let has_timed_out = until < deadline && Instant::now() + 2 * DEADLINE_MARGIN >= until;
+                    let has_timed_out = until < deadline && has_reached(until);
                     let next = attempt
                         .filter(|_| has_timed_out && !is_last && !status::is_not_stored(&error))
                         .map_or(AfterTimeout::Repeat, |attempt| {
@@ -313,6 +319,11 @@ impl PeerSelector {
         let error = reported.unwrap_or_else(|| status::unavailable(reason::UNREACHABLE, unreachable()));
         Err(if is_not_stored { status::not_stored(&error) } else { error })
     }
+}
+
+/// Returns whether a call that has just failed has run out of time. A server responds a little before the `deadline`.
+pub fn has_reached(deadline: Instant) -> bool {
+    Instant::now() + 2 * DEADLINE_MARGIN >= deadline
 }
 
 /// Returns the candidates in this datacenter.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::Code;
-use trunkline_cluster::peers::Candidate;
+use trunkline_cluster::peers::{Candidate, has_reached};
 use trunkline_delivery::dispatcher::pack;
 use trunkline_types::{MessageId, NodeId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_KEY;
@@ -34,6 +34,8 @@ pub(crate) struct KeyLookup {
     indexed_below: BTreeMap<u64, u64>,
     /// The cause of a failure that a retry cannot fix.
     error: Option<PopError>,
+    /// A call has timed out, and the retry budget does not allow another.
+    is_abandoned: bool,
 }
 
 impl KeyLookup {
@@ -85,6 +87,9 @@ impl StoreClient {
                 }
             }
             for part in join_all(calls).await {
+                if part.is_abandoned {
+                    return Err(PopError::StoresUnreadable);
+                }
                 total.add(part.newest);
                 total.indexed_below.extend(part.indexed_below);
                 total.error = total.error.or(part.error);
@@ -113,12 +118,16 @@ impl StoreClient {
                 partitions: asked.to_vec(),
                 ..Default::default()
             };
-            let until = deadline.min(self.failure_deadline() + INDEX_WAIT);
+            let (started_at, until) = (Instant::now(), deadline.min(self.failure_deadline() + INDEX_WAIT));
             let results = match self.peers.call(std::slice::from_ref(store), FIND_KEY, &request, until).await
             {
                 Ok(response) if !response.results.is_empty() => response.results,
                 Err(error) if error.code() == Code::DataLoss => {
                     return KeyLookup { error: Some(error.into()), ..lookup };
+                }
+                Err(_) if until < deadline && has_reached(until) => {
+                    lookup.is_abandoned = !self.peers.may_repeat(store.node, FIND_KEY.path(), started_at);
+                    break;
                 }
                 Ok(_) | Err(_) => break,
             };

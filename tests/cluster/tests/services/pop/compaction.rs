@@ -199,6 +199,17 @@ async fn get_key_never_returns_the_old_value_of_a_lagging_store() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn get_key_repeats_slow_calls_only_within_the_retry_budget() {
+    for (calls, all_succeed) in [(10, true), (200, false)] {
+        let cluster = cluster(1).await;
+        cluster.topics.push_keys("t", &["a"]).await;
+        cluster.stores("nyc", "t").iter().for_each(|store| store.process.pause());
+        let results = futures::future::join_all((0..calls).map(|_| get(&cluster, "a", None))).await;
+        assert_eq!(results.iter().all(Result::is_ok), all_succeed, "{calls} calls");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_check_the_cleanup_policy() {
     let compacted = cluster(1).await;
     let cleanup_policy = v1::CleanupPolicy::Compact.into();
