@@ -66,7 +66,7 @@ fn needs_escape(character: char) -> bool {
 pub(crate) fn age(seconds: u64) -> String {
     const DAY: u64 = 24 * 3_600;
     match (seconds / DAY, seconds % DAY) {
-        (0, _) => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        (0 | 1, _) => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         (days, 0) => format!("{days}days"),
         (days, rest) => format!("{days}days {}", humantime::format_duration(Duration::from_secs(rest))),
     }
