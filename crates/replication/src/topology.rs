@@ -1,4 +1,7 @@
-//! The stores that share buckets with this one, and each bucket's holders and relays.
+//! Tells a store with which other stores it replicates each bucket.
+//!
+//! A *holder* is any store that has a copy of the bucket. In each datacenter, one holder is the *relay*: it receives the
+//! bucket's records over the WAN, and passes them on.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,5 +1,5 @@
-//! A store's view of producers: the producer sequence numbers that are *sequenced* (order events show that
-//! they have a message ID), and those that this primary has appended since.
+//! Tracks which sequence numbers of each producer a store has seen. A number is *sequenced* once an order event has given
+//! its message an ID. A primary also tracks the numbers that it has appended, but that have no ID yet.
 //!
 //! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
 //! limits and to flag known duplicates early.

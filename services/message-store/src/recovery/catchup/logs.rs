@@ -1,9 +1,7 @@
-//! Copies the records of closed logs from other stores, for a store that missed them while the logs were
-//! open.
+//! Fetches the records that a store is missing from closed origin logs.
 //!
-//! Replication streams carry only open logs. Other stores keep a closed and complete log only on disk, so it
-//! has to be requested by its ID. The order events give the end of each closed log, and guarantee that the
-//! bucket's replicas or leavers have it up to that end.
+//! Replication streams carry only open logs, so a store that was away when a log closed must request that log by its ID.
+//! An order event tells it where the log ends. The bucket's current or previous replicas have all records up to there.
 
 use std::future::ready;
 use std::sync::Arc;
