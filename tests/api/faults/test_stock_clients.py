@@ -92,7 +92,7 @@ def test_reflection_lists_public_services(client):
     services = set(ProtoReflectionDescriptorDatabase(client.channel).get_services())
     expected = {"trunkline.v1.PushService", "trunkline.v1.PopService", "trunkline.v1.TopicService", "grpc.health.v1.Health"}
     expected |= {"trunkline.v1.BackupService", "google.pubsub.v1.Publisher", "google.pubsub.v1.Subscriber"}
-    expected |= {"trunkline.v1.ConsumerGroupService", "trunkline.v1.LogService"}
+    expected |= {"trunkline.v1.ConsumerGroupService", "trunkline.v1.LogService", "trunkline.v1.TransactionService"}
     expected |= {"google.pubsub.v1.SchemaService", "google.iam.v1.IAMPolicy"}
     assert {name for name in services if not name.startswith("grpc.reflection.")} == expected
 

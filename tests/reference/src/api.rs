@@ -11,8 +11,15 @@ use crate::page::{self, description};
 
 const PACKAGE: &str = "trunkline.v1";
 /// The services in reading order.
-const SERVICES: [&str; 6] =
-    ["PushService", "PopService", "TopicService", "ConsumerGroupService", "LogService", "BackupService"];
+const SERVICES: [&str; 7] = [
+    "PushService",
+    "PopService",
+    "TopicService",
+    "ConsumerGroupService",
+    "TransactionService",
+    "LogService",
+    "BackupService",
+];
 
 // Field numbers in descriptor.proto, from which the path of a comment is formed.
 const MESSAGES: usize = 4;
@@ -66,7 +73,10 @@ fn field_type(message: &DescriptorProto, field: &FieldDescriptorProto) -> String
         return code(&format!("map<{}, {}>", scalar(&entry.field[0]), scalar(&entry.field[1])));
     }
     let element = match field.r#type() {
-        Type::Message | Type::Enum if field.type_name().contains(PACKAGE) => link(name),
+        Type::Message | Type::Enum if field.type_name().contains(PACKAGE) => {
+            // A request has no heading of its own.
+            name.strip_suffix("Request").map_or_else(|| link(name), |rpc| format!("request of {}", link(rpc)))
+        }
         Type::Message | Type::Enum => code(name),
         _ => code(&scalar(field)),
     };

@@ -51,7 +51,7 @@ fn start_server() -> (Fixture, Resets) {
         })
         .unary(service::GET_OFFSETS, |_, _| async {
             let lags = vec![lag(5, 2), v1::OffsetLag::default()];
-            Ok(v1::GetOffsetsResponse { offsets: offsets(&[10, 50]), lags, denied_topics: Vec::new() })
+            Ok(v1::GetOffsetsResponse { offsets: offsets(&[10, 50]), lags, ..Default::default() })
         })
         .unary(service::RESET_OFFSETS, move |_, request| {
             sink.lock().unwrap().push(request);

@@ -205,8 +205,11 @@ async fn commits_share_the_next_call_and_only_heartbeats_pass_them() {
 #[tokio::test]
 async fn fetch_separates_missing_denied_and_unreadable_offsets() {
     let stored = v1::CommittedOffset { topic: "t".into(), partition: 1, offset: 0, metadata: "note".into() };
-    let found =
-        Ok(v1::GetOffsetsResponse { offsets: vec![stored], lags: vec![], denied_topics: vec!["d".into()] });
+    let found = Ok(v1::GetOffsetsResponse {
+        offsets: vec![stored],
+        denied_topics: vec!["d".into()],
+        ..Default::default()
+    });
     let named = Some(vec![topic("t", vec![0, 1, 1]), topic("d", vec![0])]);
     let (none, moved) = (ErrorCode::NONE, ErrorCode::NOT_COORDINATOR);
     let denied = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
