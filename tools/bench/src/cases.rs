@@ -38,6 +38,10 @@ pub(crate) enum Scenario {
     Ordered(Workload),
     /// Measures Kafka's client on Trunkline and on one broker per datacenter. It uses only the WAN of the workload.
     Stretched(Workload),
+    /// Measures a transactional producer on three Trunkline servers, and on three Kafka brokers with fsync.
+    Transactions,
+    /// Measures transactions with offsets, on the clusters of [`Scenario::Stretched`].
+    StretchedTransactions(Workload),
     /// Applies the load to a secured cluster and to a plaintext one.
     Security(Workload),
     /// Applies the load alone, and during four concurrent pushes of 100 MB.
@@ -381,6 +385,15 @@ static CASES: &[Case] = &[
         30,
     ),
     Case::new("stretched-real", "librdkafka, 8 partitions, real WAN", Scenario::Stretched(SPARSE), 30),
+    Case::new("transactions", "one producer, Kafka with fsync, no WAN delay", Scenario::Transactions, 5)
+        .repeated(),
+    Case::new(
+        "transactions-150ms",
+        "one producer, with offsets, mean of the datacenters, 150 ms WAN",
+        Scenario::StretchedTransactions(SPARSE_150MS),
+        8,
+    )
+    .repeated(),
     Case::new(
         "partitions",
         "one topic with 1, 256 or 1,024 partitions, no WAN delay",

@@ -12,6 +12,7 @@ mod overload;
 mod plan;
 mod restart;
 mod stretched;
+mod transactions;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -52,8 +53,11 @@ impl<'a> Fixtures<'a> {
     ) -> Result<()> {
         match (scenario, peer) {
             (Scenario::Comparison { loads, .. }, Some(Peer::Kafka)) => {
-                let brokers = self.kafka.insert(kafka::start(run).await?);
+                let brokers = self.kafka.insert(kafka::start(run, "").await?);
                 comparison::warm_up(run, self.generator, brokers, loads, KAFKA_VARIANTS).await?;
+            }
+            (Scenario::Transactions, Some(Peer::Kafka)) => {
+                self.kafka = Some(transactions::start_kafka(run).await?);
             }
             (Scenario::Compression { .. }, _) if self.log.is_empty() => {
                 self.log = compression::log_lines(run).await?;
@@ -103,6 +107,8 @@ pub(crate) async fn measure(
         Scenario::Ordered(workload) => return ordered::measure(run, workload).await,
         Scenario::Stretched(workload) if peer.is_some() => stretched::peer(run, generator, workload).await,
         Scenario::Stretched(workload) => stretched::trunkline(run, generator, workload).await,
+        Scenario::Transactions => transactions::local(run, peer.and(fixtures.kafka.as_mut())).await,
+        Scenario::StretchedTransactions(workload) => transactions::over_wan(run, peer, workload).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
         Scenario::Overload { rates } => return overload::measure(run, rates).await,

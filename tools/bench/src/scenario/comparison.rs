@@ -24,7 +24,7 @@ const DEPLOYED_MAP: &str = "deploy/compose/config/map-full.toml";
 const QUIET_CORES: f64 = 0.5;
 const QUIET_WINDOW: Duration = Duration::from_millis(300);
 /// In its first minute, a Kafka broker carries only a fraction of its later load.
-const JVM_WARM_UP_SECONDS: u64 = 150;
+pub(super) const JVM_WARM_UP_SECONDS: u64 = 150;
 
 /// Applies `loads` to three new servers for each variant.
 pub(super) async fn trunkline(
@@ -35,15 +35,26 @@ pub(super) async fn trunkline(
 ) -> Result<Vec<(String, Values)>> {
     let mut measured = Vec::new();
     for variant in in_turn(run, variants) {
-        let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
-        let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
-        if variant.uses_gateway {
-            add_gateways(&mut cluster);
-        }
-        start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
+        let mut cluster = start_three_servers(run, variant.uses_gateway).await?;
         measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
     }
     Ok(measured)
+}
+
+/// Starts one server with all roles in each datacenter.
+pub(super) async fn start_three_servers(run: &Run<'_>, has_gateways: bool) -> Result<Cluster> {
+    let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
+    let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
+    if has_gateways {
+        add_gateways(&mut cluster);
+    }
+    start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
+    Ok(cluster)
+}
+
+/// Returns the bootstrap address of the three servers. It selects a client's home, so there must be only one.
+pub(super) fn gateway_address(cluster: &Cluster) -> String {
+    cluster.ports().address(GATEWAY_PORT_OFFSETS[0])
 }
 
 /// Applies `loads` to the running servers of a peer, for each variant.
@@ -144,8 +155,7 @@ async fn apply(
     // The name selects the topic's stores and Raft groups, so it is the same for every binary and run.
     command.args(["--topic", &load.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-")]);
     let servers = if variant.uses_gateway {
-        // The bootstrap address selects a client's home, so there must be only one.
-        vec![cluster.ports().address(GATEWAY_PORT_OFFSETS[0])]
+        vec![gateway_address(cluster)]
     } else {
         cluster.addresses("push", "clients")
     };

@@ -24,12 +24,13 @@ const JVM_OPTIONS: [&str; 7] = [
     "-XX:+ExplicitGCInvokesConcurrent",
     "-XX:MaxInlineLevel=15",
 ];
-/// One partition of offsets is enough, and saves the brokers work. The files of a deleted topic must be gone before the
-/// next measurement begins.
+/// One partition of each internal topic is enough, and saves the brokers work. The files of a deleted topic must be gone
+/// before the next measurement begins.
 const SETTINGS: &str = "process.roles=broker,controller
 controller.listener.names=CONTROLLER
 auto.create.topics.enable=false
 offsets.topic.num.partitions=1
+transaction.state.log.num.partitions=1
 log.segment.delete.delay.ms=500
 ";
 
@@ -54,15 +55,16 @@ pub(super) fn install() -> Result<(String, PathBuf)> {
     Ok((format!("Kafka {}", version.context("the POM has no version")?.0), jars))
 }
 
-/// Starts one broker at the client address of each datacenter, and waits until they accept connections.
-pub(super) async fn start(run: &Run<'_>) -> Result<Cluster> {
+/// Starts one broker at the client address of each datacenter, and waits until they accept connections. Each of
+/// the additional `settings` ends with a newline.
+pub(super) async fn start(run: &Run<'_>, settings: &str) -> Result<Cluster> {
     let mut cluster = Cluster::new(run.binary, &run.options.data)?;
     let controllers = [2, 102, 202].map(|offset| cluster.ports().address(offset));
     let voters = [0, 1, 2].map(|id: usize| format!("{id}@{}", controllers[id])).join(",");
     for (id, name) in DATACENTERS.into_iter().enumerate() {
         let clients = cluster.address(name, "clients");
         let network = format!(
-            "controller.quorum.voters={voters}\nlisteners=PLAINTEXT://{clients},CONTROLLER://{}\n",
+            "{settings}controller.quorum.voters={voters}\nlisteners=PLAINTEXT://{clients},CONTROLLER://{}\n",
             controllers[id],
         );
         define(run, &mut cluster, id, &network, &[])?;

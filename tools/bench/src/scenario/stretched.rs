@@ -38,6 +38,21 @@ pub(super) async fn trunkline(run: &Run<'_>, generator: &Path, workload: Workloa
 }
 
 pub(super) async fn peer(run: &Run<'_>, generator: &Path, workload: Workload) -> Result<Values> {
+    let (mut cluster, proxies) = start_kafka(run, workload).await?;
+    let cut = || {
+        proxies.iter().filter(|(is_lost, _)| *is_lost).for_each(|(_, proxy)| proxy.cut());
+        Ok(())
+    };
+    let values = measure(run, generator, &bootstrap_addresses(&cluster), cut)?;
+    cluster.check_running()?;
+    Ok(values)
+}
+
+/// Starts the brokers and their WAN. Each proxy is returned with whether it is on a link of the datacenter [`LOST`].
+pub(super) async fn start_kafka(
+    run: &Run<'_>,
+    workload: Workload,
+) -> Result<(Cluster, Vec<(bool, DelayProxy)>)> {
     let mut cluster = Cluster::new(run.binary, &run.options.data)?;
     let (base, mut proxies) = (cluster.ports().base(), Vec::new());
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
@@ -60,14 +75,12 @@ pub(super) async fn peer(run: &Run<'_>, generator: &Path, workload: Workload) ->
         kafka::define(run, &mut cluster, id, &settings(base, id), &[option])?;
     }
     kafka::start_defined(&mut cluster).await?;
-    let cut = || {
-        proxies.iter().filter(|(is_lost, _)| *is_lost).for_each(|(_, proxy)| proxy.cut());
-        Ok(())
-    };
-    let servers = [0, 1, 2].map(|id| format!("{LOCALHOST}:{}", port(base, id, id)));
-    let values = measure(run, generator, &servers, cut)?;
-    cluster.check_running()?;
-    Ok(values)
+    Ok((cluster, proxies))
+}
+
+/// Returns the address of each datacenter's Kafka broker for its own clients.
+pub(super) fn bootstrap_addresses(cluster: &Cluster) -> [String; 3] {
+    [0, 1, 2].map(|id| format!("{LOCALHOST}:{}", port(cluster.ports().base(), id, id)))
 }
 
 /// Returns the IP address at which the datacenter `from` reaches the broker of `to`.
