@@ -11,6 +11,7 @@ import signal
 import sys
 
 import kafka_rules
+import transaction_rules
 from history import ACKED, DATACENTERS, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, STORED, load
 
 # Seconds for which LOCAL pushes may fail although their path works. Covers failure detection on a slow machine.
@@ -363,6 +364,7 @@ RULES = [
     nothing_is_deleted,
     requests_get_consecutive_ids,
     *kafka_rules.RULES,
+    *transaction_rules.RULES,
     processes_exit_only_as_documented,
     no_node_panics_or_diverges,
     memory_is_bounded,

@@ -25,6 +25,13 @@ kafka_write   values, offsets (negative if unknown): records that were acknowled
 kafka_read    values, offsets; `final` as above, and otherwise the reader is a member of the consumer group
 kafka_commit  offset
 kafka_offset  offset: the committed one, or a negative number
+
+Kafka's transactions use several partitions, which are named TOPIC/INDEX. No value is sent in two transactions, except to COPIES.
+
+transaction         values, outcome; `ending`, when its commit was requested; `fenced` if a successor had started by then
+transaction_read    api, partition, values, offsets: committed records from the offset `first` on; `final` as above
+transaction_offset  partition, offset: the copiers' committed offset at the end
+transaction_copier  the error after which a copier started again
 """
 
 import json
@@ -36,6 +43,10 @@ DATACENTERS = ("nyc", "mci", "sea")
 NONE, LOCAL, ORDERED, EVERYWHERE = 1, 2, 3, 4
 # Outcomes of a push. STORED is an error that reports that the message has reached LOCAL.
 ACKED, STORED, NOT_STORED, UNKNOWN = "A", "S", "N", "?"
+# Outcomes of a transaction, besides UNKNOWN. ABORTED means that its commit was never requested.
+COMMITTED, ABORTED = "committed", "aborted"
+# The partition into which a consumer group copies the records of all other transactions.
+COPIES = "kafka-copies/0"
 # The value of a payload that no client has sent.
 CORRUPT = -1
 

@@ -21,6 +21,7 @@ from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from kafka_workload import KafkaWorkload
 from machines import SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
+from transaction_workload import TransactionWorkload
 from workload import Workload, abort_on_thread_error, connect, spawn
 
 RECOVERY_SECONDS = 180
@@ -32,6 +33,12 @@ class Run:
         self.supervisor, self.finished = Supervisor(machines), threading.Event()
         self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines.recorder, connect(machines), seed)
         self.kafka = KafkaWorkload(machines, self.workload)
+        self.transactions = None
+
+    def start_transactions(self):
+        """An upgrade calls this only after it has finalized, because the old binary may lack transactions."""
+        self.transactions = TransactionWorkload(self.kafka)
+        self.transactions.start()
 
     def execute(self, disturb):
         """Runs the clients during `disturb`, which returns whether the cluster has recovered."""
@@ -48,11 +55,14 @@ class Run:
         readers = itertools.product([self.workload.read_everything, self.kafka.read_everything], DATACENTERS)
         for thread in [spawn(functools.partial(read, name, patience)) for read, name in readers]:
             thread.join()
+        if self.transactions:
+            self.transactions.finish(patience)
         self.finished.set()
         supervising.join()
         self.supervisor.record_errors()
 
     def inject_rounds(self, minutes):
+        self.start_transactions()
         deadline = time.monotonic() + minutes * 60
         for number, (target, faults) in enumerate(plan(self.seed), 1):
             # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.

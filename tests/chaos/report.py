@@ -4,7 +4,7 @@ import collections
 import math
 
 from checker import DATACENTERS, RULES, is_documented
-from history import ACKED, EVERYWHERE, LOCAL, ORDERED
+from history import ABORTED, ACKED, COMMITTED, EVERYWHERE, LOCAL, ORDERED, UNKNOWN
 from matplotlib.figure import Figure
 
 LEVELS = {LOCAL: "LOCAL", ORDERED: "ORDERED", EVERYWHERE: "EVERYWHERE"}
@@ -76,10 +76,12 @@ def write(directory, seed, history, violations):
     faults, recoveries = history.of("fault"), history.of("recovery")
     recovery_seconds = [event["end"] - event["start"] for event in recoveries]
     exits = collections.Counter(event["code"] if is_documented(event) else None for event in history.of("exit"))
+    outcomes = collections.Counter(event["outcome"] for event in history.of("transaction") if event["values"])
     summary = [
         f"- Seed {seed}, {recoveries[-1]['end'] / 60:.1f} minutes, {len(faults)} faults, {len(violations)} of {len(RULES)} rules violated.",
         f"- {history.acknowledged():,} distinct messages were acknowledged at LOCAL or above.",
         f"- {sum(len(history.value_at[topic]) for topic in history.permanent):,} IDs were compared between {len(DATACENTERS)} datacenters.",
+        f"- {outcomes[COMMITTED]:,} transactions were committed and {outcomes[ABORTED]:,} aborted. {outcomes[UNKNOWN]:,} commits failed or timed out.",
         f"- Recovery took {percentile(recovery_seconds, 0.5):.1f} s (median) and {max(recovery_seconds):.1f} s at most.",
         f"- Processes exited {exits[2]} times on damaged state, {exits.total() - exits[2] - exits[None]} times on a full disk, "
         f"and {exits[None]} times without a documented reason.",

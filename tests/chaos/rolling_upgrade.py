@@ -57,6 +57,7 @@ class RollingUpgrade:
         assert self.status()["active"] > before, "the finalize has not raised the feature version"
         self.run.log("finalized; waiting for entries and snapshots in the new format")
         wait_until(lambda: all(self.trial_uses("entries") + self.trial_uses("snapshots")), 4 * TIMEOUT)
+        self.run.start_transactions()
         self.await_clients()
 
         for node in ONE_OF_EACH_KIND:

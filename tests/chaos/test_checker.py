@@ -5,8 +5,9 @@ import itertools
 import checker
 import kafka_rules
 import pytest
+import transaction_rules
 from checker import DATACENTERS, History, stores
-from history import CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED
+from history import ABORTED, COMMITTED, COPIES, CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED, UNKNOWN
 
 TOPIC, TEMPORARY = 7, 8
 NYC_CUT_OFF = [
@@ -71,6 +72,25 @@ def member_read(offsets, values):
     return call("kafka_read", 25, offsets=offsets, values=values, final=False)
 
 
+def committed_read(partition, values, at=50, first=0, **fields):
+    """Every second offset has a marker."""
+    defaults = {"api": "Fetch", "offsets": range(first, first + 2 * len(values), 2), "final": False}
+    return call("transaction_read", at, partition=partition, values=values, first=first, **defaults | fields)
+
+
+def transactions(*events, outcome=COMMITTED, fenced=False, a=(0, 1), b=(2,), copies=(0,), offset=1):
+    """A valid history in which value 0 is committed and copied. A second transaction writes 1 to `a` and 2 to `b`."""
+    logs = {"a": a, "b": b, COPIES: copies}
+    return history(
+        call("transaction", 10, values=[0], outcome=COMMITTED, ending=10, fenced=False),
+        call("transaction", 20, values=[1, 2], outcome=outcome, ending=20.5, fenced=fenced),
+        call("transaction_offset", 100, partition="a", offset=offset),
+        *(committed_read(*log, 110, datacenter=name, final=True) for name in DATACENTERS for log in logs.items()),
+        *events,
+    )
+
+
+ABSENT = {"a": [0], "b": []}
 SWAPPED = {"log": (3, 0), "written": ((1, 0), (0, 3))}
 SECOND_COMMIT = call("kafka_commit", 40, offset=2)
 FAILING_PUSHES = [push(10 + second, "?", at=20 + second, error="UNAVAILABLE") for second in range(15)]
@@ -183,6 +203,20 @@ EXAMPLES = [
         kafka(SECOND_COMMIT | {"error": "timed out"}, call("kafka_offset", 50, offset=1), call("kafka_offset", 60, offset=2)),
     ),
     (kafka_rules.consumer_group_skips_nothing, kafka(member_read([1], [3])), kafka(member_read([0, 1], [0, 3]))),
+    (transaction_rules.no_aborted_reads, transactions(outcome=ABORTED), transactions(outcome=UNKNOWN)),
+    (transaction_rules.no_aborted_reads, transactions(committed_read("b", [2], 19.2)), transactions(committed_read("b", [2], 19.8))),
+    (transaction_rules.no_lost_transactions, transactions(**ABSENT), transactions(outcome=UNKNOWN, **ABSENT)),
+    (transaction_rules.no_torn_transactions, transactions(b=[]), transactions()),
+    (transaction_rules.no_torn_transactions, transactions(outcome=UNKNOWN, b=[]), transactions(outcome=UNKNOWN)),
+    (transaction_rules.no_duplicates, transactions(b=[2, 2]), transactions()),
+    (transaction_rules.fenced_producers_cannot_commit, transactions(fenced=True), transactions(fenced=True, outcome=UNKNOWN, **ABSENT)),
+    (transaction_rules.offsets_commit_with_their_output, transactions(offset=3), transactions(offset=2)),
+    (transaction_rules.offsets_commit_with_their_output, transactions(copies=[0, 1]), transactions(copies=[0, 1], offset=3)),
+    (transaction_rules.offsets_commit_with_their_output, transactions(copies=[0, 0]), transactions()),
+    (transaction_rules.readers_agree, transactions(committed_read("a", [1], offsets=[2])), transactions(committed_read("a", [1], first=2))),
+    (transaction_rules.readers_agree, transactions(committed_read("a", [0], final=True)), transactions(committed_read("a", [0]))),
+    (transaction_rules.transactions_end, transactions()[:-1], transactions()),
+    (transaction_rules.transactions_end, transactions(copies=[], offset=-1), transactions()),
     (
         checker.processes_exit_only_as_documented,
         history(exit(2, "replace the node")),
