@@ -17,7 +17,7 @@ from kafka_programs import APACHE_KAFKA, HERE, apache_kafka, run
 UNSUPPORTED = {
     "0011": "Produce reports one error per batch, not the invalid records",
     "0081": "replica assignments, ACLs, SCRAM, broker settings, operations on the cluster, and committed leader epochs",
-    "0103": "transactions",
+    "0103": "its last case expects the end of a transaction to take an offset",
     "0109": "ACLs",
     "0115": "ACLs",
     "0118": "needs the first rebalance to wait more than 1 s",
@@ -81,3 +81,6 @@ def test_librdkafka_suite(processes, tmp_path, monkeypatch, capsys):
         print(f"\nlibrdkafka's suite: {len(theirs)} tests pass on Kafka, and {len(ours)} on Trunkline. Only on Kafka: {sorted(theirs - ours)}")
     assert len(theirs) > (0 if SELECTED else 50), f"the suite does not work; see {tmp_path}"
     assert not sorted(name for name in theirs - ours if name[:4] not in UNSUPPORTED), f"see {tmp_path}"
+    # A test stops at its first failure, so this one shows that all other cases of transactions have passed.
+    if (log := tmp_path / "on-trunkline/0103.log").exists():
+        assert "expected offset 2, got 1" in log.read_text(errors="replace"), f"see {log}"

@@ -1,4 +1,7 @@
-"""Counts the records of each key in `clicks`, and prints `count KEY COUNT`. Takes a bootstrap address and a directory for its state."""
+"""Counts the records of each key in `clicks`, and prints `count KEY COUNT`. It also writes that line to `counts`.
+
+Takes a bootstrap address, a directory for its state, and optionally a transactional ID.
+"""
 
 import os
 import sys
@@ -14,13 +17,15 @@ broker = ConnectionConfig(
     sasl_password=os.environ["TRUNKLINE_TOKEN"],
     ssl_ca_location=os.environ["TRUNKLINE_CA"],
 )
-app = Application(broker, consumer_group="counter", auto_offset_reset="earliest", commit_interval=1, state_dir=sys.argv[2])
+options = {"processing_guarantee": "exactly-once", "producer_extra_config": {"transactional.id": sys.argv[3]}} if sys.argv[3:] else {}
+app = Application(broker, consumer_group="counter", auto_offset_reset="earliest", commit_interval=1, state_dir=sys.argv[2], **options)
 
 
 def count(key, state):
     state.set("count", state.get("count", 0) + 1)
-    print("count", key, state.get("count"), flush=True)
+    print(line := f"count {key} {state.get('count')}", flush=True)
+    return line
 
 
-app.dataframe(app.topic("clicks", value_deserializer="str")).update(count, stateful=True)
+app.dataframe(app.topic("clicks", value_deserializer="str")).apply(count, stateful=True).to_topic(app.topic("counts", value_serializer="str"))
 app.run()

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import re
+import subprocess
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -77,6 +78,20 @@ def records(cluster, topic):
                 found += fetched
                 offset = fetched[-1].offset + 1
     return found
+
+
+def committed_values(cluster, topic):
+    """The values that a `read_committed` consumer receives in nyc. Some can be missing during a failover."""
+    settings = ["security.protocol=SASL_SSL", f"ssl.ca.location={cluster.ca}", "sasl.mechanism=PLAIN", "sasl.username=token"]
+    settings += [f"sasl.password={cluster.admin().token}", "isolation.level=read_committed"]
+    command = ["kcat", "-C", "-e", "-b", cluster.kafka(), "-t", topic, *(f"-X{line}" for line in settings)]
+    return subprocess.run(command, capture_output=True, timeout=PATIENCE).stdout.splitlines()
+
+
+def exactly_once(tool):
+    """The settings in a tool's row of the guide to transactions."""
+    [row] = re.findall(rf"^\| \[{tool}\].*", (ROOT / "docs/guides/kafka-transactions.md").read_text(), re.MULTILINE)
+    return re.findall(r"`([\w.]+=\w+)`", row)
 
 
 def table(cluster, topic):

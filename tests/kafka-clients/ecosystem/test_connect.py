@@ -6,7 +6,7 @@ import time
 import pytest
 from client import wait_until
 from cluster import Dev
-from guides import Postgres, Worker, client_settings, compact, launch, records, table
+from guides import Postgres, Worker, client_settings, committed_values, compact, exactly_once, launch, records, table
 from kafka_api.libraries import Background
 from kafka_api.wire import Connection, connect
 from kafka_programs import PATIENCE, apache_kafka
@@ -134,9 +134,28 @@ def test_source_needs_its_topic_creation_settings_if_topics_are_not_created_auto
             assert broker.describe("db.plain.public.orders").error_code == "UNKNOWN_TOPIC_OR_PARTITION"
 
 
-def test_exactly_once_worker_keeps_retrying_with_an_authorization_error(cluster):
-    worker = start(cluster, "worker", "nyc", "exactly.once.source.support=enabled")
-    worker.wait_for(lambda: len(worker.find(r".*Transiting to \w+ error state.*TransactionalIdAuthorizationException.*")) > 1)
+def test_exactly_once_source_writes_each_event_once_through_the_loss_of_its_datacenter_and_worker(cluster, sql):
+    def events():
+        return sorted(map(int, committed_values(cluster, EVENTS)))
+
+    def wait_for_new_event(worker):
+        number = shop.count + 2
+        worker.wait_for(lambda: number in events(), 2 * PATIENCE)
+
+    sea = start(cluster, "worker-sea", "sea", *exactly_once("Connect"))
+    sea.call("PUT", "/connectors/outbox/config", sql.connector("outbox") | {"exactly.once.support": "required"})
+    with Shop(sql) as shop:
+        # The second event follows the snapshot, which Debezium would repeat if it were interrupted.
+        wait_for_new_event(sea)
+        wait_for_new_event(sea)
+        cluster.kill("worker-sea", *cluster.nodes_in("sea"))
+        nyc = start(cluster, "worker-nyc", "nyc", *exactly_once("Connect"))
+        wait_for_new_event(nyc)
+        cluster.restart(*cluster.nodes_in("sea"))
+        wait_for_new_event(nyc)
+    assert not shop.errors
+    nyc.wait_for(lambda: len(set(events())) == shop.count)
+    assert events() == list(range(1, shop.count + 1))
 
 
 def measure_snapshot(cluster, sql, name, address, count):

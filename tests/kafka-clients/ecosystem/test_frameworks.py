@@ -2,7 +2,7 @@
 
 import pytest
 from client import wait_until
-from guides import compact, is_committed, python
+from guides import committed_values, compact, is_committed, python
 from kafka_api.libraries import Producer
 from kafka_api.wire import Record, connect
 from kafka_programs import Program
@@ -35,3 +35,27 @@ def test_compacted_state_is_restored_in_another_datacenter(processes, framework)
     with connect(cluster) as broker:
         wait_until(lambda: len(broker.Metadata(topics=[]).brokers) == 2)
     click(start("second", "nyc"), 4)
+
+
+def test_quix_counts_exactly_once_through_the_loss_of_its_datacenter(processes):
+    cluster = processes.launch(secure=True, kafka=True)
+    with connect(cluster) as broker:
+        assert broker.create("clicks") == broker.create("counts") == "NONE"
+
+    def start(home):
+        return Program(cluster, f"quix-{home}", python("count_with_quix.py", cluster.kafka(home), cluster.directory / f"state-{home}", "counter-1"))
+
+    def click(key, times):
+        with Producer("librdkafka", cluster.kafka(), cluster.admin(), enable_idempotence=True) as producer:
+            producer.write("clicks", *[Record(key, key)] * times)
+
+    first = start("sea")
+    click(b"a", 100)
+    first.wait_for(lambda: len(committed_values(cluster, "counts")) == 100)
+    click(b"a", 100)
+    first.wait_for(lambda: first.find("count a 200"))
+    cluster.kill("quix-sea", *cluster.nodes_in("sea"))
+    click(b"a", 100)
+    click(b"last", 1)
+    start("nyc").wait_for(lambda: b"count last 1" in committed_values(cluster, "counts"))
+    assert committed_values(cluster, "counts")[:-1] == [b"count a %d" % count for count in range(1, 301)]

@@ -5,7 +5,7 @@ import json
 
 import pytest
 from client import outcome, wait_until
-from guides import EXAMPLE, HERE, client_settings, compact, installed, is_committed, java, kafka_jars, launch, properties, records, table
+from guides import EXAMPLE, HERE, client_settings, committed_values, compact, exactly_once, installed, is_committed, java, kafka_jars, launch, properties, records, table
 from kafka_api.libraries import Producer
 from kafka_api.wire import EARLIEST, Record, connect
 from kafka_programs import APACHE_KAFKA, Program, run
@@ -124,10 +124,21 @@ def test_changelogs_of_window_stores_and_versioned_stores_get_their_options(clus
     assert versions.retain_forever and versions.compaction_lag_min.seconds == 25 * 3600
 
 
-@pytest.mark.parametrize(
-    ("setting", "error"),
-    [("processing.guarantee=exactly_once_v2", "TransactionalIdAuthorizationException"), ("group.protocol=streams", "UnsupportedVersionException")],
-)
-def test_unsupported_mode_fails_at_the_start(cluster, setting, error):
-    instance = start(cluster, "instance", "nyc", setting)
-    wait_until(lambda: error in instance.output(), 60)
+def test_exactly_once_instance_survives_the_loss_of_its_datacenter(cluster):
+    """The example itself also loses the instance."""
+    cluster.change_policy("acl grant shop push,consume,manage --prefix bank.")
+    with connect(cluster) as broker:
+        assert broker.create("bank.transfers", PARTITIONS) == broker.create("bank.ledger") == "NONE"
+    instance = start(cluster, "instance", "sea", *exactly_once("Kafka Streams"), source=EXAMPLE.with_name("bank") / "Bank.java")
+    with Producer("librdkafka", cluster.kafka(), cluster.admin(), enable_idempotence=True) as producer:
+        for step in (1, 2, 3):
+            producer.write("bank.transfers", *[b"id alice bob 1"] * 100, partition=step % PARTITIONS)
+            if step == 2:
+                cluster.kill(*cluster.nodes_in("sea"))
+            instance.wait_for(lambda: len(committed_values(cluster, "bank.ledger")) >= 200 * step)
+    assert sorted(int(entry.split()[-1]) for entry in committed_values(cluster, "bank.ledger")) == [*range(-300, 0), *range(1, 301)]
+
+
+def test_group_protocol_of_streams_fails_at_the_start(cluster):
+    instance = start(cluster, "instance", "nyc", "group.protocol=streams")
+    wait_until(lambda: "UnsupportedVersionException" in instance.output(), 60)
