@@ -10,7 +10,7 @@
 //!     12      4  leader epoch, ignored
 //!     16      1  version
 //!     17      4  CRC-32C of the rest
-//!     21      2  attributes: the compression in bits 0 to 2, and "log append time" in bit 3
+//!     21      2  attributes: the compression in bits 0 to 2, "log append time" in bit 3, and "transactional" in bit 4
 //!     23      4  offset of the last record
 //!     27      8  base timestamp
 //!     35      8  highest timestamp
@@ -32,7 +32,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records, ShownTimestamp};
-pub use self::selection::{empty_batch, header_timestamp_ms};
+pub use self::selection::{control_batch, empty_batch, header_timestamp_ms};
 pub use self::stopped::StoppedBatches;
 use crate::content;
 use crate::v1::{Compression, Message};
@@ -54,6 +54,7 @@ const VERSION: u8 = 2;
 const COMPRESSION_BITS: u16 = 0b111;
 /// The records have no timestamps of their own. Kafka's clients show the batch's highest timestamp for each of them.
 const LOG_APPEND_TIME: u16 = 0b1000;
+const TRANSACTIONAL: u16 = 0b1_0000;
 /// An estimate of the bytes that a record needs besides its content.
 const RECORD_OVERHEAD_BYTES: usize = 16;
 
@@ -109,8 +110,8 @@ impl RecordBatch {
             return Err(BatchError::Malformed("last offset"));
         }
         let attributes = attributes(&bytes);
-        if attributes & !(COMPRESSION_BITS | LOG_APPEND_TIME) != 0 {
-            return Err(BatchError::Unsupported("a transaction or another attribute"));
+        if attributes & !(COMPRESSION_BITS | LOG_APPEND_TIME | TRANSACTIONAL) != 0 {
+            return Err(BatchError::Unsupported("control records or another attribute"));
         }
         Ok(Self { compression: compression::from_bits(attributes & COMPRESSION_BITS)?, bytes })
     }
@@ -230,7 +231,6 @@ fn field<const N: usize>(header: &[u8], at: usize) -> [u8; N] {
 const PRODUCER_ID_AT: usize = 43;
 const PRODUCER_EPOCH_AT: usize = 51;
 const SEQUENCE_AT: usize = 53;
-const TRANSACTIONAL: u16 = 0b1_0000;
 
 /// Fields of a batch's header, which have not been validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

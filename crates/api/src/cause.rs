@@ -37,7 +37,8 @@ pub enum Cause {
     CutOff,
     /// The principal or the topic prefix has reached a quota.
     QuotaExceeded,
-    /// A push to a compacted topic was discarded, because one through another store came first.
+    /// A push to a compacted topic was discarded, because one through another store came first. Also a batch whose
+    /// transaction has ended.
     WriteConflict,
     /// Any other error.
     Other,

@@ -159,6 +159,9 @@ fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Statu
         _ if message.producer_id[..] == ProducerId::COMPACTION.0 => {
             Err(invalid(field_path("producer_id"), "is reserved for compaction; choose another ID"))
         }
+        _ if message.producer_id[..].try_into().is_ok_and(|id| ProducerId(id).is_transactional()) => {
+            Err(invalid(field_path("producer_id"), "is reserved for transactions; choose another ID"))
+        }
         (0, 0) | (PRODUCER_ID_BYTES, 1..=PRODUCER_SEQUENCE_MAX) => Ok(()),
         (0, _) => {
             Err(invalid(field_path("producer_id"), "must not be empty where there is a producer_sequence"))

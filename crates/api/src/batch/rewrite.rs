@@ -51,7 +51,7 @@ impl RecordBatch {
         Self::seal(bytes, algorithm)
     }
 
-    fn with_header(&self, attributes: u16, highest_timestamp: i64) -> Self {
+    pub(super) fn with_header(&self, attributes: u16, highest_timestamp: i64) -> Self {
         let mut bytes = self.bytes.to_vec();
         bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&attributes.to_be_bytes());
         bytes[HIGHEST_TIMESTAMP_AT..][..8].copy_from_slice(&highest_timestamp.to_be_bytes());

@@ -2,12 +2,15 @@
 
 use bytes::Bytes;
 
+use super::records::NO_TIMESTAMP;
 use super::{
     ATTRIBUTES_AT, BASE_TIMESTAMP_AT, COMPRESSION_BITS, COUNT_AT, HEADER_BYTES, HIGHEST_TIMESTAMP_AT,
-    LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch, Records, ShownTimestamp, VERSION, VERSION_AT, attributes,
+    LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch, Records, ShownTimestamp, TRANSACTIONAL, VERSION,
+    VERSION_AT, attributes,
 };
-use crate::v1::Compression;
+use crate::v1::{Compression, Message};
 
+const CONTROL: u16 = 0b10_0000;
 const PRODUCER_AT: usize = 43;
 /// A smaller part of a compacted batch is not compressed, because a batch can have thousands of parts.
 const COMPRESSED_PART_BYTES_MIN: usize = 1 << 10;
@@ -28,6 +31,15 @@ pub fn empty_batch(last_offset_delta: i32) -> Bytes {
     bytes[LAST_OFFSET_AT..][..4].copy_from_slice(&last_offset_delta.to_be_bytes());
     bytes[COUNT_AT..].fill(0);
     RecordBatch::seal(bytes, Compression::Unspecified).into_bytes()
+}
+
+/// Returns a commit marker (KIP-98) that names no producer. Kafka's clients move their position past it, and show no record.
+/// It is not a valid [`RecordBatch`].
+pub fn control_batch() -> Bytes {
+    // The key has a version and the type. The value has a version and the coordinator's epoch.
+    let (key, payload) = (Bytes::from_static(&[0, 0, 0, 1]), Bytes::from_static(&[0; 6]));
+    let marker = Message { binary_key: Some(key), payload, ..Message::default() };
+    RecordBatch::encode([&marker], 0).with_header(TRANSACTIONAL | CONTROL, NO_TIMESTAMP).into_bytes()
 }
 
 impl RecordBatch {
@@ -89,9 +101,9 @@ impl RecordBatch {
     /// Completes the header of `bytes`, which has `count` uncompressed records.
     fn seal_copy(mut bytes: Vec<u8>, count: u32, last_delta: u32, highest: i64) -> Self {
         assert!(count > 0, "a batch needs a record");
-        let uncompressed = attributes(&bytes) & !COMPRESSION_BITS;
+        let kept = attributes(&bytes) & !(COMPRESSION_BITS | TRANSACTIONAL);
         let mut set = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
-        set(ATTRIBUTES_AT, &uncompressed.to_be_bytes());
+        set(ATTRIBUTES_AT, &kept.to_be_bytes());
         set(LAST_OFFSET_AT, &last_delta.to_be_bytes());
         set(HIGHEST_TIMESTAMP_AT, &highest.to_be_bytes());
         set(PRODUCER_AT, &[0xff; COUNT_AT - PRODUCER_AT]);
@@ -104,7 +116,6 @@ impl RecordBatch {
 mod tests {
     use super::*;
     use crate::convert::timestamp;
-    use crate::v1::Message;
 
     #[test]
     fn batch_with_gaps_has_the_deltas_and_a_timestamp_for_each_record() {

@@ -116,7 +116,7 @@ fn invalid_batches_are_rejected() {
     assert_eq!(error(|bytes| bytes[COUNT_AT + 3] = 3), BatchError::Malformed("last offset"));
     assert_eq!(error(|bytes| bytes.push(0)), BatchError::Malformed("record"));
     assert_eq!(error(|bytes| bytes[HEADER_BYTES + 3] = 2), BatchError::Malformed("record"), "a wrong offset");
-    assert!(matches!(error(|bytes| bytes[ATTRIBUTES_AT + 1] = 0x10), BatchError::Unsupported(_)));
+    assert!(matches!(error(|bytes| bytes[ATTRIBUTES_AT + 1] = 0x20), BatchError::Unsupported(_)));
     let lz4 = RecordBatch::encode(&[with_payload(vec![0_u8; 500])], 5).compress(Compression::Lz4);
     let linked = edited(&lz4, |bytes| bytes[HEADER_BYTES + 4] &= !0x20);
     assert_eq!(decode(linked), Err(BatchError::Unsupported("LZ4 with linked blocks")));

@@ -7,7 +7,7 @@ use trunkline_types::limits::{
 };
 
 use super::{fields, producer};
-use crate::batch::{BatchError, RecordBatch, Records};
+use crate::batch::{BatchError, RecordBatch, Records, Summary};
 use crate::status::{invalid, with_metadata};
 use crate::v1::{BatchRules, Compression, EncodedBatch, Message};
 
@@ -19,10 +19,10 @@ use crate::v1::{BatchRules, Compression, EncodedBatch, Message};
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
 pub fn encoded_batch(batch: &EncodedBatch, payload_bytes_max: u64) -> Result<(RecordBatch, Records), Status> {
-    if batch.sequence_wraps || batch.rules.is_some() {
+    if batch.sequence_wraps || batch.rules.is_some() || batch.transaction != 0 {
         return Err(invalid(
             "batch",
-            "can have sequence_wraps and rules only on a stream with whole_batches",
+            "can have sequence_wraps, rules and a transaction only on a stream with whole_batches",
         ));
     }
     let (parsed, records) = open(batch, ENCODED_BATCH_BYTES_MAX)?;
@@ -94,12 +94,18 @@ pub fn batch_rules(
 fn open(batch: &EncodedBatch, bytes_max: usize) -> Result<(RecordBatch, Records), Status> {
     batch_size(batch, bytes_max)?;
     let parsed = RecordBatch::parse(batch.records.clone()).map_err(malformed)?;
-    let (producer_id, first, ttl) = (batch.producer_id.clone(), batch.producer_sequence, batch.ttl);
-    let mut shared = Message { producer_id, producer_sequence: first, ttl, ..Message::default() };
-    fields(&shared, "batch")?;
-    if first > 0 {
-        shared.producer_sequence = first + u64::from(parsed.count() - 1);
-        producer(&shared, "batch")?;
+    // Only the Kafka gateway names a transaction, and it uses a reserved producer ID.
+    if batch.transaction == 0 {
+        if Summary::of(&batch.records).is_some_and(|summary| summary.is_transactional) {
+            return Err(malformed(BatchError::Unsupported("a transaction outside Kafka's API")));
+        }
+        let (producer_id, first, ttl) = (batch.producer_id.clone(), batch.producer_sequence, batch.ttl);
+        let mut shared = Message { producer_id, producer_sequence: first, ttl, ..Message::default() };
+        fields(&shared, "batch")?;
+        if first > 0 {
+            shared.producer_sequence = first + u64::from(parsed.count() - 1);
+            producer(&shared, "batch")?;
+        }
     }
     let records = parsed.open().map_err(malformed)?;
     Ok((parsed.with_correct_timestamp(&records), records))

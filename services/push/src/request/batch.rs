@@ -95,6 +95,14 @@ impl Batch {
         }
     }
 
+    /// Stamps an encoded batch with `EncodedBatch.transaction`.
+    pub(crate) fn in_transaction(mut self, transaction: u64) -> Self {
+        if let Self::Encoded(batch) = &mut self {
+            batch.seen_below = transaction;
+        }
+        self
+    }
+
     /// Encodes a small push, so that it is stored without those of other calls.
     pub(crate) fn isolate(&mut self, topic: TopicId) {
         if let Self::Small(push) = self {

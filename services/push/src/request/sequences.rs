@@ -28,11 +28,23 @@ pub(crate) type Key = (TopicId, ProducerId);
 
 /// For each producer of one stream, the sequence number that follows its last batch.
 #[derive(Debug)]
-pub(crate) struct Sequences(LruCache<Key, u64>);
+pub(crate) struct Sequences {
+    next: LruCache<Key, u64>,
+    /// For each partition, the producer of the latest [`Self::start`].
+    started: LruCache<TopicId, ProducerId>,
+}
 
 impl Sequences {
     pub(crate) fn new() -> Self {
-        Self(LruCache::sparse(CACHED_MAX))
+        Self { next: LruCache::sparse(CACHED_MAX), started: LruCache::sparse(CACHED_MAX) }
+    }
+
+    /// Records that a producer has no batch yet. It replaces its predecessor, because each transaction can have a new producer.
+    pub(crate) fn start(&mut self, (partition, producer): Key) {
+        if let Some(previous) = self.started.put(partition, producer) {
+            self.next.pop(&(partition, previous));
+        }
+        self.record((partition, producer), nearest(1, PERIOD));
     }
 
     /// Returns the full number for a batch that starts at `sequence`.
@@ -52,7 +64,7 @@ impl Sequences {
             let problem = format!("is {sequence}, 1 to {PERIOD} are allowed with sequence_wraps");
             return Err(PushError::Invalid(invalid("batch.producer_sequence", problem)));
         }
-        let next = self.0.get(&key).copied();
+        let next = self.next.get(&key).copied();
         if let Some(next) = next.filter(|next| !keeps_order || nearest(sequence, *next) == *next) {
             return Ok(nearest(sequence, next));
         }
@@ -72,7 +84,7 @@ impl Sequences {
 
     /// Records a batch that has its place in the stream. `end` follows its last full number.
     pub(crate) fn record(&mut self, key: Key, end: u64) {
-        self.0.put(key, end);
+        self.next.put(key, end);
     }
 }
 

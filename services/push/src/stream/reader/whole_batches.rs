@@ -46,6 +46,8 @@ struct Admitted<'a> {
     now: PushTime,
     /// The producer and the first full sequence number, with `sequence_wraps`.
     first: Option<(Key, u64)>,
+    /// The value of `EncodedBatch.transaction`.
+    transaction: u64,
 }
 
 impl WholeBatchReader {
@@ -122,8 +124,14 @@ impl WholeBatchReader {
         // The stream must not watch a permission that it never had, or the next change of the policy would end it.
         ctx.authorizer.check(caller, Permission::Push, &target.name)?;
         reader.access.check(&target.name)?;
+        let transaction = batch.transaction;
+        if transaction != 0 && !caller.is_connection {
+            return Err(PushError::Invalid(invalid("batch.transaction", "is only for the Kafka gateway")));
+        }
         loop {
             let mut submission = reader.begin(target, !is_admitted).await??;
+            // The end of its transaction already discards a stranded batch.
+            submission.topic.has_conditional_pushes &= transaction == 0;
             let (topic, deadline) = (submission.topic, submission.deadline);
             let partition = Chooser::new(ctx, &topic).of_batch(batch.partition)?;
             if whole.is_stopped() {
@@ -132,6 +140,9 @@ impl WholeBatchReader {
             let id = producer(&batch.producer_id).ok().filter(|_| batch.sequence_wraps);
             let key = id.map(|id| (partition_id(ctx, &topic, partition), reader.producers.scope(id)));
             if let Some(key) = key {
+                if transaction != 0 && batch.starts_producer {
+                    self.sequences.start(key);
+                }
                 // At the lower levels, even an acknowledged predecessor may have no ID yet.
                 let keeps_order =
                     matches!(topic.effective_level(reader.level), AckLevel::Ordered | AckLevel::Everywhere);
@@ -171,7 +182,7 @@ impl WholeBatchReader {
             submission.uncompressed_bytes = checked.uncompressed_bytes();
             reader.next += 1;
             let first = key.map(|key| (key, batch.producer_sequence));
-            return Ok(Admitted { submission, checked, large, now, first });
+            return Ok(Admitted { submission, checked, large, now, first, transaction });
         }
     }
 }
@@ -181,7 +192,7 @@ async fn submit<'a>(
     admitted: Admitted<'a>,
     opened_at: Instant,
 ) -> Result<(), PushError> {
-    let Admitted { mut submission, checked, large, now, first } = admitted;
+    let Admitted { mut submission, checked, large, now, first, transaction } = admitted;
     let (ctx, topic) = (reader.ctx, submission.topic);
     let to_store = large
         .as_ref()
@@ -219,10 +230,11 @@ async fn submit<'a>(
         return Ok(());
     }
     if let Some(message) = large {
-        return Box::pin(submit_large(reader, submission, message, now)).await;
+        return Box::pin(submit_large(reader, submission, message, now, transaction)).await;
     }
     submission.bytes = checked.encoded_bytes();
-    submission.parts[0].batches.push(Encoder::new(&topic, now, &mut reader.producers).wrap(checked));
+    let batch = Encoder::new(&topic, now, &mut reader.producers).wrap(checked);
+    submission.parts[0].batches.push(batch.in_transaction(transaction));
     reader.send_small(submission).await
 }
 
@@ -232,6 +244,7 @@ async fn submit_large<'a>(
     mut submission: Submission<'a>,
     mut message: Message,
     now: PushTime,
+    transaction: u64,
 ) -> Result<(), PushError> {
     let (ctx, topic, payload) = (reader.ctx, submission.topic, std::mem::take(&mut message.payload));
     let (owner, level) = (Owner::new(reader.access.caller(), topic.id), topic.effective_level(reader.level));
@@ -254,7 +267,7 @@ async fn submit_large<'a>(
     match uploaded {
         Ok((primary, upload, batch)) => {
             submission.deadline = reader.deadline.min(Instant::now() + LARGE_ACK_TIMEOUT);
-            submission.parts[0].batches.push(batch);
+            submission.parts[0].batches.push(batch.in_transaction(transaction));
             reader.submitter.send_large(submission, primary, upload).await
         }
         Err(error) => {

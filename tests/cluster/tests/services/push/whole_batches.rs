@@ -4,6 +4,7 @@ use trunkline_api::convert::timestamp;
 use trunkline_api::status::overloaded;
 use trunkline_api::v1::{BatchRules, PushResult};
 use trunkline_rpc::{CallContext, Caller};
+use trunkline_types::ProducerId;
 
 use super::streaming::{Stream, open, request, results};
 use super::*;
@@ -55,6 +56,14 @@ async fn batches_fail_independently() {
         ),
         (with_rules(BatchRules { requires_key: true, ..Default::default() }, message(1)), None),
         (encoded(&[message(101)]), None),
+        (EncodedBatch { transaction: 7, ..produced(1, 1) }, None),
+        (
+            EncodedBatch {
+                producer_id: ProducerId::of_transactional(7, 0).0.to_vec().into(),
+                ..produced(1, 1)
+            },
+            None,
+        ),
         (encoded(&[Message { key: "k".repeat(20_000), ..message(1) }]), None),
     ];
     for (batch, problem) in invalid {
@@ -65,7 +74,7 @@ async fn batches_fail_independently() {
         );
     }
     let batch = encoded(&[message(100), message(100)]);
-    for (index, id) in [(7, 1), (8, 3)] {
+    for (index, id) in [(9, 1), (10, 3)] {
         send(&mut stream, "orders", batch.clone()).await;
         let entry = results(&mut stream, 1).await.remove(0);
         assert_eq!((entry.index, entry.result.unwrap().message_id), (index, id));
