@@ -118,6 +118,19 @@ impl TopicService for TopicHandlers {
             )));
         }
         let (until, mut parts) = (respond_by(call.deadline), Vec::new());
+        if let topic_id @ 1.. = request.topic_id {
+            let name = self.0.topics.resolve_id(TopicId(topic_id), request.consistent, until).await?;
+            if name.as_ref().is_some_and(|name| !visible.iter().any(|pattern| pattern.matches(name.as_str())))
+            {
+                // IDs are easy to guess, so the error must not have the name.
+                return Err(permission_denied(format!(
+                    "{} has no permission on the topic with ID {topic_id}; see `trunkline acl grant`",
+                    call.caller.authentication
+                )));
+            }
+            let topic = name.map(|name| Topic { name: name.to_string(), topic_id, options: None });
+            return Ok(ListTopicsResponse { topics: Vec::from_iter(topic), ..ListTopicsResponse::default() });
+        }
         // The patterns are sorted and do not overlap, so each has only names that sort after those of the previous one.
         for pattern in patterns_to_list(visible, &request.prefix, &after) {
             parts.extend(self.list_groups(&pattern, &after, size, request.consistent, until).await?);

@@ -189,6 +189,8 @@ type SharedLookup = watch::Receiver<Option<Result<TopicInfo, LookupError>>>;
 #[derive(Debug)]
 struct State {
     cache: LruCache<TopicName, CachedTopic>,
+    /// The names of the topics that were looked up by ID. They may have been deleted since.
+    names: LruCache<TopicId, TopicName>,
     /// The lookups in flight, by name and by the principal for which they may create the topic. Callers share a lookup
     /// only if they agree in both, so that one caller's permission or quota never decides another's result.
     lookups: BTreeMap<(TopicName, Option<u64>), SharedLookup>,
@@ -223,7 +225,9 @@ impl TopicResolver {
     /// [`Self::find_or_create`] create topics that do not exist, for callers that have the manage permission.
     pub fn new(client: TopicClient, cached_max: usize, auto_create: bool) -> Arc<Self> {
         let cache = LruCache::sparse(NonZeroUsize::new(cached_max).unwrap_or(NonZeroUsize::MIN));
-        let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
+        let names = LruCache::sparse(cache.cap());
+        let state =
+            State { cache, names, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
         Arc::new(Self {
             authorizer: Authorizer::new(client.peers().ctx().map.clone()),
             creations: QuotaTracker::new(client.peers().ctx().map.clone()),
@@ -276,6 +280,39 @@ impl TopicResolver {
     pub async fn find_unconfirmed(&self, name: &TopicName, deadline: Instant) -> Option<TopicId> {
         let entry = self.find_local(name, Reach::Cluster, deadline).await?;
         (!self.is_tombstoned(entry.topic.id)).then(|| self.insert(name, entry).id)
+    }
+
+    /// Returns the name of the topic `id`, also during its restore, or `None` if no such topic exists. The read is
+    /// linearizable if `confirmed` is set. Otherwise it makes no call for a cached topic.
+    ///
+    /// # Errors
+    /// See [`TopicResolver`].
+    pub async fn resolve_id(
+        &self,
+        id: TopicId,
+        confirmed: bool,
+        deadline: Instant,
+    ) -> Result<Option<TopicName>, Status> {
+        let known = self.state.locked().names.get(&id).cloned();
+        if let Some(name) = known.filter(|_| !confirmed)
+            && (self.cached(&name).await == Some(id)
+                || Box::pin(self.find_unconfirmed(&name, deadline)).await == Some(id))
+        {
+            return Ok(Some(name));
+        }
+        if id.is_hidden() || id.partition().index() > 0 || self.client.is_known_deleted(id) {
+            return Ok(None);
+        }
+        let found = if confirmed {
+            self.client.confirm_id(id, deadline).await?
+        } else {
+            self.client.find_by_id(id, Reach::Cluster, deadline).await?
+        };
+        let name = found.topic.and_then(|topic| TopicName::new(topic.name.as_str()).ok());
+        if let Some(name) = &name {
+            self.state.locked().names.put(id, name.clone());
+        }
+        Ok(name)
     }
 
     /// Looks up a topic's ID with a linearizable read. Returns `None` if the topic does not exist.
