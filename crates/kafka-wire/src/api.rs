@@ -15,8 +15,11 @@ pub trait Request: Field {
     type Response: Field;
 }
 
+/// Stands for the first version with a feature that an API lacks.
+const NEVER: i16 = i16::MAX;
+
 macro_rules! apis {
-    ($($name:ident = $key:literal, $versions:expr, $request:ident => $response:ident;)*) => {
+    ($($name:ident = $key:literal, $versions:expr, flexible $flexible:expr, $request:ident => $response:ident;)*) => {
         /// An API, with its number in the protocol.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(i16)]
@@ -41,6 +44,13 @@ macro_rules! apis {
                 match self {
                     $(Self::$name => $versions,)*
                 }
+            }
+
+            pub(crate) fn is_flexible(self, version: i16) -> bool {
+                let first = match self {
+                    $(Self::$name => $flexible,)*
+                };
+                version >= first
             }
         }
 
@@ -98,33 +108,33 @@ macro_rules! apis {
 }
 
 apis! {
-    Produce = 0, 3..=8, ProduceRequest => ProduceResponse;
-    Fetch = 1, 4..=11, FetchRequest => FetchResponse;
-    ListOffsets = 2, 1..=7, ListOffsetsRequest => ListOffsetsResponse;
-    Metadata = 3, 0..=8, MetadataRequest => MetadataResponse;
-    OffsetCommit = 8, 2..=7, OffsetCommitRequest => OffsetCommitResponse;
-    OffsetFetch = 9, 1..=5, OffsetFetchRequest => OffsetFetchResponse;
-    FindCoordinator = 10, 0..=2, FindCoordinatorRequest => FindCoordinatorResponse;
-    JoinGroup = 11, 0..=5, JoinGroupRequest => JoinGroupResponse;
-    Heartbeat = 12, 0..=3, HeartbeatRequest => HeartbeatResponse;
-    LeaveGroup = 13, 0..=3, LeaveGroupRequest => LeaveGroupResponse;
-    SyncGroup = 14, 0..=3, SyncGroupRequest => SyncGroupResponse;
-    DescribeGroups = 15, 0..=4, DescribeGroupsRequest => DescribeGroupsResponse;
-    ListGroups = 16, 0..=4, ListGroupsRequest => ListGroupsResponse;
-    SaslHandshake = 17, 0..=1, SaslHandshakeRequest => SaslHandshakeResponse;
-    ApiVersions = 18, 0..=4, ApiVersionsRequest => ApiVersionsResponse;
-    CreateTopics = 19, 2..=4, CreateTopicsRequest => CreateTopicsResponse;
-    DeleteTopics = 20, 1..=3, DeleteTopicsRequest => DeleteTopicsResponse;
-    DeleteRecords = 21, 0..=1, DeleteRecordsRequest => DeleteRecordsResponse;
-    InitProducerId = 22, 0..=1, InitProducerIdRequest => InitProducerIdResponse;
-    DescribeConfigs = 32, 1..=3, DescribeConfigsRequest => DescribeConfigsResponse;
-    AlterConfigs = 33, 0..=1, AlterConfigsRequest => AlterConfigsResponse;
-    DescribeLogDirs = 35, 1..=1, DescribeLogDirsRequest => DescribeLogDirsResponse;
-    SaslAuthenticate = 36, 0..=1, SaslAuthenticateRequest => SaslAuthenticateResponse;
-    CreatePartitions = 37, 0..=1, CreatePartitionsRequest => CreatePartitionsResponse;
-    DeleteGroups = 42, 0..=1, DeleteGroupsRequest => DeleteGroupsResponse;
-    IncrementalAlterConfigs = 44, 0..=0, IncrementalAlterConfigsRequest => AlterConfigsResponse;
-    OffsetDelete = 47, 0..=0, OffsetDeleteRequest => OffsetDeleteResponse;
+    Produce = 0, 3..=13, flexible 9, ProduceRequest => ProduceResponse;
+    Fetch = 1, 4..=18, flexible 12, FetchRequest => FetchResponse;
+    ListOffsets = 2, 1..=11, flexible 6, ListOffsetsRequest => ListOffsetsResponse;
+    Metadata = 3, 0..=13, flexible 9, MetadataRequest => MetadataResponse;
+    OffsetCommit = 8, 2..=10, flexible 8, OffsetCommitRequest => OffsetCommitResponse;
+    OffsetFetch = 9, 1..=10, flexible 6, OffsetFetchRequest => OffsetFetchResponse;
+    FindCoordinator = 10, 0..=6, flexible 3, FindCoordinatorRequest => FindCoordinatorResponse;
+    JoinGroup = 11, 0..=9, flexible 6, JoinGroupRequest => JoinGroupResponse;
+    Heartbeat = 12, 0..=4, flexible 4, HeartbeatRequest => HeartbeatResponse;
+    LeaveGroup = 13, 0..=5, flexible 4, LeaveGroupRequest => LeaveGroupResponse;
+    SyncGroup = 14, 0..=5, flexible 4, SyncGroupRequest => SyncGroupResponse;
+    DescribeGroups = 15, 0..=6, flexible 5, DescribeGroupsRequest => DescribeGroupsResponse;
+    ListGroups = 16, 0..=5, flexible 3, ListGroupsRequest => ListGroupsResponse;
+    SaslHandshake = 17, 0..=1, flexible NEVER, SaslHandshakeRequest => SaslHandshakeResponse;
+    ApiVersions = 18, 0..=5, flexible 3, ApiVersionsRequest => ApiVersionsResponse;
+    CreateTopics = 19, 2..=7, flexible 5, CreateTopicsRequest => CreateTopicsResponse;
+    DeleteTopics = 20, 1..=6, flexible 4, DeleteTopicsRequest => DeleteTopicsResponse;
+    DeleteRecords = 21, 0..=2, flexible 2, DeleteRecordsRequest => DeleteRecordsResponse;
+    InitProducerId = 22, 0..=5, flexible 2, InitProducerIdRequest => InitProducerIdResponse;
+    DescribeConfigs = 32, 1..=4, flexible 4, DescribeConfigsRequest => DescribeConfigsResponse;
+    AlterConfigs = 33, 0..=2, flexible 2, AlterConfigsRequest => AlterConfigsResponse;
+    DescribeLogDirs = 35, 1..=5, flexible 2, DescribeLogDirsRequest => DescribeLogDirsResponse;
+    SaslAuthenticate = 36, 0..=2, flexible 2, SaslAuthenticateRequest => SaslAuthenticateResponse;
+    CreatePartitions = 37, 0..=3, flexible 2, CreatePartitionsRequest => CreatePartitionsResponse;
+    DeleteGroups = 42, 0..=3, flexible 2, DeleteGroupsRequest => DeleteGroupsResponse;
+    IncrementalAlterConfigs = 44, 0..=1, flexible 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    OffsetDelete = 47, 0..=0, flexible NEVER, OffsetDeleteRequest => OffsetDeleteResponse;
 }
 
 impl ApiKey {
@@ -141,7 +151,17 @@ impl ApiKey {
         messages::ApiVersion { api_key: self as i16, min_version, max_version }
     }
 
-    pub(crate) fn is_flexible(self, version: i16) -> bool {
-        matches!((self, version), (Self::ApiVersions | Self::ListGroups, 3..) | (Self::ListOffsets, 6..))
+    /// Returns the highest version in which a [`Topic`](crate::Topic) has its name. In later ones, it has its ID (KIP-516).
+    pub fn last_version_with_names(self) -> i16 {
+        match self {
+            Self::Produce | Self::Fetch => 12,
+            Self::OffsetCommit | Self::OffsetFetch => 9,
+            _ => *self.versions().end(),
+        }
+    }
+
+    /// Returns whether a [`Topic`](crate::Topic) has its ID in `version`, instead of its name.
+    pub fn has_topic_ids(self, version: i16) -> bool {
+        version > self.last_version_with_names()
     }
 }

@@ -1,5 +1,5 @@
 //! The encoding of fields. Numbers are big-endian. In a *flexible* version (KIP-482), lengths are varints, and each
-//! structure ends with tagged fields, which we skip and never send.
+//! structure ends with tagged fields. Unknown tags are skipped.
 
 use std::ops::RangeBounds;
 
@@ -10,7 +10,7 @@ use thiserror::Error;
 pub const ENTRY_BYTES_MAX: usize = 192;
 /// Smaller byte strings are copied, because a separate write would cost more.
 const SHARED_BYTES_MIN: usize = 4 << 10;
-/// The longest string of a version that is not flexible.
+/// The longest string, also in a flexible version.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 /// The reason why bytes are not a valid message.
@@ -38,12 +38,19 @@ pub trait Field: Sized {
     fn write(&self, writer: &mut Writer);
 }
 
+/// The rules for one version of an API. The default applies to the start of every header.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Format {
+    pub(crate) version: i16,
+    pub(crate) is_flexible: bool,
+    pub(crate) has_topic_ids: bool,
+}
+
 /// The unread part of a message.
 #[derive(Debug)]
 pub struct Reader {
     pub(crate) bytes: Bytes,
-    pub(crate) version: i16,
-    pub(crate) is_flexible: bool,
+    pub(crate) format: Format,
     pub(crate) entries_left: usize,
 }
 
@@ -66,38 +73,44 @@ impl Reader {
 
     /// Reads a length, which has the type `N` unless the version is flexible. `None` is null.
     fn length<N: Field + Into<i32>>(&mut self) -> Result<Option<usize>, DecodeError> {
-        if self.is_flexible {
+        if self.format.is_flexible {
             return Ok(self.varint()?.checked_sub(1));
         }
         let length: i32 = N::read(self)?.into();
         Ok(usize::try_from(length).ok())
     }
 
-    pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
-        if self.is_flexible {
+    /// Calls `read` with the tag and the bytes of each tagged field.
+    pub(crate) fn tags(
+        &mut self,
+        mut read: impl FnMut(usize, &mut Self) -> Result<(), DecodeError>,
+    ) -> Result<(), DecodeError> {
+        if self.format.is_flexible {
             for _ in 0..self.varint()? {
-                let (_tag, length) = (self.varint()?, self.varint()?);
-                self.take(length)?;
+                let (tag, length) = (self.varint()?, self.varint()?);
+                let field = self.take(length)?;
+                let rest = std::mem::replace(&mut self.bytes, field);
+                read(tag, self)?;
+                self.bytes = rest;
             }
         }
         Ok(())
     }
+
+    pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
+        self.tags(|_, _| Ok(()))
+    }
 }
 
 /// A message that is being encoded. It shares large byte strings instead of copying them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Writer {
     chunks: Vec<Bytes>,
     tail: BytesMut,
-    pub(crate) version: i16,
-    pub(crate) is_flexible: bool,
+    pub(crate) format: Format,
 }
 
 impl Writer {
-    pub(crate) fn new(version: i16) -> Self {
-        Self { chunks: Vec::new(), tail: BytesMut::new(), version, is_flexible: false }
-    }
-
     fn varint(&mut self, mut value: usize) {
         while value >= 0x80 {
             self.tail.put_u8(value.to_le_bytes()[0] | 0x80);
@@ -109,7 +122,7 @@ impl Writer {
     /// The reverse of [`Reader::length`].
     fn length<N: Field + TryFrom<usize> + From<i8>>(&mut self, length: Option<usize>) {
         match length {
-            _ if self.is_flexible => self.varint(length.map_or(0, |length| length + 1)),
+            _ if self.format.is_flexible => self.varint(length.map_or(0, |length| length + 1)),
             None => N::from(-1).write(self),
             Some(length) => N::try_from(length).ok().expect("a message is smaller than 2 GiB").write(self),
         }
@@ -139,9 +152,29 @@ impl Writer {
         }
     }
 
-    pub(crate) fn no_tags(&mut self) {
-        if self.is_flexible {
-            self.varint(0);
+    /// Encodes a field for [`Self::tags`], unless it has its default.
+    pub(crate) fn tagged<T: Field + PartialEq>(
+        &self,
+        tag: usize,
+        value: &T,
+        default: &T,
+    ) -> Option<(usize, Vec<u8>)> {
+        (value != default).then(|| {
+            let mut field = Self { format: self.format, ..Self::default() };
+            value.write(&mut field);
+            (tag, field.finish()[1..].concat())
+        })
+    }
+
+    /// Ends a structure with `fields`, whose tags must ascend.
+    pub(crate) fn tags(&mut self, fields: &[Option<(usize, Vec<u8>)>]) {
+        if self.format.is_flexible {
+            self.varint(fields.iter().flatten().count());
+            for (tag, bytes) in fields.iter().flatten() {
+                self.varint(*tag);
+                self.varint(bytes.len());
+                self.tail.put_slice(bytes);
+            }
         }
     }
 
@@ -170,7 +203,10 @@ macro_rules! integers {
     )*};
 }
 
-integers!(i8: try_get_i8, i16: try_get_i16, i32: try_get_i32, i64: try_get_i64);
+integers!(i8: try_get_i8, i16: try_get_i16, i32: try_get_i32, i64: try_get_i64, u128: try_get_u128);
+
+/// The ID of a topic (KIP-516). 0 means "none".
+pub type Uuid = u128;
 
 impl Field for bool {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -185,6 +221,9 @@ impl Field for bool {
 impl Field for Option<String> {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let Some(length) = reader.length::<i16>()? else { return Ok(None) };
+        if length > STRING_BYTES_MAX {
+            return Err(DecodeError::Malformed("string"));
+        }
         let text = String::from_utf8(reader.take(length)?.to_vec());
         text.map(Some).map_err(|_| DecodeError::Malformed("string"))
     }
@@ -261,34 +300,50 @@ impl Field for Records {
     }
 }
 
-/// A topic's name, and an entry for some of its partitions. Most requests and responses have a list of these.
+/// A topic, and an entry for some of its partitions. Most requests and responses have a list of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topic<P> {
-    /// The name of the topic.
+    /// The name of the topic. It is not sent in a version that has the ID.
     pub name: String,
+    /// The ID of the topic, in the versions that [have it](crate::ApiKey::has_topic_ids).
+    pub id: Uuid,
     /// The entries.
     pub partitions: Vec<P>,
 }
 
 impl<P> Topic<P> {
+    /// Returns a topic without an ID.
+    pub fn new(name: impl Into<String>, partitions: Vec<P>) -> Self {
+        Self { name: name.into(), id: 0, partitions }
+    }
+
     /// Replaces each entry with the result of `convert`, which also receives the topic's name.
     pub fn map<R>(self, mut convert: impl FnMut(&str, P) -> R) -> Topic<R> {
-        let Self { name, partitions } = self;
+        let Self { name, id, partitions } = self;
         let partitions = partitions.into_iter().map(|entry| convert(&name, entry)).collect();
-        Topic { name, partitions }
+        Topic { name, id, partitions }
     }
 }
 
 impl<P: Field> Field for Topic<P> {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let topic = Self { name: Field::read(reader)?, partitions: Field::read(reader)? };
+        let (name, id) = if reader.format.has_topic_ids {
+            (String::new(), Uuid::read(reader)?)
+        } else {
+            (String::read(reader)?, 0)
+        };
+        let topic = Self { name, id, partitions: Field::read(reader)? };
         reader.skip_tags().map(|()| topic)
     }
 
     fn write(&self, writer: &mut Writer) {
-        Field::write(&self.name, writer);
+        if writer.format.has_topic_ids {
+            Field::write(&self.id, writer);
+        } else {
+            Field::write(&self.name, writer);
+        }
         Field::write(&self.partitions, writer);
-        writer.no_tags();
+        writer.tags(&[]);
     }
 }
 
@@ -305,37 +360,52 @@ macro_rules! first {
 
 /// Defines structures and their encoding. A field is `name: Type [versions] = default`. Without a range, it is in all
 /// versions that we serve. In the other versions, it is not sent, and is read as its default.
+///
+/// Tagged fields follow a semicolon, as `tag => name: Type = default`.
 macro_rules! structures {
     ($($(#[$doc:meta])* $name:ident {
         $($field:ident: $type:ty $([$versions:expr])? $(= $default:expr)?),* $(,)?
+        $(; $($tag:literal => $tagged:ident: $tagged_type:ty $(= $absent:expr)?,)+)?
     })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "Kafka's protocol guide describes the fields")]
         pub struct $name {
             $(pub $field: $type,)*
+            $($(pub $tagged: $tagged_type,)+)?
         }
 
         impl Default for $name {
             fn default() -> Self {
-                Self { $($field: $crate::codec::first!($($default,)? Default::default()),)* }
+                Self {
+                    $($field: $crate::codec::first!($($default,)? Default::default()),)*
+                    $($($tagged: $crate::codec::first!($($absent,)? Default::default()),)+)?
+                }
             }
         }
 
         impl $crate::codec::Field for $name {
             fn read(reader: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::DecodeError> {
                 let mut value = Self::default();
-                $(if $crate::codec::is_in(reader.version, $crate::codec::first!($($versions,)? ..)) {
+                $(if $crate::codec::is_in(reader.format.version, $crate::codec::first!($($versions,)? ..)) {
                     value.$field = $crate::codec::Field::read(reader)?;
                 })*
-                reader.skip_tags().map(|()| value)
+                reader.tags(|_tag, _field| {
+                    $($(if _tag == $tag {
+                        value.$tagged = $crate::codec::Field::read(_field)?;
+                    })+)?
+                    Ok(())
+                })?;
+                Ok(value)
             }
 
             fn write(&self, writer: &mut $crate::codec::Writer) {
-                $(if $crate::codec::is_in(writer.version, $crate::codec::first!($($versions,)? ..)) {
+                $(if $crate::codec::is_in(writer.format.version, $crate::codec::first!($($versions,)? ..)) {
                     $crate::codec::Field::write(&self.$field, writer);
                 })*
-                writer.no_tags();
+                writer.tags(&[$($(
+                    writer.tagged($tag, &self.$tagged, &$crate::codec::first!($($absent,)? Default::default())),
+                )+)?]);
             }
         }
     )*};

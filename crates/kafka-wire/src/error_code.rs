@@ -75,6 +75,8 @@ codes! {
     FENCED_INSTANCE_ID = 82,
     GROUP_SUBSCRIBED_TO_TOPIC = 86,
     INVALID_RECORD = 87,
+    UNKNOWN_TOPIC_ID = 100,
+    REBOOTSTRAP_REQUIRED = 129,
 }
 
 impl Field for ErrorCode {

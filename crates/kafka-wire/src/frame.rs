@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use crate::codec::Format;
 use crate::{ApiKey, DecodeError, Field, Reader, Request, Writer};
 
 /// The start of every request. A server can admit a request by it before it reads the rest.
@@ -56,9 +57,9 @@ pub fn decode_request<Q: Request>(
         return Err(DecodeError::Malformed("version"));
     }
     // The client ID has the same encoding in all versions.
-    let mut reader = Reader { bytes, version, is_flexible: false, entries_left: entries_max };
+    let mut reader = Reader { bytes, format: Format::default(), entries_left: entries_max };
     let client_id = String::read(&mut reader)?;
-    reader.is_flexible = Q::KEY.is_flexible(version);
+    reader.format = format_of(Q::KEY, version);
     reader.skip_tags()?;
     let request = Q::read(&mut reader)?;
     Ok(Decoded { client_id, request, entries: entries_max - reader.entries_left })
@@ -71,13 +72,13 @@ pub fn encode_request<Q: Request>(
     client_id: &str,
     request: &Q,
 ) -> Vec<Bytes> {
-    let mut writer = Writer::new(version);
+    let mut writer = Writer::default();
     (Q::KEY as i16).write(&mut writer);
     version.write(&mut writer);
     correlation_id.write(&mut writer);
     client_id.to_owned().write(&mut writer);
-    writer.is_flexible = Q::KEY.is_flexible(version);
-    writer.no_tags();
+    writer.format = format_of(Q::KEY, version);
+    writer.tags(&[]);
     request.write(&mut writer);
     writer.finish()
 }
@@ -87,12 +88,12 @@ pub fn encode_request<Q: Request>(
 /// # Panics
 /// If it has 2 GiB.
 pub fn encode_response<Q: Request>(version: i16, correlation_id: i32, response: &Q::Response) -> Vec<Bytes> {
-    let mut writer = Writer::new(version);
+    let mut writer = Writer::default();
     correlation_id.write(&mut writer);
-    writer.is_flexible = Q::KEY.is_flexible(version);
+    writer.format = format_of(Q::KEY, version);
     // A client must be able to read this header before it knows the server's versions.
     if Q::KEY != ApiKey::ApiVersions {
-        writer.no_tags();
+        writer.tags(&[]);
     }
     response.write(&mut writer);
     writer.finish()
@@ -103,12 +104,16 @@ pub fn encode_response<Q: Request>(version: i16, correlation_id: i32, response: 
 /// # Errors
 /// [`DecodeError::Malformed`], also if bytes follow the message.
 pub fn decode_response<Q: Request>(version: i16, bytes: Bytes) -> Result<(i32, Q::Response), DecodeError> {
-    let (is_flexible, entries_left) = (Q::KEY.is_flexible(version), bytes.len());
-    let mut reader = Reader { bytes, version, is_flexible, entries_left };
+    let (format, entries_left) = (format_of(Q::KEY, version), bytes.len());
+    let mut reader = Reader { bytes, format, entries_left };
     let correlation_id = i32::read(&mut reader)?;
     if Q::KEY != ApiKey::ApiVersions {
         reader.skip_tags()?;
     }
     let response = <Q::Response as Field>::read(&mut reader)?;
     if reader.bytes.is_empty() { Ok((correlation_id, response)) } else { Err(DecodeError::Malformed("size")) }
+}
+
+fn format_of(api: ApiKey, version: i16) -> Format {
+    Format { version, is_flexible: api.is_flexible(version), has_topic_ids: api.has_topic_ids(version) }
 }

@@ -19,5 +19,5 @@ mod tests;
 
 pub use api::{AnyRequest, AnyResponse, ApiKey, Request};
 pub use client::Client;
-pub use codec::{DecodeError, ENTRY_BYTES_MAX, Field, Reader, Records, Topic, Writer};
+pub use codec::{DecodeError, ENTRY_BYTES_MAX, Field, Reader, Records, Topic, Uuid, Writer};
 pub use error_code::ErrorCode;

@@ -9,7 +9,7 @@ use crate::{DecodeError, Records, Topic};
 
 #[test]
 fn flexible_versions_have_varints_and_tags() {
-    let request = ListGroupsRequest { states_filter: vec!["Empty".to_owned()] };
+    let request = ListGroupsRequest { states_filter: vec!["Empty".to_owned()], ..Default::default() };
     assert_eq!(
         encode_request(4, 7, "c", &request).concat(),
         b"\0\0\0\x14\0\x10\0\x04\0\0\0\x07\0\x01c\0\x02\x06Empty\0"
@@ -37,9 +37,26 @@ fn array_lengths_are_checked_before_allocation() {
 fn large_records_are_not_copied() {
     let batch = Bytes::from(vec![1_u8; 10_000]);
     let result = FetchResult { records: Records(vec![batch.clone()]), ..FetchResult::default() };
-    let topics = vec![Topic { name: "t".to_owned(), partitions: vec![result] }];
+    let topics = vec![Topic::new("t", vec![result])];
     let response = FetchResponse { topics, ..FetchResponse::default() };
     let chunks = encode_response::<FetchRequest>(11, 7, &response);
     assert!(chunks.iter().any(|chunk| chunk.as_ptr() == batch.as_ptr()));
     assert_eq!(decode_response::<FetchRequest>(11, chunks[1..].concat().into()), Ok((7, response)));
+}
+
+#[test]
+fn tagged_field_is_sent_unless_it_has_its_default() {
+    let response = ApiVersionsResponse { finalized_features_epoch: 9, ..Default::default() };
+    let encoded = encode_response::<ApiVersionsRequest>(3, 7, &response)[1..].concat();
+    assert!(encoded.ends_with(b"\x01\x01\x08\0\0\0\0\0\0\0\x09"));
+    assert_eq!(decode_response::<ApiVersionsRequest>(3, encoded.into()), Ok((7, response)));
+}
+
+#[test]
+fn flexible_string_has_the_same_limit() {
+    let bytes = [&b"\0\0\0\x02\x81\x80\x02"[..], &[0; 32_769]].concat();
+    assert_eq!(
+        decode_request::<ListGroupsRequest>(4, bytes.into(), 1),
+        Err(DecodeError::Malformed("string"))
+    );
 }

@@ -7,29 +7,29 @@ use tokio::time::Instant;
 use trunkline_api::check::{KAFKA_REPLICATION_FACTOR, new_topic_name};
 use trunkline_api::status::{already_exists, invalid, not_found, reason, reason_of};
 use trunkline_api::v1::{
-    CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
+    self, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
     UpdateTopicRequest, topic_service,
 };
 use trunkline_api::{Code, Status};
 use trunkline_kafka_wire::messages::{
-    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
-    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsResult,
-    DeleteTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, DescribeLogDirsRequest,
-    DescribeLogDirsResponse, LogDir, LogDirPartition, NewPartitions, NewTopic, TopicResult,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicResult, CreateTopicsRequest,
+    CreateTopicsResponse, CreatedConfig, DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse,
+    DeleteRecordsResult, DeleteTopicResult, DeleteTopicsRequest, DeleteTopicsResponse,
+    DescribeLogDirsRequest, DescribeLogDirsResponse, LogDir, LogDirPartition, NewPartitions, NewTopic,
+    TopicResult, TopicToDelete,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_types::limits::PARTITIONS_MAX;
 
-use crate::call::Call;
+use crate::call::{Call, run_all};
 use crate::error::{Failure, Operation};
 use crate::settings::{Change, Settings};
-use crate::topics::{self, REPLICATION_FACTOR_MAX, Topics, managed_name, options_to_change};
+use crate::topic_ids::{confirmed_name_of, kafka_id};
+use crate::topics::{self, REPLICATION_FACTOR_MAX, TopicSummary, Topics, managed_name, options_to_change};
 
 /// Maximum number of topics or other resources that one request changes or describes.
 const RESOURCES_MAX: usize = 1_000;
-/// Maximum number of concurrent native calls of one request.
-const CONCURRENT_CALLS_MAX: usize = 16;
-/// Trims have a higher limit, because each waits for up to two seconds, and a request can name all partitions of a topic.
+/// Trims have a higher limit than [`run_all`], because each waits for up to two seconds, and a request can name all partitions of a topic.
 const CONCURRENT_TRIMS_MAX: usize = 128;
 /// Maximum length of the name of a new topic, as in Kafka.
 const NAME_BYTES_MAX: usize = 249;
@@ -70,11 +70,6 @@ pub(crate) fn error_fields<T>(result: &Result<T, Failure>) -> (ErrorCode, Option
         Ok(_) => (ErrorCode::NONE, None),
         Err(failure) => (failure.code, Some(failure.message.clone())),
     }
-}
-
-/// Calls `work` for each of `items`, a few at a time. Returns the results in order.
-pub(crate) async fn run_all<T, F: Future>(items: Vec<T>, work: impl FnMut(T) -> F) -> Vec<F::Output> {
-    stream::iter(items).map(work).buffered(CONCURRENT_CALLS_MAX).collect().await
 }
 
 /// Like [`run_all`], for resources that `key` identifies. Returns one result per key. A repeated resource fails, and so do
@@ -150,7 +145,34 @@ pub(crate) async fn create_topics(
     let validate_only = request.validate_only;
     let create = |new: NewTopic| create_topic(call, topics, new, validate_only);
     let results = for_resources(call, request.topics, |new| new.name.clone(), create).await;
-    CreateTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: topic_results(results) }
+    let results = results.into_iter().map(|(name, result)| {
+        let (error_code, error_message) = error_fields(&result);
+        let described = result.map(|topic| describe_created(call, topic)).unwrap_or_default();
+        CreateTopicResult { name, error_code, error_message, ..described }
+    });
+    CreateTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
+}
+
+/// Returns the ID and the settings of a new topic (KIP-525).
+fn describe_created(call: &Call, topic: v1::Topic) -> CreateTopicResult {
+    let summary = TopicSummary::new(&topic);
+    let settings = Settings::of(&topic.options.unwrap_or_default());
+    let configs = settings.listed().map(|(name, _, value, source)| CreatedConfig {
+        name: name.to_owned(),
+        value: Some(value.to_owned()),
+        source,
+        ..CreatedConfig::default()
+    });
+    CreateTopicResult {
+        id: kafka_id(call, summary.id),
+        num_partitions: summary.partitions.cast_signed(),
+        replication_factor: summary
+            .replication_factor
+            .and_then(|factor| factor.try_into().ok())
+            .unwrap_or(-1),
+        configs: configs.collect(),
+        ..CreateTopicResult::default()
+    }
 }
 
 async fn create_topic(
@@ -158,7 +180,7 @@ async fn create_topic(
     topics: &Topics,
     new: NewTopic,
     validate_only: bool,
-) -> Result<(), AdminError> {
+) -> Result<v1::Topic, AdminError> {
     managed_name(call, &new.name)?;
     check_new_name(&new.name)?;
     let exists = || AdminError::from(already_exists(format!("Topic '{}' already exists.", new.name)));
@@ -167,22 +189,22 @@ async fn create_topic(
     if options.is_err() && options_to_change(call, &new.name).await.is_ok() {
         return Err(exists());
     }
-    let options = options?;
-    let is_new = if validate_only {
-        match options_to_change(call, &new.name).await {
-            Err(error) if error.code() == Code::NotFound => true,
-            result => result.map(|_| false)?,
-        }
-    } else {
-        let request = CreateTopicRequest { topic: new.name.clone(), options: Some(options) };
-        let result = call.native(topic_service::CREATE_TOPIC, request).await;
-        topics.evict(&new.name);
-        match result {
-            Err(error) if error.code() == Code::AlreadyExists => false,
-            result => result?.created,
-        }
-    };
-    if is_new { Ok(()) } else { Err(exists()) }
+    let options = Some(options?);
+    if validate_only {
+        return match options_to_change(call, &new.name).await {
+            Ok(_) => Err(exists()),
+            Err(error) if error.code() == Code::NotFound => Ok(v1::Topic { options, ..Default::default() }),
+            Err(error) => Err(error.into()),
+        };
+    }
+    let request = CreateTopicRequest { topic: new.name.clone(), options };
+    let result = call.native(topic_service::CREATE_TOPIC, request).await;
+    topics.evict(&new.name);
+    match result {
+        Ok(response) if response.created => Ok(response.topic.unwrap_or_default()),
+        Err(error) if error.code() != Code::AlreadyExists => Err(error.into()),
+        _ => Err(exists()),
+    }
 }
 
 /// Every datacenter stores every partition, so the replication factor is only kept for Metadata.
@@ -234,14 +256,6 @@ fn partition_count(requested: impl TryInto<u32>, min: u32) -> Result<u32, AdminE
     }
 }
 
-fn topic_results(results: Vec<(String, Result<(), Failure>)>) -> Vec<TopicResult> {
-    let results = results.into_iter().map(|(name, result)| {
-        let (error_code, error_message) = error_fields(&result);
-        TopicResult { name, error_code, error_message }
-    });
-    results.collect()
-}
-
 pub(crate) async fn create_partitions(
     call: &Call,
     topics: &Topics,
@@ -250,7 +264,11 @@ pub(crate) async fn create_partitions(
     let validate_only = request.validate_only;
     let grow = |new: NewPartitions| add_partitions(call, topics, new, validate_only);
     let results = for_resources(call, request.topics, |new| new.name.clone(), grow).await;
-    CreatePartitionsResponse { throttle_time_ms: call.throttle_time_ms(), results: topic_results(results) }
+    let results = results.into_iter().map(|(name, result)| {
+        let (error_code, error_message) = error_fields(&result);
+        TopicResult { name, error_code, error_message }
+    });
+    CreatePartitionsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
 }
 
 async fn add_partitions(
@@ -288,20 +306,32 @@ pub(crate) async fn delete_topics(
     topics: &Topics,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let delete = |name: String| delete_topic(call, topics, name);
-    let results = for_resources(call, request.topic_names, String::clone, delete).await;
-    let results = results
-        .into_iter()
-        .map(|(name, result)| DeleteTopicResult { name, error_code: error_fields(&result).0 });
+    let mut named = request.topics;
+    named.extend(request.topic_names.into_iter().map(|name| TopicToDelete { name: Some(name), id: 0 }));
+    let delete = |topic: TopicToDelete| delete_topic(call, topics, topic);
+    let results = for_resources(call, named, |topic| (topic.name.clone(), topic.id), delete).await;
+    let results = results.into_iter().map(|((name, id), result)| {
+        let (mut error_code, error_message) = error_fields(&result);
+        if name.is_none() && error_code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION {
+            error_code = ErrorCode::UNKNOWN_TOPIC_ID;
+        }
+        DeleteTopicResult { name: result.ok().or(name), id, error_code, error_message }
+    });
     DeleteTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
 }
 
-async fn delete_topic(call: &Call, topics: &Topics, name: String) -> Result<(), AdminError> {
+/// Returns the name of the deleted topic.
+async fn delete_topic(call: &Call, topics: &Topics, topic: TopicToDelete) -> Result<String, AdminError> {
+    let name = match (topic.name, topic.id) {
+        (Some(name), 0) => name,
+        (None, id @ 1..) => confirmed_name_of(call, id, call.context.deadline).await?,
+        _ => return reject(ErrorCode::INVALID_REQUEST, "a topic must have either a name or an ID"),
+    };
     let result = call
         .native(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: name.clone(), if_drained: false })
         .await;
     topics.evict(&name);
-    if result?.deleted { Ok(()) } else { Err(not_found(format!("there is no topic {name}")).into()) }
+    if result?.deleted { Ok(name) } else { Err(not_found(format!("there is no topic {name}")).into()) }
 }
 
 pub(crate) async fn delete_records(
@@ -427,7 +457,11 @@ pub(crate) async fn describe_log_dirs(
         Ok(topics) => LogDir { topics, ..dir },
         Err(error) => LogDir { error_code: call.fail(&error, Operation::Admin).code, ..dir },
     };
-    DescribeLogDirsResponse { throttle_time_ms: call.throttle_time_ms(), results: vec![dir] }
+    DescribeLogDirsResponse {
+        throttle_time_ms: call.throttle_time_ms(),
+        error_code: ErrorCode::NONE,
+        results: vec![dir],
+    }
 }
 
 async fn sizes(
@@ -461,7 +495,7 @@ async fn sizes(
                 LogDirPartition { index, size, ..LogDirPartition::default() }
             });
         let partitions = partitions.collect();
-        sized.push(Topic { name, partitions });
+        sized.push(Topic::new(name, partitions));
     }
     Ok(sized)
 }

@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 use trunkline_api::method::Unary;
@@ -16,6 +17,9 @@ use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
 use crate::read_ahead::ReadAhead;
+
+/// Maximum number of concurrent native calls of one request.
+const CONCURRENT_CALLS_MAX: usize = 16;
 
 /// The nodes in whose process the gateway runs.
 #[derive(Debug)]
@@ -184,6 +188,11 @@ impl Call {
     pub(crate) fn finish(self) -> Outcome {
         self.outcome.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Calls `work` for each of `items`, a few at a time. Returns the results in order.
+pub(crate) async fn run_all<T, F: Future>(items: Vec<T>, work: impl FnMut(T) -> F) -> Vec<F::Output> {
+    stream::iter(items).map(work).buffered(CONCURRENT_CALLS_MAX).collect().await
 }
 
 /// Converts a field in milliseconds. A negative value is 0.

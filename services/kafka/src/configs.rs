@@ -12,17 +12,12 @@ use trunkline_kafka_wire::messages::{
 
 use crate::admin::{AdminError, error_fields, for_resources, invalid_config, reject, update};
 use crate::call::Call;
-use crate::settings::{Change, Kind, LOCAL_ACKS, SETTINGS, Settings};
+use crate::settings::{BROKER_SOURCE, Change, DEFAULT_SOURCE, Kind, SETTINGS, Settings};
 use crate::topics::{Topics, options_to_change};
 
 // The types of resources.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-
-// The sources of a value.
-const TOPIC_SOURCE: i8 = 1;
-const BROKER_SOURCE: i8 = 4;
-const DEFAULT_SOURCE: i8 = 5;
 
 // The operations of IncrementalAlterConfigs.
 const SET: i8 = 0;
@@ -90,13 +85,7 @@ async fn describe(
 }
 
 fn topic_configs(settings: &Settings) -> Vec<DescribedConfig> {
-    let listed =
-        SETTINGS.into_iter().filter(|(name, ..)| *name != LOCAL_ACKS || settings.own(name).is_some());
-    let configs = listed.map(|(name, kind, default)| match settings.own(name) {
-        Some(value) => config(name, kind, value, TOPIC_SOURCE),
-        None => config(name, kind, default, DEFAULT_SOURCE),
-    });
-    configs.collect()
+    settings.listed().map(|(name, kind, value, source)| config(name, kind, value, source)).collect()
 }
 
 fn broker_configs(call: &Call, topics: &Topics) -> Vec<DescribedConfig> {

@@ -10,12 +10,14 @@ use crate::connection::Handlers;
 use crate::groups::{self, CommitQueue};
 use crate::locator::{Fallback, StrayRequests};
 use crate::produce::{self, Producer, SlowProducers};
+use crate::topic_ids::{IdResolver, add_rejected};
 use crate::topics::Topics;
 use crate::{admin, configs, fetch, metadata, offsets};
 
 /// The handlers, with the state that they keep for one connection.
 pub(crate) struct ConnectionHandlers {
     topics: Arc<Topics>,
+    ids: IdResolver,
     producer: Producer,
     commits: CommitQueue,
     fallback: Fallback,
@@ -26,6 +28,7 @@ impl ConnectionHandlers {
     pub(crate) fn new(topics: Arc<Topics>, slow_producers: Arc<SlowProducers>) -> Self {
         Self {
             topics,
+            ids: IdResolver::default(),
             producer: Producer::new(slow_producers),
             commits: CommitQueue::default(),
             fallback: Fallback::default(),
@@ -73,7 +76,7 @@ impl ConnectionHandlers {
             Q::Heartbeat(request) => A::Heartbeat(groups::heartbeat(call, request).await),
             Q::LeaveGroup(request) => A::LeaveGroup(groups::leave_group(call, request).await),
             Q::OffsetCommit(request) => A::OffsetCommit(self.commits.offset_commit(call, request).await),
-            Q::OffsetFetch(request) => A::OffsetFetch(groups::offset_fetch(call, request).await),
+            Q::OffsetFetch(request) => A::OffsetFetch(groups::offset_fetch(call, topics, request).await),
             Q::OffsetDelete(request) => A::OffsetDelete(groups::offset_delete(call, request).await),
             Q::ListGroups(request) => A::ListGroups(groups::list_groups(call, request).await),
             Q::DescribeGroups(request) => A::DescribeGroups(groups::describe_groups(call, request).await),
@@ -100,12 +103,15 @@ fn follows_commits(request: &Q) -> bool {
 }
 
 impl Handlers for ConnectionHandlers {
-    fn handle<'a>(&'a self, call: &'a Call, request: Q) -> BoxFuture<'a, A> {
-        Box::pin(self.dispatch(call, request))
+    fn handle<'a>(&'a self, call: &'a Call, mut request: Q) -> BoxFuture<'a, A> {
+        Box::pin(async move {
+            let rejected = self.ids.resolve(call, &mut request).await;
+            add_rejected(self.dispatch(call, request).await, rejected)
+        })
     }
 
     fn must_close(&self) -> bool {
-        self.producer.must_close()
+        self.producer.must_close() || self.ids.must_close()
     }
 
     fn produce_ready(&self) -> BoxFuture<'_, ()> {

@@ -66,7 +66,7 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchRespon
         let partitions = topic.partitions.iter().zip(&mut results);
         let partitions =
             partitions.map(|(partition, result)| FetchResult { index: partition.index, ..result });
-        Topic { name: topic.name.clone(), partitions: partitions.collect() }
+        Topic { name: topic.name.clone(), id: topic.id, partitions: partitions.collect() }
     };
     let topics = request.topics.iter().map(answer).collect();
     FetchResponse { throttle_time_ms: call.throttle_time_ms(), topics, ..FetchResponse::default() }
@@ -75,7 +75,7 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchRespon
 /// Keeps only the first entry for each partition, and the topics that still have one.
 pub(crate) fn drop_repeats<P>(topics: &mut Vec<Topic<P>>, index: fn(&P) -> i32) {
     let mut seen = BTreeSet::new();
-    for Topic { name, partitions } in topics.iter_mut() {
+    for Topic { name, partitions, .. } in topics.iter_mut() {
         let name = bounded(name);
         partitions.retain(|partition| seen.insert((name, index(partition))));
     }

@@ -19,7 +19,7 @@ use trunkline_api::method::Unary;
 use trunkline_api::v1::GroupError;
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{
-    Broker, FindCoordinatorRequest, FindCoordinatorResponse, PartitionResult,
+    Broker, Coordinator, FindCoordinatorRequest, FindCoordinatorResponse, PartitionResult,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::CallContext;
@@ -37,7 +37,20 @@ const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 
 pub(crate) fn find_coordinator(call: &Call, request: &FindCoordinatorRequest) -> FindCoordinatorResponse {
-    let Failure { code, message } = match request.key_type {
+    let find = |key: &String| {
+        let FindCoordinatorResponse { node_id, host, port, error_code, error_message, .. } =
+            coordinator_of(call, request.key_type);
+        Coordinator { key: key.clone(), node_id, host, port, error_code, error_message }
+    };
+    // A version has either the list (KIP-699) or the other fields.
+    FindCoordinatorResponse {
+        coordinators: request.keys.iter().map(find).collect(),
+        ..coordinator_of(call, request.key_type)
+    }
+}
+
+fn coordinator_of(call: &Call, key_type: i8) -> FindCoordinatorResponse {
+    let Failure { code, message } = match key_type {
         GROUP_KEY => {
             let Broker { node_id, host, port, .. } = call.view.leader.clone();
             return FindCoordinatorResponse { node_id, host, port, ..Default::default() };

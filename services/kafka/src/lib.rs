@@ -21,6 +21,7 @@ mod options;
 mod produce;
 mod read_ahead;
 mod settings;
+mod topic_ids;
 mod topics;
 
 pub use gateway::Gateway;

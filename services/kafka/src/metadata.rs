@@ -5,17 +5,22 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 use trunkline_api::v1::{CreateTopicRequest, TopicOptions, topic_service};
 use trunkline_api::{Code, Status};
-use trunkline_kafka_wire::ErrorCode;
-use trunkline_kafka_wire::messages::{MetadataRequest, MetadataResponse, PartitionMetadata, TopicMetadata};
+use trunkline_kafka_wire::messages::{
+    MetadataRequest, MetadataResponse, MetadataTopic, PartitionMetadata, TopicMetadata,
+};
+use trunkline_kafka_wire::{ErrorCode, Uuid};
 use trunkline_rpc::declaration::target;
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
-use crate::admin::{check_new_name, run_all};
-use crate::call::{Call, ClusterView};
+use crate::admin::check_new_name;
+use crate::call::{Call, ClusterView, run_all};
 use crate::error::Operation;
+use crate::topic_ids::{kafka_id, name_of};
 use crate::topics::{self, LOOKUP_TIMEOUT, TopicSummary, Topics};
 
+/// The first version that can ask for a topic by its ID.
+const TOPIC_ID_VERSION: i16 = 12;
 /// The codes of Kafka's ACL operations that each permission allows (KIP-430). All include DESCRIBE (8) and
 /// DESCRIBE_CONFIGS (10).
 const OPERATIONS: [(Permission, &[u8]); 4] = [
@@ -37,29 +42,42 @@ pub(crate) async fn metadata(
         let first = first_partition(&call.view, topic, fallback_id);
         let partitions =
             (0..).take(topic.partitions as usize).map(|index| PartitionMetadata { index, ..first.clone() });
-        TopicMetadata { name, partitions: partitions.collect(), ..TopicMetadata::default() }
+        let (name, id) = (Some(name), kafka_id(call, topic.id));
+        TopicMetadata { name, id, partitions: partitions.collect(), ..TopicMetadata::default() }
     };
     let mut brokers = call.view.brokers.clone();
     let mut described: Vec<TopicMetadata> =
         match request.topics.filter(|names| call.version > 0 || !names.is_empty()) {
-            Some(names) => {
+            Some(mut names) => {
                 let deadline = Instant::now() + LOOKUP_TIMEOUT;
                 let may_create = request.allow_auto_topic_creation && topics.auto_create;
                 let mut seen = BTreeSet::new();
-                let names = names.into_iter().filter(move |name| seen.insert(name.clone())).collect();
-                let found =
-                    run_all(names, |name| find_or_create(call, topics, name, may_create, deadline)).await;
+                // Only one field selects the topic, so the other must not tell repeats apart.
+                names.retain_mut(|one| {
+                    if call.version < TOPIC_ID_VERSION {
+                        one.id = 0;
+                    }
+                    seen.insert((one.id, (one.id == 0).then(|| one.name.clone())))
+                });
+                let find = move |one: MetadataTopic| async move {
+                    if one.id != 0 {
+                        find_by_id(call, topics, one.id, deadline).await
+                    } else {
+                        find_or_create(call, topics, one.name, may_create, deadline).await
+                    }
+                };
+                let found = run_all(names, find).await;
                 // No budget counts the entries of the partitions, so they must not exist while lookups wait.
-                let describe = |(name, topic): (String, Result<TopicSummary, ErrorCode>)| match topic {
-                    Ok(topic) => existing(name, topic),
-                    Err(error_code) => TopicMetadata { error_code, name, ..TopicMetadata::default() },
+                let describe = |found: Lookup| match found {
+                    Ok((name, topic)) => existing(name, topic),
+                    Err(failed) => failed,
                 };
                 found.into_iter().map(describe).collect()
             }
             None => match topics::list(call).await {
                 Ok(all) => all.into_iter().map(|(name, topic)| existing(name, topic)).collect(),
                 Err(error) => {
-                    // The response has no error code, and an empty list would mean that all topics are deleted. Clients
+                    // Older versions have no error code, and an empty list would mean that all topics are deleted. Clients
                     // ignore a response without brokers, and retry.
                     call.fail(&error, Operation::Admin);
                     brokers.clear();
@@ -69,7 +87,7 @@ pub(crate) async fn metadata(
         };
     if request.include_topic_authorized_operations {
         for topic in &mut described {
-            topic.topic_authorized_operations = operations(call, &topic.name);
+            topic.topic_authorized_operations = operations(call, topic.name.as_deref().unwrap_or_default());
         }
     }
     MetadataResponse {
@@ -82,13 +100,28 @@ pub(crate) async fn metadata(
     }
 }
 
+/// A topic with its name, or the entry that reports the error.
+type Lookup = Result<(String, TopicSummary), TopicMetadata>;
+
+async fn find_by_id(call: &Call, topics: &Topics, id: Uuid, deadline: Instant) -> Lookup {
+    let found = async { topics.load(call, &name_of(call, id, deadline).await?, deadline).await };
+    let error_code = match found.await {
+        Ok(topic) if kafka_id(call, topic.topic_id) == id => {
+            return Ok((topic.name.clone(), TopicSummary::new(&topic)));
+        }
+        Err(error) if error.code() != Code::NotFound => fail(call, &error),
+        _ => ErrorCode::UNKNOWN_TOPIC_ID,
+    };
+    Err(TopicMetadata { error_code, id, ..TopicMetadata::default() })
+}
+
 async fn find_or_create(
     call: &Call,
     topics: &Topics,
     name: String,
     may_create: bool,
     deadline: Instant,
-) -> (String, Result<TopicSummary, ErrorCode>) {
+) -> Lookup {
     let mut found = topics.load(call, &name, deadline).await;
     let is_missing = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
     if is_missing && let Err(error) = check_new_name(&name) {
@@ -100,14 +133,19 @@ async fn find_or_create(
         };
     }
     match found {
-        Ok(topic) => (name, Ok(TopicSummary::new(&topic))),
-        Err(error) => {
-            let error_code = match call.fail(&error, Operation::Admin).code {
-                ErrorCode::REQUEST_TIMED_OUT => ErrorCode::LEADER_NOT_AVAILABLE,
-                code => code,
-            };
-            (name, Err(error_code))
-        }
+        Ok(topic) => Ok((name, TopicSummary::new(&topic))),
+        Err(error) => Err(TopicMetadata {
+            error_code: fail(call, &error),
+            name: Some(name),
+            ..TopicMetadata::default()
+        }),
+    }
+}
+
+fn fail(call: &Call, error: &Status) -> ErrorCode {
+    match call.fail(error, Operation::Admin).code {
+        ErrorCode::REQUEST_TIMED_OUT => ErrorCode::LEADER_NOT_AVAILABLE,
+        code => code,
     }
 }
 

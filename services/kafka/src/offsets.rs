@@ -15,8 +15,19 @@ use crate::call::Call;
 use crate::error::Operation;
 use crate::fetch::{bounded, native_partition, not_leader, offset_of};
 
-/// The first version that can ask for the highest timestamp (KIP-734).
-const HIGHEST_TIMESTAMP_VERSION: i16 = 7;
+/// Each negative timestamp, with its first version and its lookup. Without tiered storage, the first local offset (-4) is the
+/// earliest one.
+const SPECIAL_TIMESTAMPS: [(i64, i16, IdQueryKind); 6] = [
+    (-1, 0, IdQueryKind::Next),
+    (-2, 0, IdQueryKind::Earliest),
+    (-3, 7, IdQueryKind::HighestTimestamp),
+    (-4, 8, IdQueryKind::Earliest),
+    (LAST_TIERED, 9, IdQueryKind::Earliest),
+    (FIRST_PENDING_UPLOAD, 11, IdQueryKind::Earliest),
+];
+// These select no offset (KIP-1005, KIP-1023). Their lookup only checks the partition.
+const LAST_TIERED: i64 = -5;
+const FIRST_PENDING_UPLOAD: i64 = -6;
 
 /// An entry of the request that needs a lookup.
 struct Lookup<'a> {
@@ -39,7 +50,7 @@ pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
         match found {
             Ok(found) => {
                 for (lookup, found) in part.iter().zip(&found.results) {
-                    fill(&mut results[lookup.position], call, lookup.kind, found);
+                    fill(&mut results[lookup.position], call, lookup, found);
                 }
             }
             Err(error) => {
@@ -51,6 +62,7 @@ pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
     let mut results = results.into_iter();
     let answer = |topic: &Topic<ListOffsetsPartition>| Topic {
         name: topic.name.clone(),
+        id: topic.id,
         partitions: results.by_ref().take(topic.partitions.len()).collect(),
     };
     let topics = request.topics.iter().map(answer).collect();
@@ -72,10 +84,12 @@ fn validate(request: &ListOffsetsRequest, version: i16) -> (Vec<ListOffsetsResul
         let kind = match entry.timestamp {
             _ if counts[&(entry.index, topic)] > 1 => Err(ErrorCode::INVALID_REQUEST),
             0.. => Ok(IdQueryKind::Timestamp),
-            -1 => Ok(IdQueryKind::Next),
-            -2 => Ok(IdQueryKind::Earliest),
-            -3 if version >= HIGHEST_TIMESTAMP_VERSION => Ok(IdQueryKind::HighestTimestamp),
-            _ => Err(ErrorCode::UNSUPPORTED_VERSION),
+            special => SPECIAL_TIMESTAMPS
+                .into_iter()
+                .find_map(|(timestamp, first, kind)| {
+                    (timestamp == special && version >= first).then_some(kind)
+                })
+                .ok_or(ErrorCode::UNSUPPORTED_VERSION),
         };
         let error_code = kind.err().unwrap_or(ErrorCode::NONE);
         results.push(ListOffsetsResult { index: entry.index, error_code, ..Default::default() });
@@ -90,12 +104,12 @@ fn query(lookup: &Lookup<'_>) -> v1::IdQuery {
     v1::IdQuery { topic, partition, kind: lookup.kind.into(), timestamp_ms }
 }
 
-fn fill(result: &mut ListOffsetsResult, call: &Call, kind: IdQueryKind, found: &v1::FoundId) {
+fn fill(result: &mut ListOffsetsResult, call: &Call, lookup: &Lookup<'_>, found: &v1::FoundId) {
     if let Some(error) = &found.error {
         result.error_code = call.fail(&status::from_message(error), Operation::Read).code;
-    } else if found.id > 0 {
+    } else if found.id > 0 && !matches!(lookup.entry.timestamp, LAST_TIERED | FIRST_PENDING_UPLOAD) {
         result.offset = offset_of(found.id);
-        if matches!(kind, IdQueryKind::Timestamp | IdQueryKind::HighestTimestamp) {
+        if matches!(lookup.kind, IdQueryKind::Timestamp | IdQueryKind::HighestTimestamp) {
             result.timestamp = found.timestamp_ms.cast_signed();
         }
     }
@@ -125,7 +139,9 @@ mod tests {
         let none = ErrorCode::NONE;
         let cases = [
             ((0, -2), (none, 2, -1)),
-            ((1, -4), (ErrorCode::UNSUPPORTED_VERSION, -1, -1)),
+            ((7, -4), (none, 2, -1)),
+            ((8, -5), (none, -1, -1)),
+            ((1, -6), (ErrorCode::UNSUPPORTED_VERSION, -1, -1)),
             ((2, -1), (none, 9, -1)),
             ((3, -1), (ErrorCode::INVALID_REQUEST, -1, -1)),
             ((3, -2), (ErrorCode::INVALID_REQUEST, -1, -1)),
@@ -142,9 +158,9 @@ mod tests {
             timestamp,
             ..Default::default()
         });
-        let topics = vec![Topic { name: "t".to_owned(), partitions: entries.to_vec() }];
+        let topics = vec![Topic::new("t", entries.to_vec())];
         let request = ListOffsetsRequest { topics, ..Default::default() };
-        let response = list_offsets(&Call::for_test(router, 7), request).await;
+        let response = list_offsets(&Call::for_test(router, 10), request).await;
         let results = response.topics[0].partitions.iter();
         let results = results.map(|result| (result.error_code, result.offset, result.timestamp));
         assert_eq!(Vec::from_iter(results), cases.map(|(_, expected)| expected));

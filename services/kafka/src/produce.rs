@@ -162,7 +162,7 @@ impl Producer {
         // With acks=0, the client neither waits nor retries, so a timeout would only lose its records.
         let deadline = started + if acks == 0 { LIFETIME } else { timeout };
         let mut sent = Vec::with_capacity(destinations.len());
-        for (Topic { name, partitions }, destination) in request.topics.into_iter().zip(destinations) {
+        for (Topic { name, id, partitions }, destination) in request.topics.into_iter().zip(destinations) {
             let mut pending = Vec::with_capacity(partitions.len());
             for ProducePartition { index, records } in partitions {
                 let entry = Entry { partition: index, bytes: records.len(), summary: Summary::of(&records) };
@@ -181,11 +181,11 @@ impl Producer {
                 }
                 pending.push((entry, result));
             }
-            sent.push(Topic { name, partitions: pending });
+            sent.push(Topic { name, id, partitions: pending });
         }
         drop(turn);
         let mut topics = Vec::with_capacity(sent.len());
-        for Topic { name, partitions } in sent {
+        for Topic { name, id, partitions } in sent {
             let mut results = Vec::with_capacity(partitions.len());
             for (entry, pending) in partitions {
                 let result = match pending {
@@ -201,7 +201,7 @@ impl Producer {
                 };
                 results.push(to_result(entry.partition, result));
             }
-            topics.push(Topic { name, partitions: results });
+            topics.push(Topic { name, id, partitions: results });
         }
         ProduceResponse { topics, throttle_time_ms: call.throttle_time_ms() }
     }

@@ -20,6 +20,11 @@ use self::table::{
 };
 pub(crate) use self::table::{Kind, LOCAL_ACKS, SETTINGS};
 
+// The sources of a value.
+const TOPIC_SOURCE: i8 = 1;
+pub(crate) const BROKER_SOURCE: i8 = 4;
+pub(crate) const DEFAULT_SOURCE: i8 = 5;
+
 /// The values of `compression.type` other than `producer`.
 const COMPRESSIONS: [(&str, Compression); 5] = [
     ("uncompressed", Compression::Unspecified),
@@ -139,6 +144,14 @@ impl Settings {
     /// Returns the value of a setting, if the topic has set it.
     pub(crate) fn own(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the name, the kind, the value and the source of each setting that is reported to clients.
+    pub(crate) fn listed(&self) -> impl Iterator<Item = (&'static str, Kind, &str, i8)> {
+        SETTINGS.into_iter().filter_map(move |(name, kind, default)| match self.own(name) {
+            Some(value) => Some((name, kind, value, TOPIC_SOURCE)),
+            None => (name != LOCAL_ACKS).then_some((name, kind, default, DEFAULT_SOURCE)),
+        })
     }
 
     /// Returns the options of a topic that has these settings. Values are clamped to the ranges of the options.

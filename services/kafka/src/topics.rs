@@ -65,6 +65,8 @@ impl KnownTopic {
 /// The facts about a topic that Metadata needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TopicSummary {
+    /// The native ID.
+    pub(crate) id: u64,
     pub(crate) partitions: u32,
     /// `None` unless the topic was created with CreateTopics.
     pub(crate) replication_factor: Option<usize>,
@@ -78,6 +80,7 @@ impl TopicSummary {
         let factor = options
             .and_then(|options| options.kafka_settings.get(KAFKA_REPLICATION_FACTOR)?.parse::<usize>().ok());
         Self {
+            id: topic.topic_id,
             partitions: topic.partition_count().get(),
             replication_factor: factor.filter(|factor| (1..=REPLICATION_FACTOR_MAX).contains(factor)),
             local_acks: options.is_some_and(|options| options.kafka_local_acks),
@@ -146,7 +149,8 @@ impl Topics {
     /// Like [`Self::find`], but always asks a voter, and updates the cache. `NOT_FOUND` is confirmed by a quorum.
     pub(crate) async fn load(&self, call: &Call, name: &str, deadline: Instant) -> Result<Topic, Status> {
         visible_name(call, name)?;
-        let mut result = listed(call, name, deadline).await;
+        let mut result =
+            list_locally(call, listing_of(name), deadline).await.and_then(|page| select(page, name));
         if result.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
             // Unlike the listing, this call confirms the absence, so it counts toward the client's quota.
             let (timeout, request) = (
@@ -197,13 +201,16 @@ pub(crate) async fn list(call: &Call) -> Result<Vec<(String, TopicSummary)>, Sta
     }
 }
 
-/// Looks up a topic without the stores, which `GetTopic` would ask about every partition.
+/// Looks up topics without the stores, which `GetTopic` would ask about every partition.
 /// The read is local, so quotas do not apply to it.
-async fn listed(call: &Call, name: &str, deadline: Instant) -> Result<Topic, Status> {
+pub(crate) async fn list_locally(
+    call: &Call,
+    request: ListTopicsRequest,
+    deadline: Instant,
+) -> Result<Vec<Topic>, Status> {
     let mut context = CallContext { deadline, ..call.context.clone() };
     context.caller.is_admitted = true;
-    let page = call.backend.router.call(topic_service::LIST_TOPICS, &context, listing_of(name)).await?;
-    select(page.topics, name)
+    Ok(call.backend.router.call(topic_service::LIST_TOPICS, &context, request).await?.topics)
 }
 
 fn listing_of(name: &str) -> ListTopicsRequest {

@@ -14,8 +14,8 @@ use trunkline_api::batch::RecordBatch;
 use trunkline_api::v1::Message;
 use trunkline_channel::{GrpcTransport, Socket};
 use trunkline_kafka_wire::messages::{
-    FetchPartition, FetchRequest, MetadataRequest, ProducePartition, ProduceRequest, SaslAuthenticateRequest,
-    SaslHandshakeRequest,
+    FetchPartition, FetchRequest, MetadataRequest, MetadataTopic, ProducePartition, ProduceRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use trunkline_kafka_wire::{Client, ErrorCode, Topic};
 use trunkline_slo::Violation;
@@ -131,7 +131,7 @@ async fn check(
     succeeded("Produce", produced.error_code)?;
 
     // This follows Produce, because a broker that is cut off may be unable to describe the topic.
-    let topics = Some(vec![topic.to_owned()]);
+    let topics = Some(vec![MetadataTopic { id: 0, name: topic.to_owned() }]);
     let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..MetadataRequest::default() };
     let described = client.call(&request).await?.topics.pop().ok_or(CheckError::Empty("Metadata"))?;
     succeeded("Metadata", described.error_code)?;
@@ -155,7 +155,7 @@ fn succeeded(api: &'static str, code: ErrorCode) -> Result<(), CheckError> {
 }
 
 fn only<P>(topic: &str, partition: P) -> Vec<Topic<P>> {
-    vec![Topic { name: topic.to_owned(), partitions: vec![partition] }]
+    vec![Topic::new(topic, vec![partition])]
 }
 
 fn first<P>(topics: Vec<Topic<P>>) -> Option<P> {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn response<Q: Request>(correlation_id: i32, response: &Q::Response) -> Vec<u8> {
-        encode_response::<Q>(*Q::KEY.versions().end(), correlation_id, response).concat()
+        encode_response::<Q>(Q::KEY.last_version_with_names(), correlation_id, response).concat()
     }
 
     /// Checks a broker that answers Produce with `error_code` and offset 7, and Fetch with `batches`.

@@ -1,7 +1,7 @@
 //! The messages that manage topics and their settings. A `resource_type` of 2 is a topic, and 4 a broker.
 
 use crate::codec::structures;
-use crate::{ErrorCode, Topic};
+use crate::{ErrorCode, Topic, Uuid};
 
 structures! {
     CreateTopicsRequest { topics: Vec<NewTopic>, timeout_ms: i32, validate_only: bool }
@@ -14,16 +14,28 @@ structures! {
     }
     ReplicaAssignment { index: i32, broker_ids: Vec<i32> }
     Config { name: String, value: Option<String> }
-    CreateTopicsResponse { throttle_time_ms: i32, results: Vec<TopicResult> }
-    TopicResult { name: String, error_code: ErrorCode, error_message: Option<String> }
+    CreateTopicsResponse { throttle_time_ms: i32, results: Vec<CreateTopicResult> }
+    CreateTopicResult {
+        name: String,
+        id: Uuid [7..],
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        num_partitions: i32 [5..] = -1,
+        replication_factor: i16 [5..] = -1,
+        configs: Vec<CreatedConfig> [5..],
+    }
+    CreatedConfig { name: String, value: Option<String>, read_only: bool, source: i8, is_sensitive: bool }
 
-    DeleteTopicsRequest { topic_names: Vec<String>, timeout_ms: i32 }
+    DeleteTopicsRequest { topics: Vec<TopicToDelete> [6..], topic_names: Vec<String> [..=5], timeout_ms: i32 }
+    TopicToDelete { name: Option<String>, id: Uuid }
     DeleteTopicsResponse { throttle_time_ms: i32, results: Vec<DeleteTopicResult> }
-    DeleteTopicResult { name: String, error_code: ErrorCode }
+    DeleteTopicResult { name: Option<String>, id: Uuid [6..], error_code: ErrorCode, error_message: Option<String> [5..] }
 
     CreatePartitionsRequest { topics: Vec<NewPartitions>, timeout_ms: i32, validate_only: bool }
-    NewPartitions { name: String, count: i32, assignments: Option<Vec<Vec<i32>>> }
+    NewPartitions { name: String, count: i32, assignments: Option<Vec<NewReplicas>> }
+    NewReplicas { broker_ids: Vec<i32> }
     CreatePartitionsResponse { throttle_time_ms: i32, results: Vec<TopicResult> }
+    TopicResult { name: String, error_code: ErrorCode, error_message: Option<String> }
 
     DescribeConfigsRequest { resources: Vec<ConfigQuery>, include_synonyms: bool, include_documentation: bool [3..] }
     ConfigQuery { resource_type: i8, resource_name: String, keys: Option<Vec<String>> }
@@ -59,7 +71,14 @@ structures! {
     ConfigChange { name: String, operation: i8, value: Option<String> }
 
     DescribeLogDirsRequest { topics: Option<Vec<Topic<i32>>> }
-    DescribeLogDirsResponse { throttle_time_ms: i32, results: Vec<LogDir> }
-    LogDir { error_code: ErrorCode, log_dir: String, topics: Vec<Topic<LogDirPartition>> }
+    DescribeLogDirsResponse { throttle_time_ms: i32, error_code: ErrorCode [3..], results: Vec<LogDir> }
+    LogDir {
+        error_code: ErrorCode,
+        log_dir: String,
+        topics: Vec<Topic<LogDirPartition>>,
+        total_bytes: i64 [4..] = -1,
+        usable_bytes: i64 [4..] = -1,
+        is_cordoned: bool [5..],
+    }
     LogDirPartition { index: i32, size: i64, offset_lag: i64, is_future_key: bool }
 }

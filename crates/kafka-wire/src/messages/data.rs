@@ -6,7 +6,12 @@ use crate::codec::structures;
 use crate::{ErrorCode, Records, Topic};
 
 structures! {
-    InitProducerIdRequest { transactional_id: Option<String>, transaction_timeout_ms: i32 }
+    InitProducerIdRequest {
+        transactional_id: Option<String>,
+        transaction_timeout_ms: i32,
+        producer_id: i64 [3..] = -1,
+        producer_epoch: i16 [3..] = -1,
+    }
     InitProducerIdResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
@@ -29,7 +34,7 @@ structures! {
     RecordError { batch_index: i32, message: Option<String> }
 
     FetchRequest {
-        replica_id: i32 = -1,
+        replica_id: i32 [..=14] = -1,
         max_wait_ms: i32,
         min_bytes: i32,
         max_bytes: i32 = i32::MAX,
@@ -44,6 +49,7 @@ structures! {
         index: i32,
         current_leader_epoch: i32 [9..] = -1,
         fetch_offset: i64,
+        last_fetched_epoch: i32 [12..] = -1,
         log_start_offset: i64 [5..] = -1,
         max_bytes: i32,
     }
@@ -65,8 +71,14 @@ structures! {
     }
     AbortedTransaction { producer_id: i64, first_offset: i64 }
 
-    ListOffsetsRequest { replica_id: i32 = -1, isolation_level: i8 [2..], topics: Vec<Topic<ListOffsetsPartition>> }
-    /// A `timestamp` of -1 selects the end, -2 the start, and -3 the record with the highest timestamp.
+    ListOffsetsRequest {
+        replica_id: i32 = -1,
+        isolation_level: i8 [2..],
+        topics: Vec<Topic<ListOffsetsPartition>>,
+        timeout_ms: i32 [10..],
+    }
+    /// A `timestamp` of -1 selects the end, -2 the start, and -3 the record with the highest timestamp. -4 to -6
+    /// refer to tiered storage.
     ListOffsetsPartition { index: i32, current_leader_epoch: i32 [4..] = -1, timestamp: i64 }
     ListOffsetsResponse { throttle_time_ms: i32 [2..], topics: Vec<Topic<ListOffsetsResult>> }
     ListOffsetsResult {

@@ -5,10 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use trunkline_api::status::{reason, unavailable};
-use trunkline_api::v1;
 use trunkline_kafka_wire::messages::{
     Config, ConfigChange, ConfigQuery, DescribeConfigsRequest, IncrementalAlterConfigsRequest,
-    MetadataRequest, ResourceChanges, TopicMetadata,
+    MetadataRequest, MetadataTopic, ResourceChanges, TopicMetadata,
 };
 use trunkline_rpc::Router;
 
@@ -101,7 +100,7 @@ async fn create(call: &Call, topics: &Topics, new: Vec<NewTopic>, validate_only:
 }
 
 async fn lookup(call: &Call, topics: &Topics, allow_auto_topic_creation: bool) -> TopicMetadata {
-    let names = Some(vec!["t".to_owned(); 2]);
+    let names = Some([0, 1].map(|id| MetadataTopic { id, name: "t".to_owned() }).to_vec());
     let request = MetadataRequest { topics: names, allow_auto_topic_creation, ..Default::default() };
     let [topic] = metadata(call, topics, None, request).await.topics.try_into().unwrap();
     topic
@@ -263,8 +262,7 @@ async fn records_are_deleted_below_an_offset() {
         create(&call, &topics, vec![new_topic(&[("cleanup.policy", policy)])], false).await;
         let partitions =
             (0..).zip([0, -1, -2]).map(|(index, offset)| DeleteRecordsPartition { index, offset }).collect();
-        let request =
-            DeleteRecordsRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], timeout_ms: 0 };
+        let request = DeleteRecordsRequest { topics: vec![Topic::new("t", partitions)], timeout_ms: 0 };
         let response = delete_records(&call, &topics, request).await;
         let results =
             response.topics[0].partitions.iter().map(|result| (result.low_watermark, result.error_code));
@@ -278,8 +276,7 @@ async fn deleting_records_looks_a_topic_up_once_and_limits_the_partitions() {
     create(&call, &topics, vec![new_topic(&[])], false).await;
     for (count, expected) in [(1_024, ErrorCode::NONE), (1_025, ErrorCode::INVALID_REQUEST)] {
         let partitions = (0..count).map(|index| DeleteRecordsPartition { index, offset: 1 }).collect();
-        let request =
-            DeleteRecordsRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], timeout_ms: 0 };
+        let request = DeleteRecordsRequest { topics: vec![Topic::new("t", partitions)], timeout_ms: 0 };
         let results = delete_records(&call, &topics, request).await.topics.remove(0).partitions;
         assert!(results.iter().map(|result| result.error_code).eq((0..count).map(|_| expected)));
         assert_eq!(cluster.lock().unwrap().listings, 1);
@@ -299,7 +296,7 @@ fn waiting_trims_leave_time_for_the_later_ones() {
 async fn topic_is_measured_grown_and_deleted() {
     let (call, topics, _) = start();
     create(&call, &topics, vec![new_topic(&[])], false).await;
-    let selected = Some(vec![Topic { name: "t".to_owned(), partitions: vec![2, 7] }]);
+    let selected = Some(vec![Topic::new("t", vec![2, 7])]);
     let dirs = describe_log_dirs(&call, &topics, DescribeLogDirsRequest { topics: selected }).await.results;
     let sizes = dirs[0].topics[0].partitions.iter().map(|partition| (partition.index, partition.size));
     assert_eq!(Vec::from_iter(sizes), [(2, 30)]);
@@ -315,7 +312,7 @@ async fn topic_is_measured_grown_and_deleted() {
 
     topics.find(&call, "t").await.unwrap();
     for expected in [none, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION] {
-        let request = DeleteTopicsRequest { topic_names: vec!["t".to_owned()], timeout_ms: 0 };
+        let request = DeleteTopicsRequest { topic_names: vec!["t".to_owned()], ..Default::default() };
         assert_eq!(delete_topics(&call, &topics, request).await.results[0].error_code, expected);
     }
     assert_eq!(topics.find(&call, "t").await.unwrap_err().code(), Code::NotFound);

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::frame::{Decoded, RequestHead};
-use trunkline_kafka_wire::messages::ApiVersionsResponse;
+use trunkline_kafka_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ENTRY_BYTES_MAX, ErrorCode};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{ConnectionState, Reservation};
@@ -166,6 +166,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 AnyRequest::SaslAuthenticate(request) => {
                     AnyResponse::SaslAuthenticate(self.sasl.answer(&request.auth_bytes).await?)
                 }
+                // The address now belongs to another cluster than in the client's metadata (KIP-1242).
+                AnyRequest::ApiVersions(ApiVersionsRequest { cluster_id: Some(expected), .. })
+                    if expected != self.session.service.view.borrow().cluster_id =>
+                {
+                    api_versions(ErrorCode::REBOOTSTRAP_REQUIRED)
+                }
                 _ => api_versions(ErrorCode::NONE),
             };
             (head.version, response)
@@ -271,7 +277,7 @@ fn decode(api: ApiKey, head: RequestHead, body: Bytes) -> Result<Decoded<AnyRequ
 
 fn api_versions(error_code: ErrorCode) -> AnyResponse {
     let api_keys = ApiKey::ALL.iter().copied().map(ApiKey::listing).collect();
-    AnyResponse::ApiVersions(ApiVersionsResponse { error_code, api_keys, throttle_time_ms: 0 })
+    AnyResponse::ApiVersions(ApiVersionsResponse { error_code, api_keys, ..Default::default() })
 }
 
 fn answered(chunks: Vec<Bytes>, permit: OwnedSemaphorePermit) -> PendingReply {

@@ -8,7 +8,7 @@ use trunkline_kafka_wire::frame::{decode_response, encode_request};
 use trunkline_kafka_wire::messages::{
     ApiVersionsRequest, DeleteTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, FetchRequest,
     FetchResponse, MetadataRequest, MetadataResponse, ProducePartition, ProduceRequest, ProduceResponse,
-    ProduceResult, TopicMetadata,
+    ProduceResult, TopicMetadata, TopicToDelete,
 };
 use trunkline_kafka_wire::{ApiKey, Client, ErrorCode, Topic};
 use trunkline_rpc::Router;
@@ -45,7 +45,7 @@ impl Fake {
             _ => {}
         }
         self.finished.fetch_add(1, Ordering::Relaxed);
-        ProduceResponse { topics: vec![Topic { name, partitions: vec![result] }], throttle_time_ms: 0 }
+        ProduceResponse { topics: vec![Topic::new(name, vec![result])], throttle_time_ms: 0 }
     }
 
     fn delete(call: &Call, name: String) -> DeleteTopicResult {
@@ -54,7 +54,7 @@ impl Fake {
             "denied" => call.fail(&status::permission_denied("denied"), Operation::Admin).code,
             _ => ErrorCode::NONE,
         };
-        DeleteTopicResult { name, error_code }
+        DeleteTopicResult { name: Some(name), error_code, ..Default::default() }
     }
 }
 
@@ -70,13 +70,13 @@ impl Handlers for Fake {
                 }
                 AnyRequest::DeleteTopics(request) => {
                     let results =
-                        request.topic_names.into_iter().map(|name| Self::delete(call, name)).collect();
+                        request.topics.into_iter().map(|one| Self::delete(call, one.name.unwrap())).collect();
                     AnyResponse::DeleteTopics(DeleteTopicsResponse { throttle_time_ms: 0, results })
                 }
                 AnyRequest::Metadata(request) => {
                     let bytes = ClientOptions::default().response_bytes_max / 2;
                     *self.unread.lock().unwrap() = call.context.meter.as_ref().unwrap().reserve(bytes);
-                    let topic = TopicMetadata { name: "t".repeat(1_000), ..TopicMetadata::default() };
+                    let topic = TopicMetadata { name: Some("t".repeat(1_000)), ..TopicMetadata::default() };
                     let topics = vec![topic; request.topics.unwrap().len()];
                     AnyResponse::Metadata(MetadataResponse { topics, ..MetadataResponse::default() })
                 }
@@ -156,12 +156,13 @@ impl Server {
 
 fn produce(topic: &str, timeout_ms: i32, bytes: usize) -> ProduceRequest {
     let partitions = vec![ProducePartition { index: 0, records: vec![0; bytes].into() }];
-    let topics = vec![Topic { name: topic.to_owned(), partitions }];
+    let topics = vec![Topic::new(topic, partitions)];
     ProduceRequest { transactional_id: None, acks: 1, timeout_ms, topics }
 }
 
 fn delete(topics: &[&str]) -> DeleteTopicsRequest {
-    DeleteTopicsRequest { topic_names: topics.iter().map(|name| (*name).to_owned()).collect(), timeout_ms: 0 }
+    let topics = topics.iter().map(|name| TopicToDelete { name: Some((*name).to_owned()), id: 0 });
+    DeleteTopicsRequest { topics: topics.collect(), ..Default::default() }
 }
 
 async fn read_frame(socket: &mut (impl tokio::io::AsyncRead + Unpin)) -> Bytes {
@@ -182,7 +183,7 @@ async fn seconds_until_closed<S: Socket>(client: &mut Client<S>) -> u64 {
 async fn newer_api_versions_request_gets_version_0_and_keeps_the_connection() {
     let server = Server::open();
     let mut socket = server.socket();
-    socket.write_all(&encode_request(5, 7, "", &ApiVersionsRequest::default()).concat()).await.unwrap();
+    socket.write_all(&encode_request(99, 7, "", &ApiVersionsRequest::default()).concat()).await.unwrap();
     let (id, response) = decode_response::<ApiVersionsRequest>(0, read_frame(&mut socket).await).unwrap();
     assert_eq!((id, response.error_code), (7, ErrorCode::UNSUPPORTED_VERSION));
     assert!(response.api_keys.contains(&ApiKey::ApiVersions.listing()));
@@ -278,7 +279,7 @@ async fn throttle_of_a_fetch_delays_the_next_request() {
 async fn full_response_budget_discards_only_large_listings() {
     for (count, is_answered) in [(1, true), (100, false)] {
         let server = Server::open();
-        let request = MetadataRequest { topics: Some(vec![String::new(); count]), ..Default::default() };
+        let request = MetadataRequest { topics: Some(vec![Default::default(); count]), ..Default::default() };
         assert_eq!(server.client().call(&request).await.is_ok(), is_answered);
     }
 }

@@ -53,7 +53,7 @@ fn request(offsets: &[i64]) -> FetchRequest {
     let partition =
         |(index, &fetch_offset): (i32, &i64)| FetchPartition { index, fetch_offset, ..Default::default() };
     let partitions = (0..).zip(offsets).map(partition).collect();
-    FetchRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], ..Default::default() }
+    FetchRequest { topics: vec![Topic::new("t", partitions)], ..Default::default() }
 }
 
 async fn results(call: &Call, offsets: &[i64]) -> Vec<FetchResult> {

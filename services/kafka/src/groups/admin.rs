@@ -17,21 +17,25 @@ use trunkline_types::access::Permission;
 use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::code_of;
-use crate::admin::{AdminError, for_resources, run_all};
-use crate::call::Call;
-use crate::error::Operation;
+use crate::admin::{AdminError, for_resources};
+use crate::call::{Call, run_all};
+use crate::error::{Failure, Operation};
 use crate::fetch::not_leader;
 
 /// The bits of Kafka's ACL operations that the `group` permission allows: READ, DELETE and DESCRIBE (KIP-430).
 const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
 /// The only operation that the `monitor` permission allows.
 const DESCRIBE: i32 = 1 << 8;
+/// The type of every consumer group (KIP-848).
+const CLASSIC: &str = "classic";
+/// The first version of DescribeGroups in which a missing consumer group is an error (KIP-1043).
+const NOT_FOUND_VERSION: i16 = 6;
 
 /// Lists the consumer groups that this broker coordinates, which is all or none. Clients ask every broker, and not all of
 /// them remove repeats. A broker that cannot serve fails, because the client may reach no other.
 pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {
     let listed = match (call.view.is_leader, call.view.is_serving) {
-        (true, _) => list(call, request.states_filter).await,
+        (true, _) => list(call, request).await,
         (false, true) => Ok(Vec::new()),
         (false, false) => Err(not_leader()),
     };
@@ -47,7 +51,11 @@ pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> List
     ListGroupsResponse { throttle_time_ms: call.throttle_time_ms(), error_code, groups }
 }
 
-async fn list(call: &Call, states: Vec<String>) -> Result<Vec<ListedGroup>, Status> {
+async fn list(call: &Call, request: ListGroupsRequest) -> Result<Vec<ListedGroup>, Status> {
+    let ListGroupsRequest { states_filter: states, types_filter: types } = request;
+    if !types.is_empty() && !types.iter().any(|name| name.eq_ignore_ascii_case(CLASSIC)) {
+        return Ok(Vec::new());
+    }
     let states: BTreeSet<String> = states.iter().map(|state| state.trim().to_ascii_lowercase()).collect();
     let (mut groups, mut held, mut page_token) = (Vec::new(), Vec::new(), String::new());
     loop {
@@ -61,6 +69,7 @@ async fn list(call: &Call, states: Vec<String>) -> Result<Vec<ListedGroup>, Stat
                     group_id: summary.name,
                     protocol_type: summary.protocol_type,
                     group_state,
+                    group_type: CLASSIC.to_owned(),
                 });
             }
         }
@@ -90,11 +99,25 @@ async fn describe(call: &Call, group_id: String) -> (DescribedGroup, Option<Rese
     let (group, reservation) = match read_part(call, service::GET_CONSUMER_GROUP, request).await {
         Ok((found, reservation)) => (description(found.membership.unwrap_or_default()), reservation),
         Err(error) if error.code() == Code::NotFound => {
-            (DescribedGroup { group_state: "Dead".to_owned(), ..Default::default() }, None)
+            let error_code = if call.version < NOT_FOUND_VERSION {
+                ErrorCode::NONE
+            } else {
+                ErrorCode::GROUP_ID_NOT_FOUND
+            };
+            let error_message = Some(error.message().to_owned());
+            (
+                DescribedGroup {
+                    error_code,
+                    error_message,
+                    group_state: "Dead".to_owned(),
+                    ..Default::default()
+                },
+                None,
+            )
         }
         Err(error) => {
-            let error_code = call.fail(&error, Operation::Group).code;
-            (DescribedGroup { error_code, ..Default::default() }, None)
+            let Failure { code, message } = call.fail(&error, Operation::Group);
+            (DescribedGroup { error_code: code, error_message: Some(message), ..Default::default() }, None)
         }
     };
     (DescribedGroup { group_id, ..group }, reservation)
@@ -128,7 +151,7 @@ fn description(membership: v1::Membership) -> DescribedGroup {
 }
 
 /// Reads one of the many parts of a response. The reservation counts it while the others are read.
-async fn read_part<Q: Clone + 'static, A: Message + 'static>(
+pub(super) async fn read_part<Q: Clone + 'static, A: Message + 'static>(
     call: &Call,
     method: Unary<Q, A>,
     request: Q,
@@ -149,6 +172,7 @@ pub(crate) async fn delete_groups(call: &Call, request: DeleteGroupsRequest) -> 
         for_resources(call, distinct(request.groups), String::clone, |name: String| delete(call, name)).await;
     let results = results.into_iter().map(|(group_id, result)| DeleteGroupResult {
         group_id,
+        error_message: result.as_ref().err().map(|failure| failure.message.clone()),
         error_code: result.unwrap_or_else(|failure| failure.code),
     });
     DeleteGroupsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }

@@ -19,21 +19,25 @@ use crate::error::Operation;
 const REBALANCE_TIMEOUT_VERSION: i16 = 1;
 /// The first version of JoinGroup whose clients handle MEMBER_ID_REQUIRED (KIP-394).
 const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
+/// The first version of JoinGroup in which the protocol can be null (KIP-559).
+const NULL_PROTOCOL_VERSION: i16 = 7;
 /// The first version of LeaveGroup that has a list of members (KIP-345).
 const MEMBER_LIST_VERSION: i16 = 3;
 
 pub(crate) async fn join_group(call: &Call, request: JoinGroupRequest) -> JoinGroupResponse {
     let mut request = native_join(call, request);
-    loop {
+    let (error_code, member_id) = loop {
         match call_as_member(call, deadline(), service::JOIN_CONSUMER_GROUP, request.clone()).await {
             Ok(response) if response.error == 0 && response.pending => request.member_id = response.member_id,
-            Ok(response) => return join_response(response),
+            Ok(response) if response.error == 0 => return join_response(response, request.protocol_type),
+            Ok(response) => break (code_of(response.error), response.member_id),
             Err(error) => {
-                let error_code = fail_with_limit(call, &error, ErrorCode::GROUP_MAX_SIZE_REACHED);
-                return JoinGroupResponse { error_code, member_id: request.member_id, ..Default::default() };
+                break (fail_with_limit(call, &error, ErrorCode::GROUP_MAX_SIZE_REACHED), request.member_id);
             }
         }
-    }
+    };
+    let protocol_name = (call.version < NULL_PROTOCOL_VERSION).then(String::new);
+    JoinGroupResponse { error_code, protocol_name, member_id, ..Default::default() }
 }
 
 fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupRequest {
@@ -67,11 +71,7 @@ fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupR
     }
 }
 
-fn join_response(response: v1::JoinConsumerGroupResponse) -> JoinGroupResponse {
-    let (error_code, member_id) = (code_of(response.error), response.member_id);
-    if error_code != ErrorCode::NONE {
-        return JoinGroupResponse { error_code, member_id, ..Default::default() };
-    }
+fn join_response(response: v1::JoinConsumerGroupResponse, protocol_type: String) -> JoinGroupResponse {
     let members = response.members.into_iter().map(|member| JoinedMember {
         group_instance_id: member.instance_id().map(str::to_owned),
         metadata: member.protocols().first().map(|protocol| protocol.metadata.clone()).unwrap_or_default(),
@@ -79,30 +79,35 @@ fn join_response(response: v1::JoinConsumerGroupResponse) -> JoinGroupResponse {
     });
     JoinGroupResponse {
         generation_id: response.generation,
-        protocol_name: response.protocol,
+        protocol_type: Some(protocol_type),
+        protocol_name: Some(response.protocol),
         leader: response.leader_id,
-        member_id,
+        member_id: response.member_id,
         members: members.collect(),
         ..Default::default()
     }
 }
 
 pub(crate) async fn sync_group(call: &Call, request: SyncGroupRequest) -> SyncGroupResponse {
-    let SyncGroupRequest { group_id, generation_id, member_id, group_instance_id, assignments } = request;
+    let SyncGroupRequest { group_id, generation_id, member_id, group_instance_id, assignments, .. } = request;
+    // The generation determines the protocol, so the member already has the right one.
+    let (protocol_type, protocol_name) = (request.protocol_type, request.protocol_name);
     let request = v1::SyncConsumerGroupRequest {
         consumer_group: group_id,
         member: Some(identity(member_id, group_instance_id, generation_id)),
         assignments: assignments.into_iter().map(|one| (one.member_id, detached(&one.assignment))).collect(),
     };
-    let (error_code, assignment) = loop {
+    let error_code = loop {
         match call_as_member(call, deadline(), service::SYNC_CONSUMER_GROUP, request.clone()).await {
-            Ok(response) if response.error != 0 => break (code_of(response.error), Bytes::new()),
+            Ok(response) if response.error != 0 => break code_of(response.error),
             Ok(response) if response.pending => {}
-            Ok(response) => break (ErrorCode::NONE, response.assignment),
-            Err(error) => break (fail_in_generation(call, &error), Bytes::new()),
+            Ok(v1::SyncConsumerGroupResponse { assignment, .. }) => {
+                return SyncGroupResponse { protocol_type, protocol_name, assignment, ..Default::default() };
+            }
+            Err(error) => break fail_in_generation(call, &error),
         }
     };
-    SyncGroupResponse { throttle_time_ms: 0, error_code, assignment }
+    SyncGroupResponse { error_code, ..Default::default() }
 }
 
 pub(crate) async fn heartbeat(call: &Call, request: HeartbeatRequest) -> HeartbeatResponse {
@@ -121,7 +126,7 @@ pub(crate) async fn leave_group(call: &Call, request: LeaveGroupRequest) -> Leav
     let leaving = if has_list {
         request.members
     } else {
-        vec![LeavingMember { member_id: request.member_id, group_instance_id: None }]
+        vec![LeavingMember { member_id: request.member_id, ..Default::default() }]
     };
     let members = leaving
         .iter()

@@ -2,57 +2,138 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_api::Code;
 use trunkline_api::v1::{self, consumer_group_service as service};
 use trunkline_kafka_wire::messages::{
-    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResult,
+    GroupOffsets, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchGroup, OffsetFetchRequest,
+    OffsetFetchResponse, OffsetFetchResult,
 };
-use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_kafka_wire::{ApiKey, ErrorCode, Topic};
+use trunkline_rpc::Reservation;
 
+use super::admin::read_part;
 use super::{code_of, partition_results, record_denial};
-use crate::call::Call;
+use crate::call::{Call, run_all};
 use crate::error::Operation;
 use crate::fetch::{bounded, drop_repeats};
+use crate::topic_ids::{is_temporary, kafka_id, set_names};
+use crate::topics::Topics;
 
 /// The first version of OffsetFetch that has an error for the whole request.
 const REQUEST_ERROR_VERSION: i16 = 2;
+/// The first version of OffsetFetch that has a list of consumer groups (KIP-709).
+const GROUP_LIST_VERSION: i16 = 8;
 
-pub(crate) async fn offset_fetch(call: &Call, request: OffsetFetchRequest) -> OffsetFetchResponse {
-    let selects_all = request.topics.is_none();
-    let mut named = request.topics.unwrap_or_default();
-    drop_repeats(&mut named, |index| *index);
-    let request = v1::GetOffsetsRequest {
-        consumer_group: request.group_id,
-        topics: named.iter().map(|topic| bounded(&topic.name).to_owned()).collect(),
-        with_lag: false,
-    };
-    let (topics, error_code) = match call.native(service::GET_OFFSETS, request).await {
-        Ok(found) if selects_all => (all_offsets(&found.offsets), ErrorCode::NONE),
-        Ok(found) => (named_offsets(call, named, &found), ErrorCode::NONE),
-        Err(error) => {
-            let code = call.fail(&error, Operation::Group).code;
-            if call.version >= REQUEST_ERROR_VERSION {
-                named.clear();
+type Offsets = Vec<Topic<OffsetFetchResult>>;
+
+pub(crate) async fn offset_fetch(
+    call: &Call,
+    topics: &Topics,
+    request: OffsetFetchRequest,
+) -> OffsetFetchResponse {
+    let reader = &OffsetReader { call, topics, has_several_groups: request.groups.len() > 1 };
+    let mut response = OffsetFetchResponse::default();
+    if call.version >= GROUP_LIST_VERSION {
+        let read = move |group: OffsetFetchGroup| reader.read(group.group_id, group.topics);
+        response.groups = run_all(request.groups, read).await.into_iter().map(|(group, _)| group).collect();
+    } else {
+        let (group, _) = reader.read(request.group_id, request.topics).await;
+        (response.topics, response.error_code) = (group.topics, group.error_code);
+    }
+    OffsetFetchResponse { throttle_time_ms: call.throttle_time_ms(), ..response }
+}
+
+/// Reads the offsets for one request.
+struct OffsetReader<'a> {
+    call: &'a Call,
+    topics: &'a Topics,
+    /// A member asks only for its own consumer group, and is served even if its fetches have used up its budget.
+    has_several_groups: bool,
+}
+
+impl OffsetReader<'_> {
+    /// Returns the offsets of the partitions `named`, or all. The reservation counts them while others are read.
+    async fn read(
+        &self,
+        group_id: String,
+        named: Option<Vec<Topic<i32>>>,
+    ) -> (GroupOffsets, Option<Reservation>) {
+        let mut failed =
+            named.as_ref().filter(|_| self.call.version < REQUEST_ERROR_VERSION).cloned().unwrap_or_default();
+        match self.try_read(group_id.clone(), named).await {
+            Ok((topics, held)) => (GroupOffsets { group_id, topics, error_code: ErrorCode::NONE }, held),
+            Err(error_code) => {
+                drop_repeats(&mut failed, |index| *index);
+                let topics =
+                    failed.into_iter().map(|topic| topic.map(|_, index| no_offset(index, error_code)));
+                (GroupOffsets { group_id, topics: topics.collect(), error_code }, None)
             }
-            (named.into_iter().map(|topic| topic.map(|_, index| no_offset(index, code))).collect(), code)
         }
-    };
-    OffsetFetchResponse { throttle_time_ms: call.throttle_time_ms(), topics, error_code }
+    }
+
+    async fn try_read(
+        &self,
+        consumer_group: String,
+        named: Option<Vec<Topic<i32>>>,
+    ) -> Result<(Offsets, Option<Reservation>), ErrorCode> {
+        let (call, selects_all) = (self.call, named.is_none());
+        let (mut named, mut offsets) = (named.unwrap_or_default(), Vec::new());
+        if ApiKey::OffsetFetch.has_topic_ids(call.version) {
+            for (topic, code) in
+                set_names(call, &mut named, |index| index, Operation::Group, call.context.deadline).await
+            {
+                // Clients retry these codes only for the whole consumer group.
+                if is_temporary(code) {
+                    return Err(code);
+                }
+                offsets.push(topic.map(|_, index| no_offset(index, code)));
+            }
+        }
+        drop_repeats(&mut named, |index| *index);
+        let request = v1::GetOffsetsRequest {
+            consumer_group,
+            topics: named.iter().map(|topic| bounded(&topic.name).to_owned()).collect(),
+            with_lag: false,
+        };
+        let found = if self.has_several_groups {
+            read_part(call, service::GET_OFFSETS, request).await
+        } else {
+            call.native(service::GET_OFFSETS, request).await.map(|found| (found, None))
+        };
+        let (found, held) = found.map_err(|error| call.fail(&error, Operation::Group).code)?;
+        offsets.extend(if selects_all {
+            self.with_ids(all_offsets(&found.offsets)).await?
+        } else {
+            named_offsets(call, named, &found)
+        });
+        Ok((offsets, held))
+    }
+
+    /// Sets the IDs of the topics if the version has them, and then omits deleted topics.
+    async fn with_ids(&self, offsets: Offsets) -> Result<Offsets, ErrorCode> {
+        let (call, topics) = (self.call, self.topics);
+        if !ApiKey::OffsetFetch.has_topic_ids(call.version) {
+            return Ok(offsets);
+        }
+        let with_id = move |topic: Topic<OffsetFetchResult>| async move {
+            let found = topics.load(call, &topic.name, call.context.deadline).await;
+            match found {
+                Ok(found) => Some(Ok(Topic { id: kafka_id(call, found.topic_id), ..topic })),
+                Err(error) if error.code() == Code::NotFound => None,
+                Err(error) => Some(Err(call.fail(&error, Operation::Group).code)),
+            }
+        };
+        run_all(offsets, with_id).await.into_iter().flatten().collect()
+    }
 }
 
 /// Groups `offsets`, which are sorted by topic.
-fn all_offsets(offsets: &[v1::CommittedOffset]) -> Vec<Topic<OffsetFetchResult>> {
-    let topics = offsets.chunk_by(|a, b| a.topic == b.topic).map(|offsets| Topic {
-        name: offsets[0].topic.clone(),
-        partitions: offsets.iter().map(to_result).collect(),
-    });
-    topics.collect()
+fn all_offsets(offsets: &[v1::CommittedOffset]) -> Offsets {
+    let topics = offsets.chunk_by(|a, b| a.topic == b.topic);
+    topics.map(|offsets| Topic::new(&offsets[0].topic, offsets.iter().map(to_result).collect())).collect()
 }
 
-fn named_offsets(
-    call: &Call,
-    named: Vec<Topic<i32>>,
-    found: &v1::GetOffsetsResponse,
-) -> Vec<Topic<OffsetFetchResult>> {
+fn named_offsets(call: &Call, named: Vec<Topic<i32>>, found: &v1::GetOffsetsResponse) -> Offsets {
     let denied: BTreeSet<&str> = found.denied_topics.iter().map(String::as_str).collect();
     if let Some(topic) = denied.first() {
         record_denial(call, topic);
@@ -60,7 +141,7 @@ fn named_offsets(
     let offsets: BTreeMap<(&str, i32), &v1::CommittedOffset> =
         found.offsets.iter().map(|one| ((one.topic.as_str(), one.partition.cast_signed()), one)).collect();
     let mut topics = Vec::with_capacity(named.len());
-    for Topic { name, partitions } in named {
+    for Topic { name, id, partitions } in named {
         let topic = bounded(&name);
         let code =
             if denied.contains(topic) { ErrorCode::TOPIC_AUTHORIZATION_FAILED } else { ErrorCode::NONE };
@@ -68,7 +149,7 @@ fn named_offsets(
             Some(offset) => to_result(offset),
             None => no_offset(index, code),
         });
-        topics.push(Topic { partitions: partitions.collect(), name });
+        topics.push(Topic { partitions: partitions.collect(), name, id });
     }
     topics
 }

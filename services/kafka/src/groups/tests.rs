@@ -49,7 +49,7 @@ fn follower(router: Router) -> Call {
 }
 
 fn topic<P>(name: &str, partitions: Vec<P>) -> Topic<P> {
-    Topic { name: name.to_owned(), partitions }
+    Topic::new(name, partitions)
 }
 
 fn commit(generation_id: i32, offset: i64) -> OffsetCommitRequest {
@@ -61,7 +61,7 @@ fn commit(generation_id: i32, offset: i64) -> OffsetCommitRequest {
 async fn follower_names_the_leader_and_coordinates_nothing() {
     let member_calls = script(service::HEARTBEAT_CONSUMER_GROUP, vec![Ok(Default::default())]).0;
     let mut call = follower(member_calls);
-    let find = |key_type| find_coordinator(&call, &FindCoordinatorRequest { key: "g".to_owned(), key_type });
+    let find = |key_type| find_coordinator(&call, &FindCoordinatorRequest { key_type, ..Default::default() });
     assert_eq!((find(0).error_code, find(0).node_id, find(0).port), (ErrorCode::NONE, 2, 9093));
     assert_eq!((find(1).error_code, find(1).node_id), (ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, -1));
     assert_eq!(heartbeat(&call, HeartbeatRequest::default()).await.error_code, ErrorCode::NOT_COORDINATOR);
@@ -157,7 +157,7 @@ async fn old_leave_has_the_error_of_its_member() {
         let errors = vec![GroupError::UnknownMemberId.into()];
         let (router, received) =
             script(service::LEAVE_CONSUMER_GROUP, vec![Ok(v1::LeaveConsumerGroupResponse { errors })]);
-        let members = vec![LeavingMember { member_id: "listed".into(), group_instance_id: None }];
+        let members = vec![LeavingMember { member_id: "listed".into(), ..Default::default() }];
         let request = LeaveGroupRequest { group_id: "g".into(), member_id: "only".into(), members };
         let response = leave_group(&Call::for_test(router, version), request).await;
         assert_eq!((response.error_code, response.members.first().map(|one| one.error_code)), expected);
@@ -221,7 +221,8 @@ async fn fetch_separates_missing_denied_and_unreadable_offsets() {
         (1, named, Err(status::deadline_exceeded()), (moved, vec![(-1, moved); 3])),
     ] {
         let call = Call::for_test(script(service::GET_OFFSETS, vec![native]).0, version);
-        let response = offset_fetch(&call, OffsetFetchRequest { group_id: "g".into(), topics }).await;
+        let request = OffsetFetchRequest { topics, ..Default::default() };
+        let response = offset_fetch(&call, &Topics::new(1, false), request).await;
         let results = Vec::from_iter(response.topics.iter().flat_map(|topic| &topic.partitions));
         assert!(results.iter().all(|one| one.metadata == if one.offset == 0 { "note" } else { "" }));
         let results = Vec::from_iter(results.iter().map(|one| (one.offset, one.error_code)));
@@ -262,8 +263,12 @@ async fn listing_filters_all_pages_by_state() {
             Ok(page("b", ConsumerGroupState::Stable, "")),
         ];
         let (router, received) = script(service::LIST_CONSUMER_GROUPS, pages);
-        let groups =
-            list_groups(&Call::for_test(router, 4), ListGroupsRequest { states_filter }).await.groups;
+        let groups = list_groups(
+            &Call::for_test(router, 4),
+            ListGroupsRequest { states_filter, types_filter: Vec::new() },
+        )
+        .await
+        .groups;
         assert_eq!(Vec::from_iter(groups.iter().map(|group| group.group_id.as_str())), expected);
         assert_eq!(received.lock().unwrap()[1].page_token, "a");
     }

@@ -108,8 +108,7 @@ fn idempotent(batch: &RecordBatch, epoch: u8, sequence: u8) -> Bytes {
 }
 
 fn with_records(topic: &str, records: Bytes) -> ProduceRequest {
-    let topics =
-        vec![Topic { name: topic.to_owned(), partitions: vec![ProducePartition { index: 0, records }] }];
+    let topics = vec![Topic::new(topic, vec![ProducePartition { index: 0, records }])];
     ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 30_000, topics }
 }
 

@@ -245,7 +245,7 @@ async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> 
 }
 
 fn request<P>(partition: P) -> Vec<Topic<P>> {
-    vec![Topic { name: TOPIC.to_owned(), partitions: vec![partition] }]
+    vec![Topic::new(TOPIC, vec![partition])]
 }
 
 /// Returns the result of the one partition of a response.

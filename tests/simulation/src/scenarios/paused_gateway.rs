@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use trunkline_kafka_wire::messages::{
-    GroupProtocol, JoinGroupRequest, OffsetCommitPartition, OffsetCommitRequest, OffsetFetchRequest,
-    SyncGroupRequest,
+    GroupProtocol, JoinGroupRequest, OffsetCommitPartition, OffsetCommitRequest, OffsetFetchGroup,
+    OffsetFetchRequest, SyncGroupRequest,
 };
 use trunkline_kafka_wire::{Client, ErrorCode, Topic};
 use trunkline_testkit::fixture;
@@ -67,7 +67,7 @@ async fn strand_commit(
     }
     let commit = |offset: i64| {
         let partitions = vec![OffsetCommitPartition { offset, ..Default::default() }];
-        OffsetCommitRequest { topics: vec![Topic { name: TOPIC.to_owned(), partitions }], ..sender.clone() }
+        OffsetCommitRequest { topics: vec![Topic::new(TOPIC, partitions)], ..sender.clone() }
     };
     confirm(&mut old, &commit(10)).await?;
 
@@ -82,10 +82,11 @@ async fn strand_commit(
         let _ = timeout(RECOVERY, old.receive::<OffsetCommitRequest>(correlation_id)).await;
     }
 
-    let fetch = OffsetFetchRequest { group_id: datacenter.to_owned(), topics: None };
+    let groups = vec![OffsetFetchGroup { group_id: datacenter.to_owned(), ..Default::default() }];
+    let fetch = OffsetFetchRequest { groups, ..Default::default() };
     let before = new.call(&fetch).await?;
     confirm(&mut new, &commit(1)).await?;
-    Ok([before, new.call(&fetch).await?].map(|found| found.topics[0].partitions[0].offset))
+    Ok([before, new.call(&fetch).await?].map(|found| found.groups[0].topics[0].partitions[0].offset))
 }
 
 /// Becomes the only member of a consumer group. Returns the member ID and the generation.
