@@ -40,8 +40,8 @@ def command(tmp_path_factory):
         if library == "java":
             jars = run(APACHE_KAFKA, "classpath").stdout.strip()
             return ["java", "-cp", f"{build('java', 'javac', '-cp', jars, 'Client.java')}:{jars}", "Client"]
-        if library == "kafkajs":
-            return ["node", build("node", "npm", "ci", "--silent", "--ignore-scripts") / "client.mjs"]
+        if library in ("kafkajs", "platformatic"):
+            return ["node", build("node", "npm", "ci", "--silent", "--ignore-scripts") / f"{library}.mjs"]
         return [HERE / "kcat-client"] if library == "kcat" else [build("go", "go", "build", "-o", "client", ".") / "client", library]
 
     return of
@@ -134,6 +134,16 @@ def test_client_survives_the_loss_of_its_datacenter(command, cluster, library, s
     assert ends.items() <= nyc.committed(GROUP).items()
 
 
+def test_client_with_only_flexible_versions_writes_reads_and_commits(command, dev):
+    with connect(dev) as broker:
+        assert broker.create(TOPIC, PARTITIONS) == "NONE"
+        program = Application(dev, "platformatic", command("platformatic"), "nyc")
+        program.send(10)
+        program.wait_for_all()
+        program.wait_for(lambda: sum(broker.committed(GROUP).values()) == 10)
+        program.finish()
+
+
 def test_static_member_moves_to_another_datacenter_without_a_rebalance(command, dev):
     java, nyc = command("java"), Tools(dev.kafka("nyc"))
     nyc.create(TOPIC, 2)
@@ -204,7 +214,7 @@ def test_timeouts_of_a_silent_broker_and_a_dead_member(command, processes, is_tu
     assert not is_tuned or None not in times.values()
 
 
-@pytest.mark.parametrize("library", ["java", "franz-go", "sarama", "kafkajs", "kcat"])
+@pytest.mark.parametrize("library", ["java", "franz-go", "sarama", "kafkajs", "kcat", "platformatic"])
 def test_client_reads_across_the_gaps_of_a_compacted_topic(dev, command, library):
     # Compaction removes the first batch, both ends of the second, and all of the third.
     batches, kept = ["aa", "abaca", "aa", "a"], [(0, 3, "b"), (0, 5, "c"), (0, 9, "a")]

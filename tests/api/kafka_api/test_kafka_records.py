@@ -92,3 +92,26 @@ def test_transactions_fail_at_once_with_the_reason(shared):
         with pytest.raises(confluent_kafka.KafkaException, match="does not support transactions") as raised:
             producer.init_transactions(TIMEOUT)
     assert raised.value.args[0].name() == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
+
+
+def test_topic_that_is_created_again_has_another_id(shared, broker, nyc, topic):
+    def errors(connection, topic_id):
+        return {
+            connection.produce(topic, batch([b"x"]), version=13, topic_id=topic_id).error_code,
+            connection.fetch(topic, version=18, topic_id=topic_id).error_code,
+            connection.commit(topic, topic, 1, version=10, topic_id=topic_id),
+            connection.fetch_offsets(topic, {topic: [0]}, version=10, topic_id=topic_id).topics[0].partitions[0].error_code,
+            connection.Metadata(topics=[{"name": None, "topic_id": topic_id}]).topics[0].error_code,
+        }
+
+    old = broker.describe(topic, create=True).topic_id
+    # After a failover, a broker gets IDs that it has never sent.
+    with connect(shared, "sea") as other:
+        assert errors(other, old) == errors(broker, old) == {"NONE"}
+    nyc.DeleteTopic()
+    nyc.CreateTopic()
+    assert errors(broker, old) == {"UNKNOWN_TOPIC_ID"}
+    new = broker.describe(topic).topic_id
+    assert errors(broker, new) == {"NONE"}
+    deletions = [broker.DeleteTopics(topics=[{"topic_id": one}]).responses[0] for one in (old, new)]
+    assert [(one.name, one.error_code) for one in deletions] == [(None, "UNKNOWN_TOPIC_ID"), (topic, "NONE")]

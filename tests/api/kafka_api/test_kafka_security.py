@@ -62,6 +62,11 @@ def test_denials_have_kafkas_errors(secured, admin, topic):
         # The error does not show whether a topic exists.
         for name in (foreign, f"{foreign}-missing"):
             denied += [reader.describe(name, create=True).error_code, reader.fetch(name).error_code, reader.offset(name).error_code]
+        foreign_id = admin.describe(foreign).topic_id
+        [described] = reader.Metadata(topics=[{"name": None, "topic_id": foreign_id}]).topics
+        [deleted] = reader.DeleteTopics(topics=[{"topic_id": foreign_id}]).responses
+        assert foreign not in f"{described} {deleted}"
+        denied += [described.error_code, deleted.error_code, reader.commit(topic, foreign, 0, version=10, topic_id=foreign_id)]
         denied.append(reader.produce(topic, batch([b"x"])).error_code)
         assert denied == ["TOPIC_AUTHORIZATION_FAILED"] * len(denied)
         denied = [reader.commit(foreign, topic, 0), reader.group(foreign).error_code]

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import io
 import socket
+import uuid
 
 from client import TIMEOUT, wait_until
 from cluster import DATACENTERS
@@ -16,13 +17,18 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 
 # The lowest and the highest version of each API that the gateway serves.
 VERSIONS = {
-    **dict(Produce=(3, 8), Fetch=(4, 11), ListOffsets=(1, 7), Metadata=(0, 8), InitProducerId=(0, 1)),
-    **dict(FindCoordinator=(0, 2), JoinGroup=(0, 5), SyncGroup=(0, 3), Heartbeat=(0, 3), LeaveGroup=(0, 3)),
-    **dict(OffsetCommit=(2, 7), OffsetFetch=(1, 5), OffsetDelete=(0, 0), ListGroups=(0, 4), DescribeGroups=(0, 4), DeleteGroups=(0, 1)),
-    **dict(CreateTopics=(2, 4), DeleteTopics=(1, 3), CreatePartitions=(0, 1), DeleteRecords=(0, 1), DescribeLogDirs=(1, 1)),
-    **dict(DescribeConfigs=(1, 3), AlterConfigs=(0, 1), IncrementalAlterConfigs=(0, 0)),
-    **dict(ApiVersions=(0, 4), SaslHandshake=(0, 1), SaslAuthenticate=(0, 1)),
+    **dict(Produce=(3, 13), Fetch=(4, 18), ListOffsets=(1, 11), Metadata=(0, 13), InitProducerId=(0, 5)),
+    **dict(FindCoordinator=(0, 6), JoinGroup=(0, 9), SyncGroup=(0, 5), Heartbeat=(0, 4), LeaveGroup=(0, 5)),
+    **dict(OffsetCommit=(2, 10), OffsetFetch=(1, 10), OffsetDelete=(0, 0), ListGroups=(0, 5), DescribeGroups=(0, 6), DeleteGroups=(0, 3)),
+    **dict(CreateTopics=(2, 7), DeleteTopics=(1, 6), CreatePartitions=(0, 3), DeleteRecords=(0, 2), DescribeLogDirs=(1, 5)),
+    **dict(DescribeConfigs=(1, 4), AlterConfigs=(0, 2), IncrementalAlterConfigs=(0, 1)),
+    **dict(ApiVersions=(0, 5), SaslHandshake=(0, 1), SaslAuthenticate=(0, 2)),
 }
+# The first versions that identify a topic by its ID.
+TOPIC_ID_VERSIONS = dict(Produce=13, Fetch=13, OffsetCommit=10, OffsetFetch=10)
+# The highest versions that have the names of topics, and a single group.
+DEFAULT_VERSIONS = dict(Produce=12, Fetch=12, OffsetCommit=9, OffsetFetch=7, FindCoordinator=3)
+UNKNOWN_ID = uuid.UUID(int=12345)
 MESSAGES = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()}
 # Kafka's names of the errors that kafka-python names differently.
 ERRORS = {0: "NONE", 6: "NOT_LEADER_OR_FOLLOWER", 10: "MESSAGE_TOO_LARGE", 17: "INVALID_TOPIC_EXCEPTION"}
@@ -39,6 +45,11 @@ TIMEOUT_MS = int(TIMEOUT * 1000)
 Record = collections.namedtuple(
     "Record", "value key headers timestamp offset partition codec has_append_time", defaults=(None, (), None, None, None, None, False)
 )
+
+
+def versions(api):
+    """The versions that both the gateway and kafka-python have."""
+    return range(VERSIONS[api][0], min(VERSIONS[api][1], MESSAGES[f"{api}Request"].max_version) + 1)
 
 
 def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1):
@@ -75,7 +86,8 @@ class Fields(dict):
 def to_fields(schema, message, version):
     fields = Fields()
     for name, field in schema.fields.items():
-        if not field.for_version_q(version):
+        # The tagged structures are hints at leaders and epochs.
+        if not field.for_version_q(version) or field.is_struct():
             continue
         value = getattr(message, name)
         if value and field.is_struct_array():
@@ -108,6 +120,12 @@ class Requests:
             raise AttributeError(api)
         return functools.partial(self.call, api)
 
+    def identify(self, topic, api, fields):
+        """The `topic_id` for a request whose version needs one. Takes it out of `fields`, or else looks it up."""
+        if (fields.get("version") or 0) < TOPIC_ID_VERSIONS[api]:
+            return {}
+        return {"topic_id": fields.pop("topic_id", None) or self.describe(topic).topic_id or UNKNOWN_ID}
+
     def create(self, topic, partitions=1, settings=None, replicas=-1, **fields):
         configs = [{"name": name, "value": str(value)} for name, value in (settings or {}).items()]
         new = {"name": topic, "num_partitions": partitions, "replication_factor": replicas, "assignments": [], "configs": configs}
@@ -118,7 +136,7 @@ class Requests:
         return self.CreatePartitions(topics=topics, timeout_ms=TIMEOUT_MS, **fields).results[0].error_code
 
     def delete(self, topic, **fields):
-        return self.DeleteTopics(topic_names=[topic], timeout_ms=TIMEOUT_MS, **fields).responses[0].error_code
+        return self.DeleteTopics(topics=[{"name": topic}], timeout_ms=TIMEOUT_MS, **fields).responses[0].error_code
 
     def describe(self, topic, create=False, **fields):
         return self.Metadata(topics=[{"name": topic}], allow_auto_topic_creation=create, **fields).topics[0]
@@ -140,7 +158,7 @@ class Requests:
 
     def produce(self, topic, encoded, partition=0, acks=-1, **fields):
         """The result also has the `throttle_time_ms` of the response."""
-        data = [{"name": topic, "partition_data": [{"index": partition, "records": encoded}]}]
+        data = [{"name": topic, "partition_data": [{"index": partition, "records": encoded}], **self.identify(topic, "Produce", fields)}]
         response = self.Produce(transactional_id=None, acks=acks, timeout_ms=TIMEOUT_MS, topic_data=data, **fields)
         return Fields(response.responses[0].partition_responses[0], throttle_time_ms=response.throttle_time_ms)
 
@@ -151,7 +169,8 @@ class Requests:
         return result.base_offset
 
     def fetch(self, topic, offset=0, partition=0, wait_ms=0, limit=8 << 20, **fields):
-        topics = [{"topic": topic, "partitions": [{"partition": partition, "fetch_offset": offset, "partition_max_bytes": limit}]}]
+        entry = {"partition": partition, "fetch_offset": offset, "partition_max_bytes": limit}
+        topics = [{"topic": topic, "partitions": [entry], **self.identify(topic, "Fetch", fields)}]
         return self.Fetch(replica_id=-1, max_wait_ms=wait_ms, min_bytes=1, topics=topics, **fields).responses[0].partitions[0]
 
     def offset(self, topic, timestamp=LATEST, partition=0, **fields):
@@ -164,13 +183,21 @@ class Requests:
 
     def commit(self, group, topic, offset, partition=0, generation=-1, metadata="", epoch=-1, **fields):
         entry = {"partition_index": partition, "committed_offset": offset, "committed_metadata": metadata, "committed_leader_epoch": epoch}
-        topics = [{"name": topic, "partitions": [entry]}]
+        topics = [{"name": topic, "partitions": [entry], **self.identify(topic, "OffsetCommit", fields)}]
         response = self.OffsetCommit(group_id=group, generation_id_or_member_epoch=generation, topics=topics, **fields)
         return response.topics[0].partitions[0].error_code
 
+    def fetch_offsets(self, group, partitions=None, **fields):
+        """The result of OffsetFetch for one consumer group, in any version. `partitions` has a list for each topic."""
+        named = (partitions or {}).items()
+        topics = [{"name": name, "partition_indexes": indexes, **self.identify(name, "OffsetFetch", fields)} for name, indexes in named] or None
+        if (fields.get("version") or 0) <= DEFAULT_VERSIONS["OffsetFetch"]:
+            return self.OffsetFetch(group_id=group, topics=topics, **fields)
+        return self.OffsetFetch(groups=[{"group_id": group, "topics": topics}], **fields).groups[0]
+
     def committed(self, group, **fields):
         """The offsets of a consumer group, by topic and partition. Empty after an error."""
-        topics = self.OffsetFetch(group_id=group, topics=None, **fields).topics
+        topics = self.fetch_offsets(group, **fields).topics
         return {(topic.name, one.partition_index): one.committed_offset for topic in topics for one in topic.partitions}
 
     def group(self, group, **fields):
@@ -199,8 +226,8 @@ class Connection(Requests, contextlib.AbstractContextManager):
         return self.SaslAuthenticate(auth_bytes=f"\0user\0{token}".encode())
 
     def send(self, api, version=None, **fields):
-        """Uses the highest version by default. Fields that the version lacks are left out."""
-        kind, version = MESSAGES[f"{api}Request"], VERSIONS[api][1] if version is None else version
+        """The default version is the one in `DEFAULT_VERSIONS`, or else the highest. Fields that the version lacks are left out."""
+        kind, version = MESSAGES[f"{api}Request"], DEFAULT_VERSIONS.get(api, versions(api)[-1]) if version is None else version
         request = kind(version=version, **from_fields(kind, fields))
         self.sent += 1
         request.with_header(self.sent, self.client_id)

@@ -23,6 +23,10 @@ def ours_is(*values):
     return lambda kafka, ours, request: ours in values
 
 
+def both_are(*pairs):
+    return lambda kafka, ours, request: (kafka, ours) in pairs
+
+
 def starts_at_the_offset(kafka, ours, request):
     """Kafka returns the whole batch that has the offset. We return the rest of it, which may be too small to compress."""
     if not (isinstance(kafka, list) and isinstance(ours, list)):
@@ -49,13 +53,19 @@ ALLOWED = {
     "replicas": Difference("Metadata", "replica", ("*/replica_nodes", "*/isr_nodes"), ours_is([0], [0, 1, 2])),
     "automatic creation": Difference("Metadata", "automatically created"),
     "replication factor": Difference("CreateTopics", "replication factor"),
+    "defaults of a new topic": Difference(
+        "CreateTopics", "defaults", ("*/replication_factor", "*/value"), both_are((1, 3), ("604800000", "8640000000"), ("2147483639", "100000000"))
+    ),
     "partition limit": Difference("CreateTopics", "1,024"),
     "similar names": Difference("CreateTopics", "`.` and `_`"),
+    "ID of a deleted topic": Difference("DeleteTopics", "omits", ("*/topic_id",), ours_is(None)),
     "growing a compacted topic": Difference("CreatePartitions", "compacted"),
     "default retention": Difference("DescribeConfigs", "default", ("*/retention.ms/value",), ours_is("8640000000")),
     "default record limit": Difference("DescribeConfigs", "default", ("*/max.decompressed.message.bytes/value",), ours_is("100000000")),
     "synonyms": Difference("DescribeConfigs", "synonym"),
-    "log directory": Difference("DescribeLogDirs", "directory", ("*/log_dir", "*/partition_size")),
+    "log directory": Difference("DescribeLogDirs", "directory", ("*/log_dir", "*/partition_size", "*/total_bytes", "*/usable_bytes")),
+    "static leader": Difference("JoinGroup", "static leader"),
+    "missing group": Difference("OffsetCommit", "GROUP_ID_NOT_FOUND", ("*/error_code",), both_are(("GROUP_ID_NOT_FOUND", "ILLEGAL_GENERATION"))),
     "epoch of a commit": Difference("OffsetFetch", "epoch", ("*/committed_leader_epoch",), ours_is(-1)),
     "old assignment": Difference("DescribeGroups", "previous assignment", ("*/member_assignment",), ours_is(b"")),
     "empty group ID": Difference("OffsetCommit", "empty group ID"),

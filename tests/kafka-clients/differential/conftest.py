@@ -20,7 +20,7 @@ def reference_broker(tmp_path_factory):
         try:
             subprocess.run([KAFKA, "start", directory, str(port), "1", *SETTINGS], check=True)
             with Connection(address := f"127.0.0.1:{port}") as kafka:
-                wait_until(lambda: kafka.FindCoordinator(key="g").error_code == kafka.group("g").error_code == "NONE")
+                wait_until(lambda: kafka.FindCoordinator(key="g").error_code == kafka.group("g", version=5).error_code == "NONE")
             yield address
         finally:
             subprocess.run([KAFKA, "stop", directory], check=True)

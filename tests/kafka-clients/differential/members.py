@@ -17,7 +17,7 @@ class Members:
 
     def __init__(self, pair, group, topic, probe=lambda: None, version=lambda api, lowest=0: None):
         self.pair, self.group, self.topic, self.probe, self.version = pair, group, topic, probe, version
-        self.ids, self.protocols, self.generation = {}, {}, 0
+        self.ids, self.protocols, self.generation, self.protocol = {}, {}, 0, "range"
 
     def identity(self, name):
         return {"member_id": self.ids.get(name, ""), "group_instance_id": name if name.startswith("static") else None}
@@ -30,7 +30,7 @@ class Members:
     def add(self, name, protocols=("range",)):
         others, self.protocols[name] = list(self.ids), protocols
         request = self.join_request(name, version=self.version("JoinGroup", 5 if name.startswith("static") else 0))
-        if not name.startswith("static") and request["version"] in (None, 4, 5):
+        if not name.startswith("static") and request["version"] not in range(4):
             request["member_id"] = self.pair.JoinGroup(**request).member_id
         self.pair.send("JoinGroup", **request)
         self.pair.wait_for_members(self.group, len(others) + 1)
@@ -46,7 +46,8 @@ class Members:
     def restart(self, name):
         """Replaces a static member, and then uses the fenced ID."""
         fenced = self.identity(name)
-        self.ids[name] = self.pair.JoinGroup(**self.join_request(name, member_id="")).member_id
+        differs = "static leader" if name == next(iter(self.ids)) else None
+        self.ids[name] = self.pair.JoinGroup(**self.join_request(name, member_id=""), differs=differs).member_id
         self.sync(name)
         return self.heartbeat(name, **fenced)
 
@@ -58,7 +59,7 @@ class Members:
         for name in [*members, *joined]:
             response = self.pair.receive(name)
             assert response.error_code == "NONE", response
-            self.ids[name], self.generation = response.member_id, response.generation_id
+            self.ids[name], self.generation, self.protocol = response.member_id, response.generation_id, response.protocol_name
         self.probe()
         leader, *followers = self.ids
         # An assignment without partitions, whose user data names the member.
@@ -71,6 +72,7 @@ class Members:
 
     def sync(self, name, assignments=(), **changes):
         request = {"group_id": self.group, "generation_id": self.generation, "assignments": list(assignments), **self.identity(name)}
+        request |= {"protocol_type": "consumer", "protocol_name": self.protocol}
         return self.pair.SyncGroup(version=self.version("SyncGroup"), **request | changes).error_code
 
     def heartbeat(self, name, **changes):

@@ -17,13 +17,16 @@ CHANGES = {"CreateTopics", "DeleteTopics", "CreatePartitions", "AlterConfigs", "
 # Fields that describe the deployment, or are for people.
 IGNORED = {"brokers", "cluster_id", "host", "port", "error_message", "batch_index_error_message"}
 # Fields that identify an element of a list, whose order has no meaning.
-KEYS = ("name", "topic", "resource_name", "group_id", "member_id", "partition_index", "index", "api_key")
+KEYS = ("name", "topic", "topic_id", "key", "resource_name", "group_id", "member_id", "partition_index", "index", "api_key")
 MEMBER_ID = re.compile(r"(.+?)-[0-9a-f-]{32,36}")
 TOPIC_SOURCE = 1
 
 
 class Side:
-    """The connections to one system, and aliases for its random member IDs: the second ID that starts with "a" is "a#2"."""
+    """The connections to one system, and aliases for its random member IDs: the second ID that starts with "a" is "a#2".
+
+    The ID of a topic "t" is "t@2" in the same way.
+    """
 
     def __init__(self, address, prefix):
         self.address, self.prefix, self.connections, self.aliases = address, prefix, {}, {}
@@ -49,6 +52,9 @@ class Side:
     def normalize(self, value, name=None):
         """Removes from a response what two Kafka clusters would also answer differently."""
         if isinstance(value, dict):
+            if value.get("topic_id") and value.get("name"):
+                earlier = sum(alias.startswith(f"{value.name}@") for alias in self.aliases.values())
+                self.aliases.setdefault(value.topic_id, f"{value.name}@{earlier + 1}")
             return Fields({field: self.normalize(item, field) for field, item in value.items() if field not in IGNORED})
         if name == "records" and value:
             return [record._replace(timestamp=recent(record.timestamp)) if record.has_append_time else record for record in value]
@@ -58,6 +64,8 @@ class Side:
             return [self.normalize(item) for item in value]
         if name in ("member_id", "leader"):
             return self.alias(value)
+        if name == "topic_id":
+            return self.aliases.get(value, value)
         if name == "log_append_time_ms":
             return recent(value)
         if name == "producer_id" and value >= 0:
@@ -87,7 +95,7 @@ def flatten(value, path=""):
     elif value and isinstance(value, list) and isinstance(value[0], dict):
         children, seen = [], collections.Counter()
         for item in value:
-            key = next((str(item[name]) for name in KEYS if name in item), "")
+            key = next((str(item[name]) for name in KEYS if item.get(name) is not None), "")
             children.append((key + "+" * seen[key], item))
             seen[key] += 1
     else:

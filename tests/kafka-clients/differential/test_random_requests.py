@@ -9,7 +9,7 @@ import random
 import time
 
 import pytest
-from kafka_api.wire import CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, SET, VERSIONS, Record, batch
+from kafka_api.wire import CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, SET, Record, batch, versions
 from members import Members
 
 STEPS = 300
@@ -52,7 +52,7 @@ class Sequence:
         self.random.choices(list(steps), list(steps.values()))[0]()
 
     def version(self, api, lowest=0):
-        return self.random.randint(max(lowest, VERSIONS[api][0]), VERSIONS[api][1])
+        return self.random.choice([version for version in versions(api) if version >= lowest])
 
     def topic(self):
         return self.random.choice(self.topics)
@@ -71,7 +71,10 @@ class Sequence:
         return {name: self.random.choice(SETTINGS[name]) for name in self.random.sample(list(SETTINGS), self.random.randrange(3))}
 
     def create(self):
-        self.pair.create(self.topic(), self.random.randint(1, 3), self.some_settings() | LAG, replicas=1, version=self.version("CreateTopics"))
+        topic, version = self.topic(), self.version("CreateTopics")
+        self.pair.create(topic, self.random.randint(1, 3), self.some_settings() | LAG, replicas=1, version=version)
+        # This gives its ID an alias.
+        self.pair.describe(topic)
 
     def grow(self):
         topic, count, version = self.topic(), self.random.randint(1, 4), self.version("CreatePartitions")
@@ -152,8 +155,8 @@ class Sequence:
         self.pair.commit(self.group, topic, self.random.randrange(5), index, generation, **fields)
 
     def committed(self):
-        topics = self.random.choice([None, [{"name": self.topic(), "partition_indexes": [0, 2]}]])
-        self.pair.OffsetFetch(group_id=self.group, topics=topics, version=self.version("OffsetFetch", 0 if topics else 2))
+        topics = self.random.choice([None, {self.topic(): [0, 2]}])
+        self.pair.fetch_offsets(self.group, topics, version=self.version("OffsetFetch", 0 if topics else 2))
 
     def describe_group(self):
         self.pair.group(self.group, version=self.version("DescribeGroups"))

@@ -8,14 +8,10 @@ import pytest
 from allowed import ALLOWED
 from client import wait_until
 from cluster import ROOT
-from kafka_api.wire import APPEND, CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, MESSAGES, SUBTRACT, VERSIONS, Record, batch, values
+from kafka_api.wire import APPEND, CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, MESSAGES, SUBTRACT, VERSIONS, Record, batch, values, versions
 from members import Members
 
 TEXT = b"compressible " * 50
-
-
-def versions(api):
-    return range(VERSIONS[api][0], VERSIONS[api][1] + 1)
 
 
 def minutes_ago(*minutes):
@@ -51,6 +47,8 @@ def test_topics(pair, topic):
         pair.describe(name)
     for partitions, replicas in [(0, 1), (-2, 1), (1, 0), (1, -2), (-1, -1)]:
         pair.create(f"{topic}-counts", partitions, replicas=replicas)
+    for version in versions("CreatePartitions"):
+        pair.CreatePartitions(version=version, topics=[{"name": topic, "count": 3, "assignments": [{"broker_ids": [0]}]}], timeout_ms=9000)
     for count in (1, 2, 4):
         pair.grow(topic, count, validate_only=True)
         pair.grow(topic, count)
@@ -60,12 +58,32 @@ def test_topics(pair, topic):
         pair.Metadata(version=version, topics=None)
     pair.Metadata(topics=[])
     pair.write(topic, b"x")
-    pair.DescribeLogDirs(topics=[{"topic": topic, "partitions": [0, 3, 9]}])
+    for version in versions("DescribeLogDirs"):
+        pair.DescribeLogDirs(version=version, topics=[{"topic": topic, "partitions": [0, 3, 9]}])
     for version in versions("DeleteTopics"):
         pair.delete(topic, version=version)
         pair.describe(topic)
     pair.create(topic)
     pair.offset(topic)
+
+
+def test_topic_ids(pair, topic):
+    pair.create(topic)
+    old = pair.describe(topic).topic_id
+    pair.delete(topic)
+    pair.create(topic)
+    ids = [old, pair.describe(topic).topic_id]
+    pair.Metadata(topics=[{"name": None, "topic_id": one} for one in ids])
+    pair.Fetch(version=18, topics=[{"topic_id": one, "partitions": [{"partition": 0, "partition_max_bytes": 1000}]} for one in ids])
+    for topic_id in ids:
+        for partition in (0, 1):
+            pair.produce(topic, batch([b"x"]), partition, version=13, topic_id=topic_id)
+            pair.fetch(topic, 0, partition, version=13, topic_id=topic_id)
+            pair.commit(topic, topic, 1, partition, version=10, topic_id=topic_id)
+        pair.fetch_offsets(topic, {topic: [0, 1]}, version=10, topic_id=topic_id)
+        pair.OffsetFetch(version=10, groups=[{"group_id": group, "topics": None} for group in (topic, f"{topic}-missing")])
+        for name in (topic, None):
+            pair.DeleteTopics(topics=[{"name": name, "topic_id": topic_id}], timeout_ms=9000)
 
 
 def test_topics_that_only_one_system_creates(pair, topic):
@@ -94,7 +112,7 @@ def test_every_setting_takes_the_same_values(pair, topic):
 
 def test_changes_of_settings(pair, topic):
     pair.create(topic, settings={"no.such.setting": "1"})
-    pair.create(topic, settings={"min.cleanable.dirty.ratio": "0.010", "preallocate": "TRUE", "segment.ms": " 60000 ", "retention.ms": -1})
+    pair.create(topic, settings={"min.cleanable.dirty.ratio": "0.010", "preallocate": "TRUE", "segment.ms": " 60000 ", "retention.ms": -1}, version=4)
     for version in versions("DescribeConfigs"):
         pair.settings(topic, version=version)
     pair.settings(topic, ["segment.ms", "no.such.setting"])
@@ -207,7 +225,8 @@ def test_offsets_by_time_and_deleted_records(pair, topic):
         pair.write(topic, *(Record(b"x", timestamp=one) for one in part))
     look_up(MAX_TIMESTAMP)
     for version in versions("ListOffsets"):
-        pair.offset(topic, times[2], version=version)
+        for timestamp in (times[2], *range(-7, 0)):
+            pair.offset(topic, timestamp, version=version)
     for offset in (7, -2, 2, 1):
         pair.trim(topic, offset)
     look_up()
@@ -223,12 +242,12 @@ def test_offsets_by_time_and_deleted_records(pair, topic):
 def test_commits_without_members(pair, topic):
     pair.create(topic, 2)
     members, group = Members(pair, topic, topic), topic
-    named = [{"name": topic, "partition_indexes": [0, 1, 2]}, {"name": f"{topic}-missing", "partition_indexes": [0]}]
-    pair.OffsetFetch(group_id=group, topics=named)
+    named = {topic: [0, 1, 2], f"{topic}-missing": [0]}
+    pair.fetch_offsets(group, named)
     pair.commit(group, topic, 1, generation=1, member_id="unknown")
     members.delete_offset(topic)
     for version in versions("FindCoordinator"):
-        pair.FindCoordinator(version=version, key=group)
+        pair.FindCoordinator(version=version, key=group, coordinator_keys=[group, f"{group}-other"])
     for version in versions("OffsetCommit"):
         pair.commit(group, topic, 100 - version, metadata=f"é{version}", epoch=0, version=version)
         pair.committed(group)
@@ -237,7 +256,7 @@ def test_commits_without_members(pair, topic):
     pair.commit(group, topic, 1, 2)
     pair.commit(group, f"{topic}-missing", 1)
     for version in versions("OffsetFetch"):
-        pair.OffsetFetch(version=version, group_id=group, topics=named)
+        pair.fetch_offsets(group, named, version=version)
     pair.group(group)
     for name, partition in [(topic, 1), (topic, 2), (f"{topic}-missing", 0)]:
         members.delete_offset(name, partition)
@@ -256,6 +275,8 @@ def test_members_in_each_phase(pair, topic):
             pair.group(topic, version=version)
         for states in ([], ["stable"], ["Empty", "PreparingRebalance"]):
             pair.ListGroups(states_filter=states)
+        for types in (["Classic"], ["consumer", "share"]):
+            pair.ListGroups(types_filter=types)
         for name in members.ids:
             for generation in (members.generation, members.generation - 1):
                 members.heartbeat(name, generation_id=generation)
