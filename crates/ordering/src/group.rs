@@ -6,7 +6,8 @@
 //! ```
 //!
 //! - [`GroupState`] is the replicated state machine. It applies an [`Entry`], most often an [`Assignment`], which gives
-//!   stored messages their IDs. Its tables are [`TopicTable`], [`LogTable`], [`ProducerTable`] and [`EventHistory`].
+//!   stored messages their IDs. Its tables are [`TopicTable`], [`LogTable`], [`ProducerTable`], [`TransactionTable`] and
+//!   [`EventHistory`].
 //! - [`Leader`] decides which entries to propose. Its inputs are the state, the group's [`Replicas`], and each store's
 //!   [`Report`]s and [`StoreProgress`].
 //! - [`OrderEvent`] is a result of an applied entry. Stores build their index from these events.
@@ -34,6 +35,7 @@ pub(crate) mod run_window;
 mod snapshot;
 mod state;
 mod topics;
+mod transactions;
 
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
@@ -52,3 +54,4 @@ pub use retention::{CompactionPolicy, Retention};
 pub use snapshot::InvalidSnapshot;
 pub use state::GroupState;
 pub use topics::{Topic, TopicStatus, TopicTable};
+pub use transactions::{OpenRecords, TransactionTable};

@@ -2,7 +2,7 @@
 
 use trunkline_types::limits::{
     BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, NAME_BYTES_MAX, PARTITIONS_MAX, PRODUCER_RANGES_MAX,
-    SESSION_BATCH_BYTES_MAX,
+    SESSION_BATCH_BYTES_MAX, TRANSACTION_PARTITIONS_MAX,
 };
 
 /// Maximum size of a store's report of its durable records, per origin log. It is counted in runs: ranges of
@@ -44,6 +44,8 @@ const _: () = assert!(
 // An entry that creates, changes or deletes all partitions of a topic has fewer and smaller events than that.
 const _: () = assert!(2 * PARTITIONS_MAX as usize <= ENTRY_EVENT_RUNS_MAX);
 const _: () = assert!(PARTITIONS_MAX as usize * (NAME_BYTES_MAX + 1_024) <= ASSIGNMENT_RUNS_MAX * 192);
+// The commit of a transaction has up to two events for each partition.
+const _: () = assert!(2 * TRANSACTION_PARTITIONS_MAX <= ENTRY_EVENT_RUNS_MAX);
 // I11: `ASSIGNMENT_RUNS_MAX` event runs suffice for any batch, even if six primaries have each accepted the most
 // ranges of one producer. A range splits a run twice, and each earlier run of the batch can add a range.
 const _: () = assert!(2 * 6 * PRODUCER_RANGES_MAX + 3 * BATCH_MESSAGES_MAX < ASSIGNMENT_RUNS_MAX);

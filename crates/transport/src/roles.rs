@@ -87,6 +87,8 @@ const RULES: &[Rule] = &[
     (order::RELEASE.path(), &[STORE], &[ID]),
     (order::COMPACT.path(), &[STORE], &[ID]),
     (order::CANCEL_DELAYED.path(), &[POP], &[ID]),
+    (order::ADVANCE_TRANSACTION.path(), &[POSITION], &[ID]),
+    (order::LIST_OPEN_TRANSACTIONS.path(), &[POP], &[ID]),
     (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
     (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),
     (broker::EXCHANGE_GATEWAYS.path(), &[POP], &[ID]),

@@ -213,7 +213,8 @@ impl Principal {
         id.scoped(self.producer_owner(), hash)
     }
 
-    fn producer_owner(&self) -> ProducerOwner {
+    /// Returns the [owner](ProducerId::owner) of the results of [`Self::scope_producer`].
+    pub fn producer_owner(&self) -> ProducerOwner {
         ProducerOwner(*self.digest.first_chunk::<4>().expect("a digest has 32 bytes"))
     }
 }

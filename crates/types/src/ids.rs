@@ -413,6 +413,10 @@ impl ProducerId {
     const KAFKA_PREFIX: [u8; 4] = *b"\xffkaf";
     /// The first bytes of the scoped ID of a Kafka producer.
     const SCOPED_KAFKA_PREFIX: [u8; 4] = *b"\xfeown";
+    /// The first bytes of the ID of a transactional producer.
+    const TRANSACTIONAL_PREFIX: [u8; 4] = *b"\xfftxn";
+    /// The first bytes of the scoped ID of a transactional producer.
+    const SCOPED_TRANSACTIONAL_PREFIX: [u8; 4] = *b"\xfdown";
 
     /// The reserved producer of the records that a restore appends. Their sequence number is their original message
     /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
@@ -436,9 +440,24 @@ impl ProducerId {
         Self(bytes)
     }
 
-    /// Returns `true` for a result of [`Self::of_kafka`], also in its scoped form.
+    /// Like [`Self::of_kafka`], for a producer whose records belong to transactions.
+    pub fn of_transactional(producer_id: i64, epoch: i16) -> Self {
+        let mut id = Self::of_kafka(producer_id, epoch);
+        id.0[..4].copy_from_slice(&Self::TRANSACTIONAL_PREFIX);
+        id
+    }
+
+    /// Returns `true` for a result of [`Self::of_transactional`], also in its scoped form.
+    pub fn is_transactional(&self) -> bool {
+        self.0.starts_with(&Self::TRANSACTIONAL_PREFIX)
+            || self.0.starts_with(&Self::SCOPED_TRANSACTIONAL_PREFIX)
+    }
+
+    /// Returns `true` for a result of [`Self::of_kafka`] or [`Self::of_transactional`], also in its scoped form.
     pub fn is_kafka(&self) -> bool {
-        self.0.starts_with(&Self::KAFKA_PREFIX) || self.0.starts_with(&Self::SCOPED_KAFKA_PREFIX)
+        self.0.starts_with(&Self::KAFKA_PREFIX)
+            || self.0.starts_with(&Self::SCOPED_KAFKA_PREFIX)
+            || self.is_transactional()
     }
 
     /// Returns `true` for [`Self::RESTORE`], [`Self::RELEASE`] and [`Self::COMPACTION`]. Clients cannot use them, and the
@@ -463,7 +482,9 @@ impl ProducerId {
 
     /// Returns the form in which the cluster keeps this ID if a principal uses it: a prefix, the owner, and `hash`.
     pub(crate) fn scoped(self, owner: ProducerOwner, hash: [u8; 8]) -> Self {
-        let prefix = if self.is_kafka() {
+        let prefix = if self.is_transactional() {
+            Self::SCOPED_TRANSACTIONAL_PREFIX
+        } else if self.is_kafka() {
             Self::SCOPED_KAFKA_PREFIX
         } else if self.is_generated() {
             Self::SCOPED_GENERATED_PREFIX
@@ -480,16 +501,21 @@ impl ProducerId {
     /// Returns the principal toward whose quota this ID counts, or `None` if the ID is not the result of
     /// [`Principal::scope_producer`](crate::access::Principal::scope_producer).
     pub fn owner(&self) -> Option<ProducerOwner> {
-        let is_scoped = [Self::SCOPED_PREFIX, Self::SCOPED_GENERATED_PREFIX, Self::SCOPED_KAFKA_PREFIX]
-            .iter()
-            .any(|prefix| self.0.starts_with(prefix));
+        let is_scoped = [
+            Self::SCOPED_PREFIX,
+            Self::SCOPED_GENERATED_PREFIX,
+            Self::SCOPED_KAFKA_PREFIX,
+            Self::SCOPED_TRANSACTIONAL_PREFIX,
+        ]
+        .iter()
+        .any(|prefix| self.0.starts_with(prefix));
         is_scoped.then(|| ProducerOwner([self.0[4], self.0[5], self.0[6], self.0[7]]))
     }
 }
 
 /// A short hash of a principal's name, which is part of each of its producer IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ProducerOwner(pub(crate) [u8; 4]);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ProducerOwner(pub [u8; 4]);
 
 /// Parses a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
 impl std::str::FromStr for ProducerId {

@@ -42,7 +42,7 @@ invariants! {
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable. \
          A delayed message gets it once it is due, and never earlier, unless a committed cancellation comes first.";
     NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
-        "A position in a partition advances only past IDs that were delivered, explicitly skipped, removed by compaction, or \
+        "A position in a partition advances only past IDs that were delivered, explicitly skipped, aborted, removed by compaction, or \
          reported as expired.";
     DEDUPLICATION = "I6", "deduplication",
         "Exactly one of all pushes with the same (partition, producer, sequence) gets an ID, in whichever datacenter they arrive.";
@@ -67,6 +67,12 @@ invariants! {
          made in a later commit epoch.";
     CONDITIONAL_WRITES = "I13", "conditional writes",
         "If a store accepted a conditional push before another push to the same partition began, it gets a lower ID than that one, or none.";
+    ATOMIC_TRANSACTIONS = "I14", "atomic transactions",
+        "All acknowledged records and offsets of a committed transaction take effect, and none of an aborted one.";
+    COMMITTED_READS = "I15", "committed reads",
+        "No record of an open or aborted transaction is delivered, except to a Kafka consumer with `read_uncommitted`.";
+    PRODUCER_FENCING = "I16", "producer fencing",
+        "A request of a fenced producer, or one that was stamped for a transaction that has ended, has no effect.";
 }
 
 #[cfg(test)]

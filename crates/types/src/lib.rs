@@ -9,6 +9,7 @@
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`releases`]: which delayed messages of a topic have been released.
 //! - [`compaction`]: the result of a partition's latest compaction.
+//! - [`transactions`]: the numbers of transactions, and the state of their participants.
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
 //! - [`features`]: the feature versions of a cluster and of a binary.
@@ -33,6 +34,7 @@ mod rate_limiter;
 mod rate_meter;
 pub mod receipt;
 pub mod releases;
+pub mod transactions;
 
 pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;

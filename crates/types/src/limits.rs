@@ -273,6 +273,8 @@ pub const COMMITS_PER_CALL_MAX: usize = 256;
 /// A store rejects a push that would exceed the limit. The ordering group does not check the limit again, because
 /// it cannot reject a record that is already stored.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
+/// Maximum number of partitions of one ordering group to which a transaction can write.
+pub const TRANSACTION_PARTITIONS_MAX: usize = 8_192;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
 /// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
 pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 22;

@@ -14,6 +14,7 @@ mod producer_seq;
 mod relative_times;
 mod releases;
 mod stored_batch;
+mod transactions;
 
 pub use access::permission;
 pub use compaction::{KeptId, KeptIds};

@@ -12,13 +12,14 @@ use trunkline_rpc::{CallContext, PauseDetector, Receiver, Responder};
 use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
-    CancelChangeResponse, CancelDelayedRequest, CancelDelayedResponse, ChangeClusterResponse,
-    ChangePolicyRequest, ChangePolicyResponse, CompactRequest, CompactResponse, ConfirmCommitTimeRequest,
-    ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse, FinalizeUpgradeResponse,
-    ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse,
-    GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
-    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetChangeRateRequest,
-    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    AdvanceTransactionRequest, AdvanceTransactionResponse, CancelChangeResponse, CancelDelayedRequest,
+    CancelDelayedResponse, ChangeClusterResponse, ChangePolicyRequest, ChangePolicyResponse, CompactRequest,
+    CompactResponse, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, ConfirmMapRequest,
+    ConfirmMapResponse, FinalizeUpgradeResponse, ForwardReportsRequest, ForwardReportsResponse,
+    GetChangeResponse, GetFenceRequest, GetFenceResponse, GetPolicyRequest, GetPolicyResponse,
+    GetReleasesRequest, GetReleasesResponse, ListOpenTransactionsRequest, ListOpenTransactionsResponse,
+    MapCancelChangeRequest, MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest,
+    MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
     OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
     OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
@@ -32,7 +33,7 @@ use crate::reports::{forward, session};
 use crate::shared::error::{MapError, PeerError};
 use crate::shared::voter::Voter;
 use crate::topics::compaction::CompactionServer;
-use crate::topics::{Topics, releases};
+use crate::topics::{Topics, releases, transactions};
 
 /// The components that serve requests. Only the handlers in this file use the fields.
 pub(crate) struct Server {
@@ -196,6 +197,24 @@ impl OrderService for Server {
         self.voter.ctx.check_sender(request.envelope.as_ref())?;
         let change = releases::cancel(&self.voter, response_deadline(&context), request);
         Ok(self.pauses.unless_abandoned(&context.caller, change).await??)
+    }
+
+    async fn advance_transaction(
+        &self,
+        context: CallContext,
+        request: AdvanceTransactionRequest,
+    ) -> Result<AdvanceTransactionResponse, Status> {
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(transactions::advance(&self.voter, response_deadline(&context), request).await?)
+    }
+
+    async fn list_open_transactions(
+        &self,
+        context: CallContext,
+        request: ListOpenTransactionsRequest,
+    ) -> Result<ListOpenTransactionsResponse, Status> {
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(transactions::list(&self.voter, response_deadline(&context), request).await?)
     }
 
     async fn compact(

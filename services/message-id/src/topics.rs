@@ -3,6 +3,7 @@
 pub(crate) mod compaction;
 pub(crate) mod releases;
 mod restore;
+pub(crate) mod transactions;
 mod update;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::{Message as _, v1};
-use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic, TopicTable};
+use trunkline_ordering::group::{ApplyResult, Entry, GroupState, ProducerTable, Topic, TopicTable};
 use trunkline_placement::replicas;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
@@ -311,10 +312,13 @@ impl Topics {
             let whole = found_id
                 .filter(|_| request.with_partitions)
                 .map(|id| state.layout().partitions().topic_of(id));
-            let partitions = whole.map_or(Vec::new(), |id| partition_ranges(state.topics(), id));
+            let partitions = whole.map_or(Vec::new(), |id| partition_ranges(state, id));
             OrderFindTopicResponse {
                 commit_time_ms,
                 delayed_messages,
+                open_from: found_id
+                    .and_then(|id| state.topics().get(id))
+                    .map_or(0, |found| open_from(state, found)),
                 index: state.applied(),
                 partitions,
                 ..response
@@ -392,11 +396,18 @@ fn effective_bytes(mut options: v1::TopicOptions) -> Vec<u8> {
     options_bytes(&options)
 }
 
-fn partition_ranges(topics: &TopicTable, topic: TopicId) -> Vec<PartitionRange> {
+fn open_from(state: &GroupState, partition: &Topic) -> u64 {
+    let stable_end = state.transactions().stable_end(partition);
+    if stable_end < partition.next_id { stable_end.0 } else { 0 }
+}
+
+fn partition_ranges(state: &GroupState, topic: TopicId) -> Vec<PartitionRange> {
+    let topics = state.topics();
     let ranges = topics.partitions(topic).map(|partition| PartitionRange {
         earliest_id: partition.first_readable_id().0,
         compaction: partition.compacted().map(Into::into),
         next_id: partition.next_id.0,
+        open_from: open_from(state, partition),
         delayed_messages: topics.delayed_messages(partition.id),
     });
     ranges.collect()

@@ -42,6 +42,8 @@ INTERNAL = {
         ("FindTopic", {PUSH, POP, POSITION, STORE}),
         ("GetReleases", {POP, STORE}),
         ("Release Compact", {STORE}),
+        ("AdvanceTransaction", {POSITION}),
+        ("ListOpenTransactions", {POP}),
     ),
     **rows(
         "PositionService",

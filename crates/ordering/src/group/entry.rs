@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::releases::{Cancellation, DueKey, Round};
+use trunkline_types::transactions::Advance;
 use trunkline_types::{Bucket, DatacenterName, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
@@ -135,6 +136,8 @@ pub enum Entry {
         /// The datacenter, or `None` for the one that follows from the cluster map.
         datacenter: Option<DatacenterName>,
     },
+    /// Ends the transaction of a transactional ID, and admits the records of its next one.
+    AdvanceTransaction(Advance),
 }
 
 /// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.
@@ -146,7 +149,8 @@ pub struct CompactEntry {
     pub time: EntryTime,
     /// The partition.
     pub topic: TopicId,
-    /// Every datacenter that is not lost has the partition's messages below this ID.
+    /// Every datacenter that is not lost has the partition's messages below this ID. A compaction begins only if
+    /// none of them is in an open transaction.
     pub replicated_below: MessageId,
     /// The step to take.
     pub step: CompactionStep,
@@ -285,6 +289,11 @@ pub enum ApplyResult {
     Cancelled(Option<Cancellation>),
     /// The result of `Compact`.
     Compaction(CompactionOutcome),
+    /// The result of `AdvanceTransaction`.
+    Advanced {
+        /// Whether the entry was refused as [`Outdated`](trunkline_types::transactions::Outdated).
+        outdated: bool,
+    },
 }
 
 /// The error for bytes that cannot be decoded as an [`ApplyResult`], the response to a Raft proposal.

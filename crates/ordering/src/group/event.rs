@@ -1,5 +1,6 @@
 //! Order events: the effects of applied Raft entries, which voters stream to the stores.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -123,13 +124,27 @@ pub enum OrderEvent {
         /// The new state, or `None` if all compacted messages have expired.
         compaction: Option<Compaction>,
     },
+    /// A partition's oldest open transaction has changed. This precedes the `Ordered` event that assigns its first ID.
+    OpenFrom {
+        /// The partition.
+        topic: TopicId,
+        /// The first ID of that transaction, which may have expired. `None` if no transaction is open.
+        first: Option<MessageId>,
+    },
+    /// Consecutive records of a transaction are aborted. This precedes the `OpenFrom` event that lets readers reach them.
+    Aborted {
+        /// The partition.
+        topic: TopicId,
+        /// The IDs of the records.
+        ids: Range<MessageId>,
+    },
 }
 
 /// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
 ///
 /// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
-/// duplicate, if its topic is deleted, if it has lost a write conflict (I13), or if it is a restored, delayed or compacted
-/// message that arrived out of turn.
+/// duplicate, if its topic is deleted, if it has lost a write conflict (I13), if its transaction has ended (I16), or if it
+/// is a restored, delayed or compacted message that arrived out of turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
@@ -177,6 +192,8 @@ impl OrderEvent {
             | Self::ProducersForgotten { topic, .. }
             | Self::TopicConfigured { topic, .. }
             | Self::Compacted { topic, .. }
+            | Self::OpenFrom { topic, .. }
+            | Self::Aborted { topic, .. }
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
             Self::LogOpened { log, .. } => Some(log.bucket),
             Self::LogClosed { log, .. } => log.map(|log| log.bucket),
@@ -205,6 +222,8 @@ impl OrderEvent {
                 Self::TopicDeleted { .. }
                 | Self::Trimmed { .. }
                 | Self::Compacted { .. }
+                | Self::OpenFrom { .. }
+                | Self::Aborted { .. }
                 | Self::DurableEverywhere { .. }
                 | Self::Cutover { .. }
                 | Self::LogOpened { .. }

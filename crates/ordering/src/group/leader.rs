@@ -429,7 +429,8 @@ impl Leader {
         let mut replicated_below = replicated(topic);
         match step {
             CompactionStep::Begin { store, below_max } => {
-                replicated_below = replicated_below.min(below_max);
+                replicated_below =
+                    replicated_below.min(below_max).min(state.transactions().stable_end(partition));
                 let bounds = partition.plan_compaction(store, replicated_below, time.retention_ms);
                 if lacks_copies || bounds.is_none() {
                     return Err(CompactionOutcome::Refused);

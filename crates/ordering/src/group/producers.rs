@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{
     GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX, RETENTION_AGE_MAX,
 };
-use trunkline_types::{IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
+use trunkline_types::{IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId, hash64};
 
 use super::assignment::ProducerReference;
 use crate::limits::PRODUCERS_PER_TOPIC_CROWDED;
@@ -23,6 +23,9 @@ const PRODUCERS_PER_GROUP_CROWDED: usize = 10_000;
 /// How long the deduplication state of a Kafka producer is kept, at least, above either of these numbers. By
 /// default, Kafka's clients retry a batch for up to five minutes.
 const KAFKA_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(15 * 60);
+/// Set in the numbers of transactional producers. Each transaction can have a new producer, which would exhaust a counter
+/// within months. These numbers are therefore reused, and no assignment refers to them.
+const REUSED_NUMBER: u32 = 1 << 31;
 
 /// The deduplication state of one producer in one topic: the sequence numbers that it has used, and when it last
 /// pushed.
@@ -52,7 +55,7 @@ pub struct LastPush {
 // The order of the fields is part of the format on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TopicProducers {
-    /// The last producer number assigned. Numbers are never reused.
+    /// The last producer number assigned below `REUSED_NUMBER`. Those are never reused.
     pub(super) last_number: u32,
     pub(super) by_number: BTreeMap<u32, Producer>,
     #[serde(skip)]
@@ -182,12 +185,19 @@ impl ProducerTable {
     /// if the topic has run out of producer numbers.
     fn touch(&mut self, topic: TopicId, id: ProducerId, now: LastPush) -> Option<&mut Producer> {
         let table = self.topics.entry(topic.base()).or_default();
-        if table.last_number == u32::MAX && !table.numbers.contains_key(&id) {
+        if table.last_number >= REUSED_NUMBER - 1 && !table.numbers.contains_key(&id) {
             return None;
         }
         let number = *table.numbers.entry(id).or_insert_with(|| {
             table.counts.add(&id);
             self.counts.add(&id);
+            if id.is_transactional() {
+                let mut number = (hash64(&id.0) >> 32) as u32 | REUSED_NUMBER;
+                while table.by_number.contains_key(&number) {
+                    number = number.wrapping_add(1) | REUSED_NUMBER;
+                }
+                return number;
+            }
             table.last_number += 1;
             table.last_number
         });
@@ -238,9 +248,13 @@ impl ProducerTable {
             return None;
         }
         let id = state.id;
+        self.remove(topic, id)
+    }
+
+    /// Removes a producer and returns its ID, if the topic has it.
+    pub(super) fn remove(&mut self, topic: TopicId, id: ProducerId) -> Option<ProducerId> {
         let table = self.topics.get_mut(&topic)?;
-        table.by_number.remove(&number);
-        table.numbers.remove(&id);
+        table.by_number.remove(&table.numbers.remove(&id)?);
         table.counts.remove(&id);
         self.counts.remove(&id);
         Some(id)

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, hash64};
 
 /// The sender of a report: a store, and which start (incarnation) of that store.
@@ -95,7 +96,7 @@ pub struct Run {
     /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
     pub batch_continues: bool,
     /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the
-    /// topic. 0 for other records.
+    /// topic. The records of a transactional producer have their [transaction](Self::transaction) here. 0 for other records.
     pub seen_below: MessageId,
 }
 
@@ -104,6 +105,11 @@ impl Run {
     /// sequence number, if it has them.
     pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
         Self { topic, count: 1, producer_seq, batch_continues: false, seen_below: MessageId(0) }
+    }
+
+    /// Returns the transaction to which the records belong, if their producer is transactional.
+    pub fn transaction(&self) -> Option<TransactionNumber> {
+        self.producer_seq?.producer.is_transactional().then_some(TransactionNumber(self.seen_below.0))
     }
 
     /// Returns the producer ID and producer sequence number that the next record must have to extend this run, or

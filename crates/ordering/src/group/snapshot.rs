@@ -20,16 +20,21 @@ use super::producers::TopicProducers;
 use super::replicas::GroupLayout;
 use super::report::Run;
 use super::topics::{CompactionState, Topic};
+use super::transactions::TransactionTable;
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
 const FORMAT: u8 = 12;
+/// The format of a group that has taken part in a transaction. Its [`TransactionTable`] follows the other data.
+const FORMAT_WITH_TRANSACTIONS: u8 = FORMAT | 0x40;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
     /// The snapshot has this unsupported format version.
-    #[error("the snapshot has format {0}, but this version supports only format {FORMAT}")]
+    #[error(
+        "the snapshot has format {0}, but this version supports only formats {FORMAT} and {FORMAT_WITH_TRANSACTIONS}"
+    )]
     Format(u8),
     /// The bytes are corrupt. The field holds the decoder's error.
     #[error("malformed snapshot: {0}")]
@@ -57,11 +62,18 @@ pub(super) struct Snapshot<'a> {
     /// (map version, Raft index)
     pub(super) cutover: (u64, u64),
     pub(super) preferred: Option<DatacenterName>,
+    #[serde(skip)]
+    pub(super) transactions: Cow<'a, TransactionTable>,
 }
 
 impl Snapshot<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![FORMAT]).expect("writing to memory cannot fail")
+        let encoded = if self.transactions.is_unused() {
+            postcard::to_extend(self, vec![FORMAT])
+        } else {
+            postcard::to_extend(&(self, &self.transactions), vec![FORMAT_WITH_TRANSACTIONS])
+        };
+        encoded.expect("writing to memory cannot fail")
     }
 
     /// Decodes and validates a snapshot of the group with this layout.
@@ -69,6 +81,11 @@ impl Snapshot<'_> {
         let malformed = |error: postcard::Error| InvalidSnapshot::Malformed(error.to_string());
         let snapshot: Self = match bytes.split_first() {
             Some((&FORMAT, stored)) => postcard::from_bytes(stored).map_err(malformed)?,
+            Some((&FORMAT_WITH_TRANSACTIONS, stored)) => {
+                let (snapshot, table): (Self, TransactionTable) =
+                    postcard::from_bytes(stored).map_err(malformed)?;
+                Self { transactions: Cow::Owned(table), ..snapshot }
+            }
             Some((&format, _)) => return Err(InvalidSnapshot::Format(format)),
             None => return Err(InvalidSnapshot::Malformed("empty".to_owned())),
         };

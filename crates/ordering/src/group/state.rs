@@ -24,6 +24,7 @@ use super::report::Run;
 use super::retention::Retention;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{NewPartition, NewTopic, Topic, TopicStatus, TopicTable};
+use super::transactions::TransactionTable;
 use crate::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX};
 
 /// The Raft state machine that assigns message IDs, for the topics of one [ordering group](crate#ordering).
@@ -46,6 +47,7 @@ pub struct GroupState {
     topics: TopicTable,
     logs: LogTable,
     producers: ProducerTable,
+    transactions: TransactionTable,
     history: EventHistory,
     discards: DiscardTracker,
     cutover: AppliedCutover,
@@ -70,6 +72,7 @@ impl GroupState {
             topics: TopicTable::from_parts(layout.partitions(), 0, []),
             logs: LogTable::default(),
             producers: ProducerTable::default(),
+            transactions: TransactionTable::default(),
             history: EventHistory::default(),
             discards: DiscardTracker::default(),
             cutover: AppliedCutover::default(),
@@ -97,6 +100,7 @@ impl GroupState {
             topics: TopicTable::from_parts(layout.partitions(), stored.topic_counter, stored.topics),
             logs: stored.logs.into(),
             producers,
+            transactions: stored.transactions.into_owned(),
             history: EventHistory::from_parts(stored.history_from, stored.history),
             discards: stored.discards,
             cutover: AppliedCutover { map_version: stored.cutover.0, index: stored.cutover.1 },
@@ -106,8 +110,19 @@ impl GroupState {
 
     /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let Self { layout, applied, time, topics, logs, producers, history, discards, cutover, preferred } =
-            self;
+        let Self {
+            layout,
+            applied,
+            time,
+            topics,
+            logs,
+            producers,
+            transactions,
+            history,
+            discards,
+            cutover,
+            preferred,
+        } = self;
         let snapshot = Snapshot {
             layout: *layout,
             applied: *applied,
@@ -121,6 +136,7 @@ impl GroupState {
             discards: *discards,
             cutover: (cutover.map_version, cutover.index),
             preferred: preferred.clone(),
+            transactions: Cow::Borrowed(transactions),
         };
         snapshot.encode()
     }
@@ -159,6 +175,11 @@ impl GroupState {
     /// Returns the deduplication state of the group's producers.
     pub fn producers(&self) -> &ProducerTable {
         &self.producers
+    }
+
+    /// Returns the transactions that may write to the group's partitions.
+    pub fn transactions(&self) -> &TransactionTable {
+        &self.transactions
     }
 
     /// Returns the results of recent Raft entries ([order events](crate#events)), which the group retains for stores
@@ -249,15 +270,7 @@ impl GroupState {
                 };
                 self.create_topic(index, &new, &mut events)
             }
-            Entry::DeleteTopic { topic } => {
-                let deleted = self.topics.delete(*topic);
-                for &topic in &deleted {
-                    self.producers.delete(topic);
-                    events.push(OrderEvent::TopicDeleted { topic });
-                }
-                self.discards.record_discard(index, !deleted.is_empty());
-                ApplyResult::Deleted(!deleted.is_empty())
-            }
+            Entry::DeleteTopic { topic } => self.delete_topic(index, *topic, &mut events),
             Entry::Assign(assignment) => self.assign(index, assignment, &mut events),
             Entry::EndIncarnations { node, counter } => {
                 let changed = self.logs.end_incarnations(index, *node, *counter);
@@ -299,6 +312,10 @@ impl GroupState {
                 let previous = std::mem::replace(&mut self.preferred, datacenter.clone());
                 ApplyResult::Changed((previous != *datacenter).into())
             }
+            Entry::AdvanceTransaction(advance) => {
+                let result = self.transactions.advance(advance, &mut self.producers, &mut events);
+                ApplyResult::Advanced { outdated: result.is_err() }
+            }
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -322,6 +339,17 @@ impl GroupState {
         let Ok(id) = self.topics.create(index, bucket, new) else { return ApplyResult::TooManyTopics };
         events.extend(self.topics.partitions(id).map(topic_created));
         ApplyResult::Topic { id, options: new.partitions[0].0.to_vec(), created: true }
+    }
+
+    fn delete_topic(&mut self, index: u64, topic: TopicId, events: &mut Vec<OrderEvent>) -> ApplyResult {
+        let deleted = self.topics.delete(topic);
+        for &topic in &deleted {
+            self.producers.delete(topic);
+            self.transactions.delete(topic);
+            events.push(OrderEvent::TopicDeleted { topic });
+        }
+        self.discards.record_discard(index, !deleted.is_empty());
+        ApplyResult::Deleted(!deleted.is_empty())
     }
 
     fn restore_topic(
@@ -432,7 +460,7 @@ impl GroupState {
 
     /// Sequences the part's unordered records. It stops before a batch that has an unknown topic or producer, or that
     /// could exceed `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded.
-    /// Appends the creation of delay logs to `events`.
+    /// Appends the events that must precede these runs to `events`.
     fn sequence_part(
         &mut self,
         index: u64,
@@ -462,7 +490,7 @@ impl GroupState {
                     });
                     sequenced.max -= 1;
                 }
-                let count = self.sequence_run(run, number, ordered, now, &mut sequenced);
+                let count = self.sequence_run(run, number, ordered, now, &mut sequenced, events);
                 ordered += count;
                 if count > 0 {
                     previous = Some(run.take(count).last());
@@ -484,10 +512,15 @@ impl GroupState {
         from: Sequence,
         now: LastPush,
         sequenced: &mut SequencedRuns,
+        events: &mut Vec<OrderEvent>,
     ) -> u64 {
         let topic = self.topics.get(run.topic);
-        let is_conflict =
-            topic.is_some_and(|topic| !topic.last_writer.admits(log, run.seen_below, topic.next_id));
+        let transaction = run.transaction().zip(run.producer_seq);
+        let is_conflict = match transaction {
+            // **Invariant** (I16): no earlier check suffices, because a record can be stranded for hours.
+            Some((number, first)) => !self.transactions.admit(number, run.topic, first.producer),
+            None => topic.is_some_and(|topic| !topic.last_writer.admits(log, run.seen_below, topic.next_id)),
+        };
         let next_id = topic.map_or(0, |topic| topic.next_id.0);
         // Stores reject larger sequences and IDs, and sums of them could overflow.
         if sequenced.remaining() == 0 || run.count > PEER_NUMBER_MAX.saturating_sub(from.0.max(next_id)) {
@@ -529,6 +562,14 @@ impl GroupState {
         };
         if let Some(topic) = self.topics.get_mut(run.topic).filter(|topic| topic.next_id.0 > next_id) {
             topic.last_writer.record(log, MessageId(next_id));
+            let ids = MessageId(next_id)..topic.next_id;
+            if let Some((number, first)) = transaction
+                && let Some(event) =
+                    self.transactions.add(number, run.topic, first.producer, ids, now.retention_ms)
+            {
+                events.push(event);
+                sequenced.max -= 1;
+            }
         }
         count
     }

@@ -37,7 +37,7 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
         if topic.counter() == 0 {
             return Err(Malformed("run.topic_id"));
         }
-        let seen_below = MessageId(number(run.seen_below, "run.seen_below")?);
+        let seen_below = MessageId(run.seen_below);
         Ok(Run { topic, count, producer_seq, batch_continues: run.batch_continues, seen_below })
     };
     Ok(LogReport {
@@ -140,6 +140,15 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         OrderEvent::Compacted { topic, compaction } => order_event::Kind::Compacted(internal::Compacted {
             topic_id: topic.0,
             compaction: compaction.map(Into::into),
+        }),
+        OrderEvent::OpenFrom { topic, first } => order_event::Kind::OpenFrom(internal::OpenFrom {
+            topic_id: topic.0,
+            first_id: first.map_or(0, |first| first.0),
+        }),
+        OrderEvent::Aborted { topic, ids } => order_event::Kind::Aborted(internal::Aborted {
+            topic_id: topic.0,
+            first_id: ids.start.0,
+            end_id: ids.end.0,
         }),
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })

@@ -43,7 +43,7 @@ impl CompactionServer {
                 let now_ms = member.view().retention_ms();
                 let bounds = member.read(|state| {
                     let partition = state.topics().get(topic)?;
-                    partition.plan_compaction(store, partition.next_id, now_ms)
+                    partition.plan_compaction(store, state.transactions().stable_end(partition), now_ms)
                 });
                 bounds.map_or(CompactionOutcome::Refused, |bounds| CompactionOutcome::Begun {
                     bounds,

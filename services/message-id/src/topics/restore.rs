@@ -143,7 +143,8 @@ impl Topics {
         member.read(|state| {
             state.topics().get(topic).ok_or_else(|| not_found(topic))?;
             let (mut page, mut bytes) = (OrderListProducersResponse::default(), 0);
-            let producers = state.producers().in_topic(topic);
+            let producers =
+                state.producers().in_topic(topic).filter(|(_, producer)| !producer.id.is_transactional());
             for (number, producer) in producers.filter(|(number, _)| *number > request.after_number) {
                 let sequences = producer.sequences.iter();
                 let saved = SavedProducer {

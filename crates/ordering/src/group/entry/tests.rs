@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use trunkline_types::transactions::{TransactionNumber, TransactionalProducer};
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, Ordinal, ProducerId};
 
 use super::*;
@@ -119,6 +120,15 @@ fn restore_entries_keep_their_encoding() {
     assert_eq!(topic.encode(), [8, 9, 1, b't', 1, 1, 9, 0xac, 2, 5, 0]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
     assert_eq!(producers.encode(), [&[8, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+}
+
+#[test]
+fn transaction_entry_keeps_its_encoding() {
+    let [key, number, committed] = [2, 4, 3].map(TransactionNumber);
+    let producer = TransactionalProducer { transactional_id: "t".to_owned(), id: 6, epoch: 7, owner: None };
+    let entry =
+        Entry::AdvanceTransaction(Advance { key, number, committed, admits: true, as_of: 5, producer });
+    assert_eq!(entry.encode(), [8, 16, 2, 4, 3, 1, 5, 1, b't', 12, 14, 0]);
 }
 
 #[test]

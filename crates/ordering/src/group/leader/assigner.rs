@@ -299,6 +299,8 @@ fn run_kind(state: &GroupState, run: &Run) -> RunKind {
     let topic_counter = run.topic.counter();
     let Some(producer_seq) = run.producer_seq else { return RunKind::Topic(topic_counter) };
     let number = state.producers().number(run.topic, &producer_seq.producer);
+    // The numbers of transactional producers are reused.
+    let number = number.filter(|_| !producer_seq.producer.is_transactional());
     let producer = number.map_or(ProducerReference::Id(producer_seq.producer), ProducerReference::Number);
     RunKind::WithProducer { topic_counter, producer, sequence: producer_seq.sequence }
 }

@@ -8,6 +8,7 @@ mod partitions;
 mod producers;
 mod restore;
 mod snapshots;
+mod transactions;
 mod write_conflicts;
 
 use super::*;

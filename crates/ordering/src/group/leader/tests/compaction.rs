@@ -2,6 +2,7 @@
 
 use trunkline_types::ProducerId;
 use trunkline_types::compaction::Compaction;
+use trunkline_types::transactions::{Advance, TransactionNumber};
 
 use super::*;
 use crate::group::{
@@ -30,8 +31,11 @@ impl Fixture {
     }
 
     fn assign(&mut self, kind: RunKind, count: u64) {
+        self.assign_runs(vec![PartRun { kind, count, batch_continues: false, seen_below: MessageId(0) }]);
+    }
+
+    fn assign_runs(&mut self, runs: Vec<PartRun>) {
         let from = self.group.state.logs().first_unordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
-        let runs = vec![PartRun { kind, count, batch_continues: false, seen_below: MessageId(0) }];
         let logs =
             vec![LogPart { log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None }, from, runs }];
         let time = Some(EntryTime::at(self.now_ms));
@@ -122,6 +126,18 @@ impl Fixture {
             [self.topic, self.topic.compacted_log()].map(|id| self.group.state.topics().get(id).unwrap());
         [topic.first_readable_id(), topic.earliest_id, log.earliest_id, log.next_id].map(|id| id.0)
     }
+}
+
+#[test]
+fn compaction_stops_at_an_open_transaction() {
+    let mut fixture = Fixture::new(POLICY);
+    let advance = Advance { number: TransactionNumber(7), admits: true, ..Advance::default() };
+    fixture.group.apply(&Entry::AdvanceTransaction(advance));
+    let producer = ProducerReference::Id(ProducerId::of_transactional(1, 0));
+    let kind = RunKind::WithProducer { topic_counter: 2, producer, sequence: 1 };
+    fixture.assign_runs(vec![PartRun { kind, count: 1, batch_continues: false, seen_below: MessageId(7) }]);
+    fixture.push();
+    assert_eq!(fixture.compact().below, MessageId(11));
 }
 
 #[test]

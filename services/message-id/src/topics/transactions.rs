@@ -1,0 +1,72 @@
+//! Serves the ordering groups' part of transactions.
+
+use tokio::time::Instant;
+use trunkline_ordering::group::{ApplyResult, Entry};
+use trunkline_types::limits::TRANSACTION_PARTITIONS_MAX;
+use trunkline_types::transactions::Advance;
+use trunkline_wire::internal::{
+    AdvanceTransactionRequest, AdvanceTransactionResponse, ListOpenTransactionsRequest,
+    ListOpenTransactionsResponse, OpenTransaction,
+};
+
+use crate::groups::member::Member;
+use crate::shared::error::{GroupError, InvalidField};
+use crate::shared::voter::Voter;
+
+/// Commits the state of a transactional ID unless this voter has it, and waits until this voter has applied it.
+pub(crate) async fn advance(
+    voter: &Voter,
+    deadline: Instant,
+    request: AdvanceTransactionRequest,
+) -> Result<AdvanceTransactionResponse, GroupError> {
+    let member = voter.members.healthy_packed(request.group)?;
+    let advance = Advance::try_from(request.advance.unwrap_or_default())
+        .map_err(|malformed| InvalidField::new(malformed.0, "is out of range"))?;
+    while !member.read(|state| state.transactions().is_applied(&advance)) {
+        match member.commit(&Entry::AdvanceTransaction(advance.clone()), deadline).await? {
+            (index, ApplyResult::Advanced { outdated: false }) => {
+                member.wait_applied(index, deadline).await?
+            }
+            (_, ApplyResult::Advanced { outdated }) => return Ok(AdvanceTransactionResponse { outdated }),
+            (_, other) => return Err(GroupError::UnexpectedResult(format!("{other:?}"))),
+        }
+    }
+    Ok(AdvanceTransactionResponse { outdated: false })
+}
+
+/// Lists the open transactions in a group's partitions. The read is linearizable if `request.confirmed` is set.
+pub(crate) async fn list(
+    voter: &Voter,
+    deadline: Instant,
+    request: ListOpenTransactionsRequest,
+) -> Result<ListOpenTransactionsResponse, GroupError> {
+    let member = voter.members.healthy_packed(request.group)?;
+    if request.confirmed {
+        member.confirm(deadline).await?;
+    }
+    Ok(ListOpenTransactionsResponse { transactions: open(member, &request) })
+}
+
+/// Returns the oldest open transactions that the filters of `request` select, according to this voter's state.
+pub(crate) fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTransaction> {
+    let now_ms = member.view().retention_ms();
+    member.read(|state| {
+        let mut found = Vec::from_iter(state.transactions().open_records().filter(|records| {
+            [0, state.layout().partitions().topic_of(records.topic).0].contains(&request.topic_id)
+                && (request.transactional_id.is_empty()
+                    || request.transactional_id == records.producer.transactional_id)
+        }));
+        found.sort_by_key(|records| (records.since_ms, records.first));
+        let listed = found.iter().take(TRANSACTION_PARTITIONS_MAX).map(|records| OpenTransaction {
+            topic_id: records.topic.0,
+            topic: state.topics().get(records.topic).map(|topic| topic.name.to_string()).unwrap_or_default(),
+            first_id: records.first.0,
+            number: records.number.0,
+            transactional_id: records.producer.transactional_id.clone(),
+            producer_id: records.producer.id,
+            producer_epoch: records.producer.epoch.into(),
+            age_ms: now_ms.saturating_sub(records.since_ms),
+        });
+        listed.collect()
+    })
+}
