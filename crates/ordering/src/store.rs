@@ -9,7 +9,7 @@
 //! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to
 //!   [ordering groups](crate#ordering).
 //! - [`PendingAppends`] decides when a push is acknowledged.
-//! - [`ConditionalAppends`] tracks the conditional pushes that have no result yet (I13).
+//! - [`ConditionalAppends`] tracks the conditional (I13) and transactional pushes that have no result yet.
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds replicated records whose large payload has not arrived yet.
 //! - [`Backlog`] decides whether the store has caught up during a resize.
@@ -58,5 +58,5 @@ pub use release::{ReleaseFailover, RoundBuilder};
 pub use reports::{Reporter, TopicProgressReporter};
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};
-pub use topic::{IndexRun, TopicIndex};
+pub use topic::{IndexRun, TopicIndex, TransactionBounds};
 pub use unknown::UnknownTopics;

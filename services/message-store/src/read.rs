@@ -7,7 +7,9 @@
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
 //! ([`cold`]) and commit times ([`times`]) from disk. [`describe`] reports the state of many topics at once.
 //! [`timestamps`] indexes and finds the timestamps of records. [`compacted`] reads the compacted part of a partition.
+//! [`aborted`] skips the records of aborted transactions.
 
+mod aborted;
 pub(crate) mod cold;
 pub(crate) mod compacted;
 pub(crate) mod describe;
@@ -160,6 +162,7 @@ impl Readers {
             ReadInput::Partition { topic, reply } => drop(reply.send(compacted::view(store, topic))),
             ReadInput::CompactedPartitions { reply } => drop(reply.send(self.compacted.list(store))),
             ReadInput::Flush { reply } => store.batcher.notify_when_durable(reply),
+            ReadInput::FlushAborts { reply } => store.batcher.notify_when_aborts_durable(reply),
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {
                 let _ = reply.send(lookup::declared_lost_below(store, topic));
@@ -209,10 +212,11 @@ impl Readers {
         let (_, bytes) = read_limits(&request);
         request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
         let (topic, from) = (TopicId(request.topic_id), MessageId(request.from));
+        let ends = |topic: &TopicIndex| topic.ends(request.uncommitted);
         let waits_for =
-            |topic: &&TopicIndex| !topic.deleted && from > topic.watermark() && from >= topic.earliest();
+            |topic: &&TopicIndex| !topic.deleted && from >= ends(topic).0 && from >= topic.earliest();
         let state = store.catalog.topic(topic).filter(waits_for);
-        let (waits, indexed) = (wait && state.is_some(), state.is_some_and(|topic| from < topic.next_id()));
+        let (waits, indexed) = (wait && state.is_some(), state.is_some_and(|topic| from < ends(topic).1));
         let slot = waits.then(|| self.waiting.reserve(topic, principal_tag)).flatten();
         let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
         let rejection = if request.from == 0 {
@@ -252,7 +256,10 @@ impl Readers {
         lookup::check_replica(store, topic)?;
         self.diverged.check(topic.bucket())?;
         if is_copying(store.catalog.groups().group_of(topic.bucket()))
-            && store.catalog.topic(topic).is_none_or(|topic| MessageId(request.from) > topic.watermark())
+            && store
+                .catalog
+                .topic(topic)
+                .is_none_or(|topic| MessageId(request.from) >= topic.ends(request.uncommitted).0)
         {
             return Err(StoreError::Behind);
         }
@@ -284,8 +291,18 @@ impl Readers {
     /// Wakes the reads that a topic's new watermark satisfies, and indexes the timestamps of its new messages.
     pub(crate) fn on_readable(&mut self, store: &mut StoreState, topic: TopicId) {
         self.open_blocks.on_readable(store, topic);
-        let Some(watermark) = store.catalog.topic(topic).map(TopicIndex::watermark) else { return };
-        let readable = self.waiting.take_readable(topic, watermark);
+        self.wake_readable(store, topic);
+    }
+
+    /// Wakes the reads that an open transaction no longer holds back, or starts their timeout.
+    pub(crate) fn on_bounds_changed(&mut self, store: &StoreState, topic: TopicId) {
+        self.wake_readable(store, topic);
+        self.on_indexed(store, topic);
+    }
+
+    fn wake_readable(&mut self, store: &StoreState, topic: TopicId) {
+        let Some(state) = store.catalog.topic(topic) else { return };
+        let readable = self.waiting.take_readable(topic, state);
         self.mark_ready(readable);
     }
 
@@ -299,7 +316,7 @@ impl Readers {
         if let Some(state) =
             store.catalog.topic(topic).filter(|state| state.watermark() + 1 < state.next_id())
         {
-            self.waiting.on_indexed(topic, &(state.watermark() + 1..state.next_id()));
+            self.waiting.on_indexed(topic, state);
         }
     }
 
@@ -383,7 +400,7 @@ impl Readers {
             Ok(ReadLookup::Ready(found)) => {
                 (found.batches.iter().map(|batch| batch.encoded_len() as u64).sum(), None)
             }
-            Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. }) => {
+            Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. } | ReadLookup::MaybeAborted(_)) => {
                 let Some(disk_permit) = disk_permits.and_then(DiskReadPermits::try_acquire) else {
                     return Err(pending);
                 };

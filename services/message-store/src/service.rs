@@ -23,7 +23,7 @@ use crate::read::{self, cold, describe, times, timestamps};
 use crate::recovery::catchup;
 use crate::shared::convert;
 use crate::shared::error::StoreError;
-use crate::shared::input::{ChangeInput, MeasureInput, ReadInput, ReadLookup};
+use crate::shared::input::{ChangeInput, MeasureInput, ReadInput};
 use crate::shared::rpc_context::RpcContext;
 use crate::write::{append, large, replication};
 
@@ -87,10 +87,7 @@ impl StoreService for Server {
         }
         // Push nodes call this method for a topic's range of IDs, and must not see its messages.
         self.rpc.check_read(&request)?;
-        let (ReadLookup::Ready(response)
-        | ReadLookup::Cold { response, .. }
-        | ReadLookup::Compacted { response, .. }) = self.rpc.look_up(request).await?;
-        Ok(ReadResponse { batches: Vec::new(), ..response })
+        Ok(self.rpc.look_up(request).await?.into_bounds())
     }
 
     async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {

@@ -287,7 +287,9 @@ impl Worker {
             LoadResult::Batches { read, batches, damaged } => {
                 self.replication.on_batches_loaded(store, read, batches, damaged)
             }
-            LoadResult::PurgePage(page) => self.purger.purge_page(store, &page),
+            LoadResult::PurgePage(page) => {
+                self.purger.purge_page(store, &page, self.catch_up.index_version().is_none())
+            }
             LoadResult::Discarded(page) => self.purger.select_discarded(store, page),
             LoadResult::DiscardedRecords(records) => self.purger.purge_discarded(store, records),
             LoadResult::MergePage(page) => {
@@ -363,9 +365,12 @@ impl Worker {
             }
             StagedChange::Copied { topics, .. } => {
                 self.primary.on_foreign_writes(store, topics.iter().map(|(topic, _)| *topic));
-                topics.iter().for_each(|(topic, _)| self.readers.on_indexed(store, *topic));
+                topics.iter().for_each(|(topic, _)| self.readers.on_bounds_changed(store, *topic));
             }
-            StagedChange::EventIndex { .. } | StagedChange::Trimmed { .. } => {}
+            StagedChange::OpenFrom { topic } | StagedChange::Trimmed { topic } => {
+                self.readers.on_bounds_changed(store, *topic)
+            }
+            StagedChange::EventIndex { .. } => {}
         }
     }
 

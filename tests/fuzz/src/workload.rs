@@ -447,7 +447,7 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 17] {
     let revoked = internal::AddRevocationRequest { revocation: revocation.clone() };
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
-    let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1 };
+    let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1, aborted_from: 1 };
     let envelope =
         Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, ..Default::default() });
     let copy = internal::CopyIndexRequest {

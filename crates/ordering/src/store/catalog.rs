@@ -267,6 +267,7 @@ impl Catalog {
             OrderEvent::TopicConfigured { .. }
             | OrderEvent::ProducersForgotten { .. }
             | OrderEvent::Compacted { .. }
+            | OrderEvent::OpenFrom { .. }
                 if is_copied => {}
             OrderEvent::TopicCreated { topic, name, options, .. } => {
                 self.topics.stage_created(topic, name, options, rows);
@@ -283,6 +284,11 @@ impl Catalog {
             OrderEvent::Compacted { topic, compaction } => {
                 self.topics.stage_compaction(topic, compaction, rows)
             }
+            OrderEvent::OpenFrom { topic, first } => {
+                self.topics.stage_open_from(topic, first, rows);
+                changes.push(StagedChange::OpenFrom { topic });
+            }
+            OrderEvent::Aborted { topic, ids } => self.topics.stage_aborted(topic, ids, rows),
             OrderEvent::LogOpened { number, log, predecessor } => {
                 self.logs.stage_opened(group, number, log, predecessor, is_indexed, rows);
             }
@@ -405,6 +411,7 @@ impl Catalog {
                     self.groups.publish_index(*group, *index, effects);
                 }
                 StagedChange::Trimmed { topic } => self.topics.advance(*topic, &mut self.logs, effects),
+                StagedChange::OpenFrom { .. } => {}
                 StagedChange::Copied { logs, topics, event_index } => {
                     for &(topic, _) in topics {
                         self.groups.resume_purge(topic, *event_index);

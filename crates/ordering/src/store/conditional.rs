@@ -10,6 +10,8 @@
 //! - A partition's batches in flight share one `seen_below`. A conflict that discards one also discards all later ones.
 //! - When the value must change, for example because another log has got an ID, the store *stops* each stream that has a
 //!   batch in flight with the old value: it rejects the stream's further batches.
+//!
+//! Transactional batches are tracked too, because the group discards them in the same way once their transaction has ended.
 
 use std::collections::BTreeMap;
 
@@ -85,14 +87,17 @@ impl<P: Ord, S> ConditionalAppends<P, S> {
         (catalog.topic(topic).map_or(MessageId::FIRST, TopicIndex::next_id), stopped)
     }
 
-    /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`].
+    /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`], or are
+    /// transactional.
     ///
     /// # Panics
     /// If `runs` is empty.
     pub fn add(&mut self, log: LogNo, last: Sequence, runs: Vec<Run>, push: P, stream: Option<S>) {
         let empty = || ConditionalPartition { current: None, batches: BTreeMap::new() };
         let partition = self.partitions.entry(runs[0].topic).or_insert_with(empty);
-        partition.current = Some((log, runs[0].seen_below));
+        if runs[0].transaction().is_none() {
+            partition.current = Some((log, runs[0].seen_below));
+        }
         self.runs += runs.len();
         partition.batches.insert((log, last), ConditionalBatch { push, stream, runs });
     }

@@ -1,5 +1,7 @@
 //! The outputs of the catalog: rows to write, changes to publish, and actions for the driver to take.
 
+use std::ops::Range;
+
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::log::LogNo;
@@ -81,8 +83,15 @@ pub enum RowWrite {
     },
     /// Write the topic's current name, options, compaction and deletion status from the catalog.
     Topic(TopicId),
-    /// Write the topic's current next ID and watermark from the catalog.
+    /// Write the topic's current next ID, watermark and transaction bounds from the catalog.
     Watermark(TopicId),
+    /// Write a range of aborted IDs.
+    Aborted {
+        /// The topic of the messages.
+        topic: TopicId,
+        /// The IDs, of which there is at least one.
+        ids: Range<MessageId>,
+    },
     /// Write an index row, which maps message IDs to records.
     Index {
         /// The topic of the messages.
@@ -182,7 +191,7 @@ pub enum RowWrite {
 /// A change to a store's [`Catalog`](super::Catalog), such as new message IDs, that readers cannot see yet. Pass these
 /// changes, in order, to [`Catalog::publish`](super::Catalog::publish) to make them visible.
 ///
-/// `Ordered` and `Trimmed` may be published at once, because the Raft group would send them again after a crash.
+/// Most may be published at once, because the Raft group would send them again after a crash.
 /// `EventIndex` and `Copied` must first be durable on disk (see [`StagedChange::needs_disk`]), because the group may
 /// drop its [order events](crate#events) once the store reports that it has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -208,6 +217,11 @@ pub enum StagedChange {
         /// The trimmed topic.
         topic: TopicId,
     },
+    /// A topic's oldest open transaction has changed.
+    OpenFrom {
+        /// The topic.
+        topic: TopicId,
+    },
     /// An index was copied from another store.
     Copied {
         /// The position of the first record that is not ordered, in each copied log.
@@ -224,7 +238,7 @@ impl StagedChange {
     /// makes it visible.
     pub fn needs_disk(&self) -> bool {
         match self {
-            Self::Ordered { .. } | Self::Trimmed { .. } => false,
+            Self::Ordered { .. } | Self::Trimmed { .. } | Self::OpenFrom { .. } => false,
             Self::EventIndex { .. } | Self::Copied { .. } => true,
         }
     }

@@ -10,6 +10,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::{IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::log::LogNo;
+use super::topic::TransactionBounds;
 use crate::group::{self, OrderEvent};
 
 /// How far message IDs are assigned in one [origin log](crate#logs), according to the store from which a
@@ -41,6 +42,8 @@ pub struct CopiedTopic {
     pub trimmed: MessageId,
     /// The topic's latest compaction.
     pub compaction: Option<Compaction>,
+    /// The topic's open and aborted transactions. The caller must write the aborted ranges first.
+    pub transactions: TransactionBounds,
 }
 
 /// The topics, logs and producers of some [buckets](crate#logs) (shards of topics), copied from another store.

@@ -57,6 +57,30 @@ impl IndexRun {
     }
 }
 
+/// The IDs of a topic that transactions can hide from readers. The aborted ranges themselves are only on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionBounds {
+    /// The first ID of the oldest open transaction. It may have expired.
+    pub open_from: Option<MessageId>,
+    /// The ID after the last aborted one, or 0.
+    pub aborted_below: MessageId,
+}
+
+impl TransactionBounds {
+    /// Returns the fields as rows and messages have them, with 0 for `None`.
+    pub fn to_raw(self) -> (u64, u64) {
+        (self.open_from.unwrap_or_default().0, self.aborted_below.0)
+    }
+
+    /// Reverses [`Self::to_raw`].
+    pub fn from_raw((open_from, aborted_below): (u64, u64)) -> Self {
+        Self {
+            open_from: (open_from > 0).then_some(MessageId(open_from)),
+            aborted_below: MessageId(aborted_below),
+        }
+    }
+}
+
 /// The reason why a topic's watermark cannot advance further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WatermarkStop {
@@ -83,6 +107,8 @@ pub struct TopicIndex {
     pub deleted_at: u64,
     /// The latest compaction. The IDs below [`Self::earliest`] that it covers are read from the compacted log.
     pub compaction: Option<Compaction>,
+    /// The open and aborted transactions, according to staged events.
+    pub transactions: TransactionBounds,
     /// The first ID that staged events have not trimmed.
     earliest_id: MessageId,
     /// The records of all IDs below this one have been deleted from disk.
@@ -116,6 +142,7 @@ impl TopicIndex {
             deleted: false,
             deleted_at: 0,
             compaction: None,
+            transactions: TransactionBounds::default(),
             earliest_id: MessageId::FIRST,
             purged_below: MessageId::FIRST,
             staged_next: MessageId::FIRST,
@@ -213,6 +240,23 @@ impl TopicIndex {
     /// is none.
     pub fn watermark(&self) -> MessageId {
         self.readable_end - 1
+    }
+
+    /// Returns the first unexpired ID that an open transaction holds back.
+    pub fn held_from(&self) -> Option<MessageId> {
+        self.transactions.open_from.map(|first| first.max(self.earliest_id))
+    }
+
+    /// Returns the first ID that is not readable here, and the first that is not indexed. Unless the reader accepts
+    /// `uncommitted` records, neither is above [`Self::held_from`].
+    pub fn ends(&self, uncommitted: bool) -> (MessageId, MessageId) {
+        let limit = self.held_from().filter(|_| !uncommitted).unwrap_or(MessageId::MAX);
+        (self.readable_end.min(limit), self.next_id.min(limit))
+    }
+
+    /// Returns the first ID that is either not readable here or held back: Kafka's last stable offset (KIP-98).
+    pub fn stable_end(&self) -> MessageId {
+        self.ends(false).0
     }
 
     /// Appends a published run to the index. The run must continue the topic's IDs.

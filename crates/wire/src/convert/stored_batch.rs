@@ -341,8 +341,12 @@ mod tests {
         let keys = [(16, 5), (16, 6), (16, 7), (16, 7), (16, 8), (0, 0), (0, 0)];
         let messages = keys.map(|(id_bytes, producer_sequence)| {
             let (mut message, producer_id) = (message(1, None), vec![1_u8; id_bytes].into());
-            message.properties.restored =
-                Some(RestoredRecord { commit_time_ms: 2, lost: false, producer_id, producer_sequence });
+            message.properties.restored = Some(RestoredRecord {
+                commit_time_ms: 2,
+                producer_id,
+                producer_sequence,
+                ..Default::default()
+            });
             message
         });
         let batch = StoredBatch::encode(TopicId(1), &messages, v1::Compression::Zstd);

@@ -6,11 +6,15 @@
 mod fields;
 mod meta;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use trunkline_api::Message as _;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC};
+use trunkline_ordering::store::{
+    Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC, TopicIndex, TransactionBounds,
+};
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
 use trunkline_types::compaction::Compaction;
@@ -65,6 +69,7 @@ pub(crate) const CHUNKS: ColumnFamily =
 /// Topic → [`TopicRow`].
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
+/// The topic's [`TransactionBounds`] follow, unless they are the default.
 pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
 /// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
 pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
@@ -78,6 +83,9 @@ pub(crate) const DISCARDED: ColumnFamily = ColumnFamily::new("voids");
 pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
 /// (delay log, kind of row, …) → the index of the log's waiting messages. See `delay::index`.
 pub(crate) const DELAYS: ColumnFamily = ColumnFamily::new("delays");
+/// (partition, last ID) → the first ID of a range of aborted records. A partition is no
+/// delay log, so the two can share a column family, and a store without transactions needs no new one.
+pub(crate) const ABORTED: ColumnFamily = DELAYS;
 /// Topic → the runs of its key index. See `compaction::index`.
 pub(crate) const KEY_INDEXES: ColumnFamily = ColumnFamily::new("key-indexes");
 /// (run number, last entry) → a block of a key index. See `compaction::runs`.
@@ -379,6 +387,29 @@ pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
 pub(crate) fn decode_pair(value: &[u8]) -> Option<(u64, u64)> {
     let mut value = FieldReader(value);
     Some((value.u64()?, value.u64()?))
+}
+
+/// Encodes a row of [`MARKS`].
+pub(crate) fn marks_value(topic: &TopicIndex) -> Bytes {
+    let ids = pair_value(topic.staged_next.0, topic.watermark().0 + 1);
+    match topic.transactions.to_raw() {
+        (0, 0) => ids,
+        (open_from, aborted_below) => [ids, pair_value(open_from, aborted_below)].concat().into(),
+    }
+}
+
+/// Decodes the second half of a row of [`MARKS`].
+pub(crate) fn decode_transactions(value: &[u8]) -> Option<TransactionBounds> {
+    match value.get(16..)? {
+        [] => Some(TransactionBounds::default()),
+        rest => decode_pair(rest).map(TransactionBounds::from_raw),
+    }
+}
+
+/// Decodes a row of [`ABORTED`].
+pub(crate) fn decode_aborted(key: &[u8], value: &[u8]) -> Option<Range<MessageId>> {
+    let (first, last) = (FieldReader(value).number()?, FieldReader(key.get(8..)?).number()?);
+    (first <= last).then_some(MessageId::range(first..last + 1))
 }
 
 pub(crate) fn discarded_value(discarded: &Discarded) -> Bytes {

@@ -138,6 +138,8 @@ async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<
         let (next, readable) = ids.ok_or(StartError::Corrupt("marks"))?;
         if !is_dropped(catalog, id.bucket()) {
             catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
+            let transactions = keys::decode_transactions(&value).ok_or(StartError::Corrupt("marks"))?;
+            catalog.topics_mut().recover_transactions(id, transactions);
         }
     }
     let mut rows = RowScanner::new(keys::TRIMS);

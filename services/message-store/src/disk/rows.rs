@@ -87,6 +87,22 @@ pub(crate) async fn index_runs(
     rows.iter().map(run).collect()
 }
 
+/// Reads the first `max` ranges of aborted IDs that overlap `ids`, in ascending order. They are not cut to `ids`.
+pub(crate) async fn aborted(
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+    max: usize,
+) -> Result<Vec<Range<MessageId>>, StorageError> {
+    let (from, to) = (keys::id_key(topic, ids.start), keys::topic_end_key(topic));
+    let mut ranges = Vec::new();
+    for (key, value) in storage.scan(keys::ABORTED, from, to, ScanLimit::rows(max)).await? {
+        let range = keys::decode_aborted(&key, &value).ok_or_else(|| corrupt(keys::ABORTED.name))?;
+        ranges.extend((range.start < ids.end).then_some(range));
+    }
+    Ok(ranges)
+}
+
 /// Reads at most `max` rows of `sequence-ids` whose first ID is in `ids`, including those of forgotten producers.
 async fn sequence_ids(
     storage: &dyn Storage,

@@ -79,6 +79,8 @@ pub(crate) struct BatchCompletion {
     pub(crate) rewritten: Vec<(LogId, oneshot::Sender<()>)>,
     /// The approximate size of the batch.
     pub(crate) bytes: usize,
+    /// The batch has ranges of aborted IDs.
+    has_aborts: bool,
     /// When the batch stopped accepting writes.
     sealed_at: Option<Instant>,
     /// The queue capacity that the batch's records occupy. Released on drop.
@@ -223,6 +225,17 @@ impl WriteBatcher {
         self.open.completion.waiters.push(reply);
     }
 
+    /// Notifies `reply` once all ranges of aborted IDs added so far can be read from disk.
+    pub(crate) fn notify_when_aborts_durable(&mut self, reply: oneshot::Sender<()>) {
+        self.open.urgent |= self.open.completion.has_aborts;
+        let closed =
+            self.in_flight.iter_mut().chain(self.sealed.iter_mut().map(|(_, completion)| completion));
+        match closed.chain([&mut self.open.completion]).rfind(|completion| completion.has_aborts) {
+            Some(completion) => completion.waiters.push(reply),
+            None => reply.send(()).unwrap_or_default(),
+        }
+    }
+
     /// Returns a receiver that completes once all writes added so far are durable.
     pub(crate) fn when_durable(&mut self) -> oneshot::Receiver<()> {
         let (notify, written) = oneshot::channel();
@@ -317,6 +330,14 @@ impl WriteBatcher {
             RowWrite::Copying { group, upto: None } => batch.delete(keys::META, keys::copying_key(group)),
             RowWrite::Topic(id) => put_topic(batch, catalog, id),
             RowWrite::Watermark(id) => self.save_watermark(id),
+            RowWrite::Aborted { topic, ids } => {
+                batch.put(
+                    keys::ABORTED,
+                    keys::id_key(topic, ids.end - 1),
+                    ids.start.0.to_be_bytes().to_vec(),
+                );
+                self.open.completion.has_aborts = true;
+            }
             RowWrite::Index { topic, run } => {
                 batch.put(keys::INDEX, keys::id_key(topic, run.first), keys::index_value(&run));
             }
@@ -344,16 +365,7 @@ impl WriteBatcher {
                 batch.put(keys::SEQUENCE_IDS, keys::id_key(topic, first_id), row.id_value());
             }
             RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
-            RowWrite::ForgetProducer { topic, producer } => {
-                for topic in [topic, topic.delay_log()]
-                    .into_iter()
-                    .filter(|id| *id == topic || catalog.topic(*id).is_some())
-                {
-                    let sequence = |sequence| keys::sequence_key(topic, &ProducerSeq { producer, sequence });
-                    batch.delete_range(keys::SEQUENCES, sequence(0), sequence(u64::MAX));
-                }
-                batch.delete(keys::PRODUCERS, keys::producer_key(topic, &producer));
-            }
+            RowWrite::ForgetProducer { topic, producer } => forget_producer(batch, catalog, topic, producer),
             RowWrite::ForgetProducers(topic) => {
                 for family in [keys::SEQUENCES, keys::SEQUENCE_IDS, keys::PRODUCERS] {
                     batch.delete_range(family, keys::topic_key(topic), keys::topic_end_key(topic));
@@ -457,8 +469,7 @@ impl WriteBatcher {
         }
         for id in marks {
             if let Some(topic) = catalog.topic(id) {
-                let value = keys::pair_value(topic.staged_next.0, topic.watermark().0 + 1);
-                batch.put(keys::MARKS, keys::topic_key(id), value);
+                batch.put(keys::MARKS, keys::topic_key(id), keys::marks_value(topic));
             }
         }
         for (topic, producer) in producers {
@@ -487,6 +498,20 @@ impl WriteBatcher {
 fn forget_group(batch: &mut Batch, group: u16) {
     for key in [keys::event_index_key, keys::copying_key, keys::everywhere_key, keys::checkpoint_key] {
         batch.delete(keys::META, key(group));
+    }
+}
+
+fn forget_producer(batch: &mut Batch, catalog: &Catalog, topic: TopicId, producer: ProducerId) {
+    batch.delete(keys::PRODUCERS, keys::producer_key(topic, &producer));
+    // A range tombstone for each transaction would slow down reads, so those rows stay until their messages are purged.
+    if producer.is_transactional() {
+        return;
+    }
+    for topic in
+        [topic, topic.delay_log()].into_iter().filter(|id| *id == topic || catalog.topic(*id).is_some())
+    {
+        let sequence = |sequence| keys::sequence_key(topic, &ProducerSeq { producer, sequence });
+        batch.delete_range(keys::SEQUENCES, sequence(0), sequence(u64::MAX));
     }
 }
 

@@ -123,6 +123,12 @@ impl Supervisor {
         }
         let found = if request.keys.is_empty() {
             timeout_at(deadline, partition.find(&request.key, end)).await
+        } else if let Some(held_end) = view.held_end {
+            let search = async {
+                let found = partition.find_values(request, view.earliest, view.readable_end).await?;
+                partition.add_held_values(&request.keys, found, end.max(held_end)).await
+            };
+            timeout_at(deadline, Box::pin(search)).await
         } else {
             timeout_at(deadline, partition.find_values(request, view.earliest, end)).await
         };

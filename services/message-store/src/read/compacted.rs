@@ -69,9 +69,13 @@ impl RpcContext {
                         .read(request, response)
                         .await
                 }
+                ReadLookup::MaybeAborted(response) => Box::pin(self.read_committed(request, response)).await,
                 cold @ ReadLookup::Cold { .. } => Ok(self.complete_in_own_log(request, cold).await?),
             };
-            if result.as_ref().is_ok_and(|response| response.lost || !response.batches.is_empty()) {
+            if result
+                .as_ref()
+                .is_ok_and(|response| response.lost || response.aborted > 0 || !response.batches.is_empty())
+            {
                 return result;
             }
             lookup = self.look_up(*request).await?;
@@ -96,7 +100,9 @@ pub(super) fn view(store: &StoreState, id: TopicId) -> Option<PartitionView> {
     let topic = served(store, id)?;
     Some(PartitionView {
         earliest: topic.first_unexpired(),
-        readable_end: topic.watermark() + 1,
+        readable_end: topic.stable_end(),
+        held_end: topic.held_from().map(|_| topic.watermark() + 1),
+        aborted_below: topic.transactions.aborted_below,
         compaction: topic.compaction,
         options: topic.options().clone(),
     })
@@ -128,7 +134,7 @@ impl CompactedTopics {
         }
         let describe = |&id: &TopicId| {
             served(store, id)
-                .map(|topic| (id, topic.watermark() + 1, topic.compaction, topics.options_version()))
+                .map(|topic| (id, topic.stable_end(), topic.compaction, topics.options_version()))
         };
         self.ids.iter().filter_map(describe).collect()
     }

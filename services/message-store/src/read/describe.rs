@@ -6,9 +6,10 @@ use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
 
+use crate::disk::rows::PAGE_LIMIT;
 use crate::hidden_logs::delay::Schedulers;
 use crate::read::compacted::CompactedLog;
-use crate::read::lookup::last_restored;
+use crate::read::lookup::{last_restored, open_bounds};
 use crate::read::times::CommitTimes;
 use crate::retention::sizes::TopicSizes;
 use crate::shared::error::{StoreError, WorkerStopped};
@@ -51,6 +52,14 @@ pub(crate) async fn serve(
             && query.message_id > 0
         {
             *found = unavailable();
+        }
+        if query.message_id > 0 {
+            let from = query.message_id.max(found.earliest).max(found.compacted_below);
+            let ids = MessageId::range(from..found.aborted_below.min(found.watermark + 1));
+            match rpc.aborted(topic, ids, PAGE_LIMIT.rows).await {
+                Ok(aborted) => found.compacted_after += aborted.len(),
+                Err(_) => *found = unavailable(),
+            }
         }
     }
     Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })
@@ -102,10 +111,14 @@ pub(crate) fn on_input(
         let Some(topic) = store.catalog.topic(id).filter(|_| !topic_deleted) else {
             return TopicDescription { topic_deleted, unknown_topic: !topic_deleted, ..Default::default() };
         };
+        let ((end, indexed_end), (open_from, open_watermark)) = (topic.ends(false), open_bounds(topic));
         let found = TopicDescription {
-            watermark: topic.watermark().0,
+            watermark: end.0 - 1,
+            open_from,
+            open_watermark,
+            aborted_below: topic.transactions.aborted_below.0,
             restoring: topic.options().is_restoring(),
-            indexed: topic.next_id().0 - 1,
+            indexed: indexed_end.0 - 1,
             earliest: topic.first_unexpired().0,
             compacted_below: topic.compaction.map_or(0, |compaction| compaction.below.0),
             commit_time_ms: topic.recent_commit_time(MessageId(query.message_id)).unwrap_or(0),

@@ -28,7 +28,10 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
         response.unknown_topic = !response.topic_deleted;
         return ReadLookup::Ready(response);
     };
-    (response.watermark, response.indexed) = (topic.watermark().0, topic.next_id().0 - 1);
+    let (end, indexed_end) = topic.ends(request.uncommitted);
+    (response.watermark, response.indexed) = (end.0 - 1, indexed_end.0 - 1);
+    (response.open_from, response.open_watermark) = open_bounds(topic);
+    response.aborted_below = topic.transactions.aborted_below.0;
     if response.topic_deleted {
         return ReadLookup::Ready(response);
     }
@@ -42,9 +45,14 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
             return ReadLookup::Compacted { response, compaction };
         }
     }
+    if !request.uncommitted && first_id < end.min(topic.transactions.aborted_below) {
+        return ReadLookup::MaybeAborted(response);
+    }
     let (messages, bytes_max) = read_limits(request);
     let (mut next, mut bytes) = (first_id, 0);
+    // A batch is in at most one transaction, so none extends beyond the stable end.
     while next - first_id < messages
+        && next < end
         && let Some(selection) = store.select_cached(topic, next)
     {
         bytes += selection.read_bytes();
@@ -54,13 +62,18 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
         next = selection.end();
         response.batches.push(selection.into());
     }
-    if response.batches.is_empty() && first_id <= topic.watermark() {
+    if response.batches.is_empty() && first_id < end {
         metrics.cold_reads.inc();
         let runs = topic.runs_from(first_id, cold_rows(messages));
         return ReadLookup::Cold { response, runs };
     }
     metrics.reads.inc();
     ReadLookup::Ready(response)
+}
+
+/// Returns [`ReadResponse::open_from`] and [`ReadResponse::open_watermark`].
+pub(super) fn open_bounds(topic: &TopicIndex) -> (u64, u64) {
+    topic.held_from().map_or((0, 0), |first| (first.0, topic.watermark().0))
 }
 
 /// Returns the lowest ID in a topic's own log, or `None` if the topic is unknown or deleted.

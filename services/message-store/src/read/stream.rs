@@ -77,10 +77,10 @@ async fn send_results(
                 let Some(ready) = ready else { return Ok(()) };
                 for read in ready {
                     match read.lookup {
-                        Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. }) => from_disk.push(read_from_disk(rpc, read)),
                         Ok(ReadLookup::Ready(found)) => {
                             response.results.push(read_result(read.tag, read.counted_bytes, Ok(found)));
                         }
+                        Ok(_) => from_disk.push(read_from_disk(rpc, read)),
                         Err(error) => response.results.push(read_result(read.tag, 0, Err(error))),
                     }
                 }

@@ -196,6 +196,7 @@ impl Search<'_> {
             from: ids.start.0,
             max_messages: u32::try_from(ids.end - ids.start).unwrap_or(u32::MAX),
             max_bytes: READ_RESPONSE_BYTES_MAX,
+            uncommitted: true,
         };
         let response = self.rpc.read_own_log(request).await?;
         if response.topic_deleted { Err(StoreError::TopicDeleted) } else { Ok(response) }

@@ -1,10 +1,11 @@
 //! Reads that wait until a topic's watermark reaches them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::Span;
 use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_THROUGH_AFTER, READ_WAITERS_MAX};
@@ -78,9 +79,11 @@ impl WaitingReads {
         taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
     }
 
-    /// Removes and returns the reads that wait for an ID up to `watermark`.
-    pub(super) fn take_readable(&mut self, topic: TopicId, watermark: MessageId) -> Vec<(u64, PendingRead)> {
-        self.take(keys(topic, MessageId(0)..=watermark), |_| true)
+    /// Removes and returns the reads whose first message is now readable for them.
+    pub(super) fn take_readable(&mut self, topic: TopicId, state: &TopicIndex) -> Vec<(u64, PendingRead)> {
+        self.take(keys(topic, MessageId(0)..=state.watermark()), |waiter| {
+            MessageId(waiter.read.request.from) < state.ends(waiter.read.request.uncommitted).0
+        })
     }
 
     /// Removes and returns all reads of the topics that match `predicate`.
@@ -98,12 +101,13 @@ impl WaitingReads {
         self.waiters.retain(|&(_, _, stream, _), _| is_open(stream));
     }
 
-    /// Starts the timeout of the reads that wait for `ids`, which are ordered but not readable here.
-    pub(super) fn on_indexed(&mut self, topic: TopicId, ids: &Range<MessageId>) {
+    /// Starts the timeout of the reads whose first message is ordered and not held back, but not readable here.
+    pub(super) fn on_indexed(&mut self, topic: TopicId, state: &TopicIndex) {
         let late_at = Instant::now() + READ_THROUGH_AFTER;
         let mut any = false;
-        for (_, waiter) in self.waiters.range_mut(keys(topic, ids.start..=ids.end)) {
-            if waiter.late_at.is_none() && ids.contains(&MessageId(waiter.read.request.from)) {
+        for (_, waiter) in self.waiters.range_mut(keys(topic, state.watermark() + 1..=state.next_id())) {
+            let (_, indexed_end) = state.ends(waiter.read.request.uncommitted);
+            if waiter.late_at.is_none() && MessageId(waiter.read.request.from) < indexed_end {
                 waiter.late_at = Some(late_at);
                 any = true;
             }

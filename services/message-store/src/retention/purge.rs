@@ -216,8 +216,9 @@ impl Purger {
         true
     }
 
-    /// Deletes the records and index rows of one page.
-    pub(crate) fn purge_page(&mut self, store: &mut StoreState, page: &PurgePage) {
+    /// Deletes the records and index rows of one page. While the store `is_copying` an index, it leaves the aborted ranges
+    /// to a later page, because the receiver may not know of the trim yet (I15).
+    pub(crate) fn purge_page(&mut self, store: &mut StoreState, page: &PurgePage, is_copying: bool) {
         self.is_busy = false;
         for loaded in &page.topics {
             self.pacer.charge(loaded.runs.len() as u64 + 1);
@@ -225,6 +226,9 @@ impl Purger {
                 self.purge_ahead(store, loaded, &page.payloads);
             } else {
                 self.purge_topic(store, loaded, &page.payloads);
+                if !is_copying && loaded.times_from.is_some() {
+                    delete_aborted(store, loaded.purge.topic);
+                }
             }
         }
     }
@@ -349,6 +353,14 @@ impl Purger {
     }
 }
 
+/// Deletes the ranges of aborted IDs whose messages have all been purged.
+fn delete_aborted(store: &mut StoreState, id: TopicId) {
+    if let Some(topic) = store.catalog.topic(id).filter(|topic| topic.transactions.aborted_below.0 > 0) {
+        let (from, to) = (keys::topic_key(id), keys::id_key(id, topic.purged_below));
+        store.batcher.edit_batch(|batch| batch.delete_range(keys::ABORTED, from, to));
+    }
+}
+
 /// Returns whether a message must stay on this store's disk.
 fn is_retained(store: &StoreState, (topic, id): (TopicId, MessageId)) -> bool {
     let state = store.catalog.buckets().state(topic.bucket());
@@ -404,9 +416,8 @@ fn delete_topic(batch: &mut Batch, topic: TopicId) {
         batch.delete(family, keys::topic_key(topic));
     }
     batch.delete_range(keys::SIZES, keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
-    if topic.is_delay_log() {
-        batch.delete_range(keys::DELAYS, keys::topic_key(topic), keys::topic_end_key(topic));
-    }
+    let family = if topic.is_delay_log() { keys::DELAYS } else { keys::ABORTED };
+    batch.delete_range(family, keys::topic_key(topic), keys::topic_end_key(topic));
     let row = TopicRow {
         name: String::new(),
         options: Vec::new(),

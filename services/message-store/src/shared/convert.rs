@@ -1,5 +1,7 @@
 //! Converts between protobuf messages and the catalog's types, and validates values received from peers.
 
+use std::ops::Range;
+
 use trunkline_api::Message as _;
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
@@ -57,6 +59,12 @@ pub(crate) fn positive(value: u64, field: &'static str) -> Result<u64, Malformed
 /// Validates a sequence, or the exclusive end of a range of them.
 pub(crate) fn sequence(value: u64, field: &'static str) -> Result<Sequence, Malformed> {
     positive(value, field).map(Sequence)
+}
+
+/// Validates a range of aborted IDs, which must not be empty.
+pub(crate) fn aborted(first: u64, end: u64) -> Result<Range<MessageId>, Malformed> {
+    let ids = positive(first, "aborted.first")?..number(end, "aborted.end")?;
+    if ids.is_empty() { Err(Malformed("aborted.end")) } else { Ok(MessageId::range(ids)) }
 }
 
 /// Returns a set's ranges as pairs of a start and an exclusive end.
@@ -133,6 +141,14 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
             topic: TopicId(compacted.topic_id),
             compaction: compaction(compacted.compaction)?,
         },
+        order_event::Kind::OpenFrom(open) => {
+            let first = MessageId(number(open.first_id, "open_from.first_id")?);
+            OrderEvent::OpenFrom { topic: TopicId(open.topic_id), first: (first.0 > 0).then_some(first) }
+        }
+        order_event::Kind::Aborted(event) => OrderEvent::Aborted {
+            topic: TopicId(event.topic_id),
+            ids: aborted(event.first_id, event.end_id)?,
+        },
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
         }
@@ -190,7 +206,7 @@ pub(crate) fn batch_runs(batch: &internal::StoredBatch) -> Result<Vec<Run>, Malf
     if batch.producers.len() > BATCH_MESSAGES_MAX {
         return Err(Malformed("batch.producers"));
     }
-    let seen_below = MessageId(number(batch.seen_below, "batch.seen_below")?);
+    let seen_below = MessageId(batch.seen_below);
     let runs = batch.producer_runs()?.into_iter().map(|(offsets, producer_seq)| Run {
         topic: TopicId(batch.topic_id),
         count: u64::from(offsets.end - offsets.start),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -144,6 +145,8 @@ pub(crate) enum ReadInput {
     CountSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<u64> },
     /// Replies when all earlier writes are durable.
     Flush { reply: oneshot::Sender<()> },
+    /// Replies when the earlier writes of aborted ranges are durable.
+    FlushAborts { reply: oneshot::Sender<()> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
     LocateMessage {
         topic: TopicId,
@@ -203,15 +206,28 @@ pub(crate) enum ReadLookup {
     /// The records must be read from disk, from the response's `first_id` up to its watermark. `runs` are
     /// their index runs, as far as those are in memory.
     Cold { response: ReadResponse, runs: Vec<IndexRun> },
+    /// Some IDs from the response's `first_id` on may be aborted, which only the disk shows.
+    MaybeAborted(ReadResponse),
     /// The messages from the response's `first_id` on must be read from the compacted log.
     Compacted { response: ReadResponse, compaction: Compaction },
 }
 
 impl ReadLookup {
+    /// Returns the topic's state without any message.
+    pub(crate) fn into_bounds(self) -> ReadResponse {
+        let (Self::Ready(response)
+        | Self::Cold { response, .. }
+        | Self::MaybeAborted(response)
+        | Self::Compacted { response, .. }) = self;
+        ReadResponse { batches: Vec::new(), ..response }
+    }
+
     /// Returns a value that differs between two lookups of one read if a compaction has moved its messages in between.
     pub(crate) fn source(&self) -> (u64, Option<Compaction>) {
         match self {
-            Self::Ready(response) | Self::Cold { response, .. } => (response.compacted_below, None),
+            Self::Ready(response) | Self::Cold { response, .. } | Self::MaybeAborted(response) => {
+                (response.compacted_below, None)
+            }
             Self::Compacted { compaction, .. } => (compaction.below.0, Some(*compaction)),
         }
     }
@@ -273,13 +289,17 @@ pub(crate) struct TopicTimes {
 pub(crate) struct PartitionView {
     /// The first ID that has not expired.
     pub(crate) earliest: MessageId,
-    /// The first ID that is not readable.
+    /// The first ID that is not readable, or that an open transaction holds back.
     pub(crate) readable_end: MessageId,
+    /// While a transaction is open: the ID after the last record that it holds back here.
+    pub(crate) held_end: Option<MessageId>,
+    /// The ID after the last aborted one, or 0.
+    pub(crate) aborted_below: MessageId,
     pub(crate) compaction: Option<Compaction>,
     pub(crate) options: Arc<TopicOptions>,
 }
 
-/// A partition, its first ID that is not readable, its latest compaction, and a number that changes with its options.
+/// A partition, its [`PartitionView::readable_end`], its latest compaction, and a number that changes with its options.
 pub(crate) type CompactedPartition = (TopicId, MessageId, Option<Compaction>, u64);
 
 /// A message from a task that sends or receives a copy.
@@ -347,6 +367,7 @@ pub(crate) struct IndexPart {
     pub(crate) sequences: Vec<SourceSequences>,
     /// Tuples of topic, first ID and commit time in milliseconds.
     pub(crate) times: Vec<(TopicId, MessageId, u64)>,
+    pub(crate) aborted: Vec<(TopicId, Range<MessageId>)>,
     /// The number of records whose order the rest of the stream contains, as far as its logs have been listed.
     pub(crate) records_left: u64,
     /// True for the last message of a complete copy.

@@ -63,7 +63,8 @@ impl RpcContext {
         self.handle.request(|reply| ReadInput::Read { request, reply }).await?
     }
 
-    /// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted.
+    /// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted, or if
+    /// the read would have to skip aborted ones.
     pub(crate) async fn read_own_log(&self, request: ReadRequest) -> Result<ReadResponse, StoreError> {
         let lookup = self.look_up(request).await?;
         self.complete_in_own_log(&request, lookup).await
@@ -81,7 +82,9 @@ impl RpcContext {
                 let _permit = self.acquire_disk_permit().await?;
                 cold::read(&*self.storage, &self.repairer, *request, found, runs).await
             }
-            ReadLookup::Compacted { .. } => Err(StoreError::NotIndexed(MessageId(request.from))),
+            ReadLookup::Compacted { .. } | ReadLookup::MaybeAborted(_) => {
+                Err(StoreError::NotIndexed(MessageId(request.from)))
+            }
         }
     }
 

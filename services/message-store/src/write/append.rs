@@ -229,13 +229,7 @@ impl Primary {
         span: Option<&Span>,
         now: Duration,
     ) -> Result<(), StoreError> {
-        let level = match AckLevel::try_from(append.level) {
-            Ok(AckLevel::None) => None,
-            Ok(AckLevel::Unspecified | AckLevel::Local) => Some(AppendStage::Stored),
-            Ok(AckLevel::Ordered) => Some(AppendStage::Ordered),
-            Ok(AckLevel::Everywhere) => Some(AppendStage::Everywhere),
-            Err(_) => return Err(StoreError::Invalid("level", "is unknown")),
-        };
+        let level = awaited_stage(&append)?;
         if level.is_some_and(|level| self.waiting >= waiting_max(level)) {
             return Err(StoreError::Overloaded("too many pushes are waiting for this ack level"));
         }
@@ -255,7 +249,21 @@ impl Primary {
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
         self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
         self.admit(store, topic)?;
-        stored.seen_below = 0;
+        let is_transactional = stored.transaction().is_some();
+        if !is_transactional {
+            stored.seen_below = 0;
+        } else if level < Some(AppendStage::Ordered) || append.conditional {
+            return Err(StoreError::Invalid(
+                "batch",
+                "is transactional, so it must be ORDERED and not conditional",
+            ));
+        }
+        let may_conflict = append.conditional || is_transactional;
+        if may_conflict && self.conditional.run_count() >= waiting_max(AppendStage::Ordered) {
+            return Err(StoreError::Overloaded(
+                "too many conditional or transactional pushes are waiting for their IDs",
+            ));
+        }
         if append.conditional {
             if level < Some(AppendStage::Ordered) || append.upload > 0 {
                 return Err(StoreError::Invalid(
@@ -273,7 +281,7 @@ impl Primary {
         let runs = convert::batch_runs(&stored)?;
         let (log, first, duplicates) =
             self.append_batch(store, payloads, stored, &runs, append.upload, now)?;
-        if append.conditional {
+        if may_conflict {
             self.conditional.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
         }
         self.metrics.appended.inc_by(count);
@@ -284,6 +292,8 @@ impl Primary {
             }
             Some(level) => {
                 let deadline = deadline(now, append.timeout_ms);
+                // Only the group knows whether a duplicate's transaction is still open.
+                let duplicates = if is_transactional { IntervalSet::new() } else { duplicates };
                 self.wait_for(log, first..first + count, push, level, deadline, &duplicates);
                 if let Some(span) = span {
                     self.spans.begin(push, count, span.clone(), level, deadline);
@@ -303,9 +313,6 @@ impl Primary {
         flow: Option<Flow>,
         now: Duration,
     ) -> Result<MessageId, StoreError> {
-        if self.conditional.run_count() >= waiting_max(AppendStage::Ordered) {
-            return Err(StoreError::Overloaded("too many conditional pushes are waiting for their IDs"));
-        }
         let log = self.current_log(store, topic.bucket(), now);
         let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
         self.stop_flows(stopped);
@@ -676,6 +683,16 @@ impl Primary {
             self.waiting = self.waiting + appends.len() - before;
         }
         results
+    }
+}
+
+fn awaited_stage(append: &TaggedBatch) -> Result<Option<AppendStage>, StoreError> {
+    match AckLevel::try_from(append.level) {
+        Ok(AckLevel::None) => Ok(None),
+        Ok(AckLevel::Unspecified | AckLevel::Local) => Ok(Some(AppendStage::Stored)),
+        Ok(AckLevel::Ordered) => Ok(Some(AppendStage::Ordered)),
+        Ok(AckLevel::Everywhere) => Ok(Some(AppendStage::Everywhere)),
+        Err(_) => Err(StoreError::Invalid("level", "is unknown")),
     }
 }
 

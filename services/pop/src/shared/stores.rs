@@ -577,6 +577,7 @@ impl StoreClient {
             from: ID_PAST_END,
             max_messages: 1,
             max_bytes: 1,
+            uncommitted: false,
         };
         let result = ctx.network.call(&to.peer, READ, &request, trace::call_options(until)).await;
         self.track_reachability(to, result.as_ref().err());

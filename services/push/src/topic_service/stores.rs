@@ -157,6 +157,7 @@ fn range_request(ctx: &NodeContext, topic: TopicId, after_last: MessageId) -> Re
         from: after_last.0,
         max_messages: 1,
         max_bytes: 1,
+        uncommitted: false,
     }
 }
 

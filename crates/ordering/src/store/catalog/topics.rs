@@ -1,6 +1,7 @@
 //! The catalog's topics: their metadata, their indexes and the advance of their watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
@@ -10,7 +11,7 @@ use crate::group::OrderedRun;
 use crate::store::effects::{CatalogEffect, RowWrite};
 use crate::store::inputs::{CopiedTopic, InconsistentEvent};
 use crate::store::log::LogNo;
-use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
+use crate::store::topic::{IndexRun, TopicIndex, TransactionBounds, WatermarkStop};
 
 /// A store's state for the topics that it replicates: their names, their options, and where their messages are stored.
 ///
@@ -156,6 +157,25 @@ impl TopicCatalog {
         }
     }
 
+    pub(super) fn stage_open_from(
+        &mut self,
+        id: TopicId,
+        first: Option<MessageId>,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        if !self.is_deleted(id) {
+            self.get_or_insert(id).transactions.open_from = first;
+            rows.push(RowWrite::Watermark(id));
+        }
+    }
+
+    pub(super) fn stage_aborted(&mut self, id: TopicId, ids: Range<MessageId>, rows: &mut Vec<RowWrite>) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.transactions.aborted_below = topic.transactions.aborted_below.max(ids.end);
+            rows.extend([RowWrite::Aborted { topic: id, ids }, RowWrite::Watermark(id)]);
+        }
+    }
+
     /// Stages a trim of the IDs below `below`. Returns `false` if it removes nothing.
     pub(super) fn stage_trim(&mut self, id: TopicId, below: MessageId, rows: &mut Vec<RowWrite>) -> bool {
         let Some(topic) = self.topics.get_mut(&id).filter(|topic| below > topic.earliest()) else {
@@ -197,7 +217,7 @@ impl TopicCatalog {
         topic.name = source.name;
         topic.set_options(source.options);
         (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
-        topic.compaction = source.compaction;
+        (topic.compaction, topic.transactions) = (source.compaction, source.transactions);
         topic.trim(source.trimmed);
         // The copied rows may cover records that this store has already purged, so purge again from the start.
         topic.purged_below = MessageId::FIRST;
@@ -352,6 +372,11 @@ impl TopicCatalog {
     /// and `readable` is the first that this store cannot serve yet.
     pub fn recover_watermark(&mut self, id: TopicId, next: MessageId, readable: MessageId) {
         self.get_or_insert(id).recover(next, readable);
+    }
+
+    /// Restores the bounds of a topic's open and aborted transactions from disk at startup.
+    pub fn recover_transactions(&mut self, id: TopicId, transactions: TransactionBounds) {
+        self.get_or_insert(id).transactions = transactions;
     }
 
     /// Restores, at startup, how much of a topic has expired. The messages below `trimmed` have expired, and those

@@ -100,6 +100,7 @@ fn copy_closes_logs_and_tolerates_replay() {
         next: MessageId(4),
         trimmed: MessageId(1),
         compaction: None,
+        transactions: TransactionBounds::default(),
     };
     let logs = vec![
         CopiedLog { log, number: None, first_unordered: Sequence(3) },

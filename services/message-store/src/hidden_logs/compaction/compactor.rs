@@ -16,6 +16,7 @@ use trunkline_wire::internal::{
     BeginCompaction, CompactRequest, CompactResponse, CompactionPlan, FinishCompaction, PlanCompaction,
 };
 
+use crate::disk::rows::PAGE_LIMIT;
 use crate::hidden_logs::compaction::copier;
 use crate::hidden_logs::compaction::index::{KeyIndex, Totals};
 use crate::hidden_logs::compaction::partition::{CATCH_UP_MAX, Partition, end_position, is_current};
@@ -174,8 +175,12 @@ impl<'a> Compactor<'a> {
         let _turn = partition.context.index_turns.take().await;
         let (started, snapshot) = (Instant::now(), index.snapshot());
         let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
+        // Aborted records are not in the index.
+        let ids = view.earliest.max(compacted_below)..view.aborted_below.min(MessageId(plan.below));
+        let aborted = partition.context.rpc.aborted(partition.topic, ids, PAGE_LIMIT.rows).await?;
         let complete = |mut estimate: Estimate| {
-            estimate.add_expired(unused);
+            estimate.add_expired(unused + aborted.len());
+            estimate.is_required |= aborted.iter().any(|ids| ids.start < plan.overdue_below);
             // Unused copies count as overdue once all messages that the previous compaction covers are.
             estimate.is_required |= is_oversized || (unused > 0 && plan.overdue_below >= compacted_below.0);
             estimate

@@ -72,6 +72,13 @@ pub(super) async fn copy(
                     }
                 }
             }
+            if page.aborted.contains(below.0 - 1) {
+                // The batches cover the IDs only up to their last record.
+                let kept = KeptId { id: below - 1, ..writer.last };
+                let mut last = placeholder(kept.commit_time_ms, 0);
+                last.properties.restored.get_or_insert_default().aborted = true;
+                writer.add(kept, last).await?;
+            }
             next = page.next;
             Ok::<(), CopyError>(())
         };

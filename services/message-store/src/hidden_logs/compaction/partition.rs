@@ -1,9 +1,11 @@
 //! Keeps the key index of one partition current, and finds keys with it.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{Batch, StorageError};
@@ -28,6 +30,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The number of IDs that an index adds at full speed when it starts. It covers the entries that a restart loses.
 const BACKLOG_MIN: u64 = 1 << 18;
+/// The bytes that a search reads of the records that an open transaction holds back.
+const HELD_BYTES_MAX: u64 = 8 << 20;
 
 /// The compactor's latest decision on whether a partition is due for compaction.
 #[derive(Clone, Copy, PartialEq)]
@@ -252,7 +256,7 @@ impl Partition {
                 from: id.0,
                 max_messages: 1,
                 max_bytes: 1,
-                envelope: None,
+                ..ReadRequest::default()
             };
             let read = rpc.read_local(request).await?;
             let (first, has_expired) = (source::first_id(&read)?, read.first_id > id.0);
@@ -289,6 +293,44 @@ impl Partition {
         let values = (0_u32..).zip(entries).filter(|(_, entry)| entry.is_some_and(is_value));
         let with_values = values.map(|(index, _)| index).collect();
         Ok(FoundKey { indexed_below: below.0, with_values, ..FoundKey::default() })
+    }
+
+    /// Adds those of `keys` to `found` that occur between its end and `end`. An open transaction keeps these records from the
+    /// index, and any of them can become a value (I10). If there are too many to read, all keys count.
+    pub(super) async fn add_held_values(
+        &self,
+        keys: &[Bytes],
+        found: FoundKey,
+        end: MessageId,
+    ) -> Result<FoundKey, StoreError> {
+        let (mut absent, mut bytes) = (BTreeSet::<Bytes>::from_iter(keys.iter().cloned()), 0);
+        let (topic_id, from) = (self.topic.0, found.indexed_below);
+        let mut request = ReadRequest {
+            topic_id,
+            from,
+            max_bytes: source::PAGE_BYTES,
+            uncommitted: true,
+            ..ReadRequest::default()
+        };
+        while request.from < end.0 && bytes < HELD_BYTES_MAX {
+            let read = self.context.rpc.read_own_log(request).await?;
+            if read.batches.is_empty() {
+                sleep(RECHECK_INTERVAL).await;
+            }
+            request.from = read.first_id + read.count() + u64::from(read.lost);
+            for batch in read.batches.into_iter().filter_map(|selected| selected.batch) {
+                bytes += u64::from(batch.uncompressed_bytes);
+                let opened = batch.open()?;
+                for key in (0..batch.count).filter_map(|offset| opened.records().get(offset).key) {
+                    absent.remove(key);
+                }
+            }
+        }
+        let values = (0_u32..).zip(keys).filter(|(index, key)| {
+            request.from < end.0 || !absent.contains(&key[..]) || found.with_values.contains(index)
+        });
+        let with_values = values.map(|(index, _)| index).collect();
+        Ok(FoundKey { with_values, ..found })
     }
 
     /// Adds new messages to the index.

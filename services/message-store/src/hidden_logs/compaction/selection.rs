@@ -143,7 +143,8 @@ impl Estimate {
         Ok(estimate)
     }
 
-    /// Counts expired or abandoned messages of the compacted log, which only a compaction frees. They are assumed to have the mean size.
+    /// Counts aborted records, and expired or abandoned messages of the compacted log, which only a compaction frees. They are
+    /// assumed to have the mean size.
     pub(super) fn add_expired(&mut self, messages: u64) {
         let mean_bytes = (self.kept_bytes + self.removable_bytes) / self.entries.max(1);
         self.removable_bytes = self.removable_bytes.saturating_add(messages.saturating_mul(mean_bytes));

@@ -5,10 +5,10 @@ use std::ops::Range;
 use tokio::task::yield_now;
 use trunkline_api::v1::Compression;
 use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{IntervalSet, MessageId, TopicId};
 use trunkline_wire::convert::{KeptId, OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{
-    CommitTimeRow, ReadRequest, ReadResponse, SelectedBatch, StoreFindTimeRequest,
+    CommitTimeRow, ReadRequest, ReadResponse, RecordProperties, SelectedBatch, StoreFindTimeRequest,
 };
 
 use crate::hidden_logs::compaction::budget::is_paced;
@@ -19,7 +19,7 @@ use crate::shared::error::StoreError;
 use crate::shared::rpc_context::RpcContext;
 
 /// The size in bytes of one read, without compression.
-const PAGE_BYTES: u64 = 1 << 20;
+pub(super) const PAGE_BYTES: u64 = 1 << 20;
 /// The same within the budget.
 const PACED_PAGE_BYTES: u64 = 256 << 10;
 /// The estimated bytes that a record takes besides its key, value and headers.
@@ -35,6 +35,21 @@ pub(super) struct SourceBatch {
 }
 
 impl SourceBatch {
+    /// Removes the placeholders of aborted records, and adds their IDs to `ids`.
+    fn remove_aborted(&mut self, ids: &mut IntervalSet) {
+        let is_aborted = |properties: &RecordProperties| {
+            properties.restored.as_ref().is_some_and(|restored| restored.aborted)
+        };
+        let opened = &self.opened;
+        if opened.shared_properties().is_none_or(is_aborted) {
+            for (_, kept) in
+                self.messages.extract_if(.., |(offset, _)| is_aborted(opened.properties(*offset)))
+            {
+                ids.insert(kept.id.0..kept.id.0 + 1);
+            }
+        }
+    }
+
     /// Returns the message at `offset` as a compacted log stores it.
     pub(super) fn message(&self, offset: u32) -> StoredMessage {
         if self.is_compacted { self.opened.message(offset) } else { self.opened.message_to_compact(offset) }
@@ -46,6 +61,8 @@ pub(super) struct Page {
     pub(super) batches: Vec<SourceBatch>,
     /// IDs that are declared lost. A page has either these or batches.
     pub(super) lost: Range<u64>,
+    /// The aborted IDs, including those that have a placeholder. `batches` omits them.
+    pub(super) aborted: IntervalSet,
     /// The ID at which the next read starts.
     pub(super) next: MessageId,
     /// Whether `next` is readable already.
@@ -82,23 +99,30 @@ pub(super) async fn read(
     let request = ReadRequest { topic_id: topic.0, from: from.0, max_bytes, ..ReadRequest::default() };
     let mut response = rpc.read_local(request).await?;
     let (first, count) = (response.first_id.max(from.0), response.count());
-    let next = (first + count + u64::from(response.lost)).max(response.next_id);
+    let next = (first + count + response.aborted + u64::from(response.lost)).max(response.next_id);
     let has_more = next <= response.watermark;
     if next == from.0 && has_more {
         return Err(StoreError::MessageNotFound(from));
     }
     let mut rows = Vec::new();
     if response.next_id == 0 && count > 0 && (with_times || has_relative_times(&response)) {
-        let query =
-            StoreFindTimeRequest { topic_id: topic.0, id: first, rows_until: next - 1, ..Default::default() };
+        let query = StoreFindTimeRequest {
+            topic_id: topic.0,
+            id: first,
+            rows_until: first + count - 1,
+            ..Default::default()
+        };
         rows = times::find(&*rpc.storage, &rpc.handle, &query).await?.rows;
         if !response.resolve_times(&rows) {
             return Err(StoreError::MessageNotFound(from));
         }
     }
     let (mut batches, mut id) = (Vec::with_capacity(response.batches.len()), first);
+    let mut aborted = IntervalSet::new();
+    aborted.insert(next - response.aborted..next);
     for selected in &response.batches {
-        let batch = open(selected, (response.next_id == 0).then_some(id), &rows)?;
+        let mut batch = open(selected, (response.next_id == 0).then_some(id), &rows)?;
+        batch.remove_aborted(&mut aborted);
         id += selected.count();
         batches.push(batch);
     }
@@ -110,6 +134,7 @@ pub(super) async fn read(
     Ok(Page {
         batches,
         lost,
+        aborted,
         next: MessageId(next),
         has_more,
         compacted_below: MessageId(response.compacted_below),

@@ -148,11 +148,11 @@ impl DelayLog {
         max_bytes: usize,
     ) -> Result<ReadResponse, StoreError> {
         let request = ReadRequest {
-            envelope: None,
             topic_id: self.id.0,
             from: from.0,
             max_messages: u32::try_from(count).unwrap_or(u32::MAX),
             max_bytes: max_bytes as u64,
+            ..ReadRequest::default()
         };
         let rpc = &self.context.rpc;
         let lookup = rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;

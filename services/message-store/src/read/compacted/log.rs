@@ -269,11 +269,11 @@ impl<'a> CompactedLog<'a> {
             return Err(StoreError::IndexGap);
         }
         let request = ReadRequest {
-            envelope: None,
             topic_id: self.topic.compacted_log().0,
             from: position.0,
             max_messages: u32::try_from(messages_max.min(left)).unwrap_or(u32::MAX),
             max_bytes: bytes_max as u64,
+            ..ReadRequest::default()
         };
         let response = match self.rpc.read_own_log(request).await {
             Err(StoreError::Repair(_, RepairError::Lost)) => return Ok(Vec::new()),

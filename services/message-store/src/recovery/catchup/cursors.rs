@@ -68,6 +68,8 @@ impl LocalIndex {
         let Some(cursors) = self.cursors.as_mut().filter(|_| self.is_resumed) else { return Ok(()) };
         for cursor in &mut cursors.topics {
             let topic = TopicId(cursor.topic_id);
+            // This one stays, because the transactions that were open during an interrupted stream can have been aborted since.
+            cursor.aborted_from = aborted_from(cursor).0;
             cursor.times_from = cursor.times_from.max(after_last_row(storage, keys::TIMES, topic).await?.0);
             // This cursor may also move back, because a copy from the start deletes these rows first.
             cursor.sequences_from = after_last_row(storage, keys::SEQUENCE_IDS, topic).await?.0;
@@ -97,10 +99,20 @@ fn cursors_by_bucket(
     for (id, topic) in catalog.topics().iter() {
         if let Some(cursors) = all.get_mut(&id.bucket()) {
             let next = topic.staged_next.0;
-            cursors.topics.push(IndexTopicCursor { topic_id: id.0, times_from: next, sequences_from: next });
+            let aborted_from = topic.transactions.open_from.unwrap_or_default().0;
+            cursors.topics.push(IndexTopicCursor {
+                topic_id: id.0,
+                times_from: next,
+                sequences_from: next,
+                aborted_from,
+            });
         }
     }
     all
+}
+
+fn aborted_from(cursor: &IndexTopicCursor) -> MessageId {
+    MessageId(if cursor.aborted_from > 0 { cursor.aborted_from } else { cursor.times_from })
 }
 
 /// Returns the ID that follows the key of a topic's last row in a column family that is keyed by ID.
@@ -129,6 +141,7 @@ pub(super) struct Cursors {
 pub(super) struct TopicCursor {
     pub(super) times_from: MessageId,
     pub(super) sequences_from: MessageId,
+    pub(super) aborted_from: MessageId,
 }
 
 impl Cursors {
@@ -146,7 +159,10 @@ impl Cursors {
             let times_from = MessageId(convert::positive(cursor.times_from, "cursors.topics.times_from")?);
             let sequences_from =
                 MessageId(convert::positive(cursor.sequences_from, "cursors.topics.sequences_from")?);
-            Ok((TopicId(cursor.topic_id), TopicCursor { times_from, sequences_from }))
+            Ok((
+                TopicId(cursor.topic_id),
+                TopicCursor { times_from, sequences_from, aborted_from: aborted_from(cursor) },
+            ))
         };
         let closed = cursors.closed.iter().map(closed).collect::<Result<_, Malformed>>()?;
         Ok(Self {
@@ -167,7 +183,11 @@ impl Cursors {
     }
 
     pub(super) fn topic(&self, topic: TopicId) -> TopicCursor {
-        let start = TopicCursor { times_from: MessageId::FIRST, sequences_from: MessageId::FIRST };
+        let start = TopicCursor {
+            times_from: MessageId::FIRST,
+            sequences_from: MessageId::FIRST,
+            aborted_from: MessageId::FIRST,
+        };
         self.topics.get(&topic).copied().unwrap_or(start)
     }
 }

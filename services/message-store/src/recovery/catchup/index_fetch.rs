@@ -2,12 +2,13 @@
 //! validates the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use trunkline_api::{Code, Message as _};
-use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC};
+use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC, TransactionBounds};
 use trunkline_ports::{NodeContext, Pacer, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
@@ -301,6 +302,7 @@ impl CopyValidator {
                 .map(|copied| self.producer(copied))
                 .collect::<Result<_, _>>()?,
             times: frame.times.iter().map(|time| self.time(time)).collect::<Result<_, _>>()?,
+            aborted: self.aborted(&frame.aborted)?,
             records_left: self.records_left,
             done: frame.done,
         };
@@ -334,6 +336,10 @@ impl CopyValidator {
             next: MessageId(next),
             trimmed: MessageId(earliest),
             compaction: convert::compaction(copied.compaction)?,
+            transactions: TransactionBounds::from_raw((
+                number(copied.open_from, "topics.open_from")?,
+                number(copied.aborted_below, "topics.aborted_below")?,
+            )),
         })
     }
 
@@ -395,6 +401,26 @@ impl CopyValidator {
             return Err(Malformed("times.id"));
         }
         Ok((topic, MessageId(copied.id), number(copied.commit_time_ms, "times.commit_time_ms")?))
+    }
+
+    /// Adjacent ranges stay apart, so that every store has the same rows, and a repeated range overlaps no other.
+    fn aborted(
+        &self,
+        copied: &[internal::CopiedAborts],
+    ) -> Result<Vec<(TopicId, Range<MessageId>)>, Malformed> {
+        let mut ranges = Vec::new();
+        for copied in copied {
+            let topic = TopicId(copied.topic_id);
+            for pair in copied.ranges.chunks(2) {
+                match *pair {
+                    [first, end] if self.ids.contains_key(&topic) => {
+                        ranges.push((topic, convert::aborted(first, end)?))
+                    }
+                    _ => return Err(Malformed("aborted")),
+                }
+            }
+        }
+        Ok(ranges)
     }
 
     fn ordered(&mut self, message: &internal::RecordsOrdered) -> Result<SourceRuns, Malformed> {

@@ -15,8 +15,8 @@ use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest,
-    CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
+    self, CopiedAborts, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
+    CopyIndexRequest, CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
 
 use crate::disk::keys::{self, LogRow, SequenceRow};
@@ -70,6 +70,8 @@ pub(super) fn snapshot(
         next_id: topic.staged_next.0,
         earliest: topic.earliest().0,
         compaction: topic.compaction.map(Into::into),
+        open_from: topic.transactions.open_from.unwrap_or_default().0,
+        aborted_below: if topic.deleted { 0 } else { topic.transactions.aborted_below.0 },
     });
     // Include fully purged topics, because the logs' ordered runs may still refer to them.
     let purged =
@@ -78,7 +80,7 @@ pub(super) fn snapshot(
             deleted_at: 1,
             next_id: 1,
             earliest: 1,
-            compaction: None,
+            ..CopiedTopic::default()
         });
     let ended = store.catalog.logs().incarnations_ended(group);
     let ended = ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter });
@@ -130,18 +132,21 @@ pub(crate) async fn serve(
         orders.push((LogNo(log.number), cursors.log(&convert::log_id(log.log)?)..Sequence(log.ordered)));
     }
     let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
-    let next_ids: Vec<(TopicId, MessageId)> =
-        topics.iter().map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id))).collect();
+    let ends: Vec<_> = topics
+        .iter()
+        .map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id), MessageId(topic.aborted_below)))
+        .collect();
     for topics in pages(topics, PAGE_BYTES_MAX) {
         send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
     }
     for logs in pages(logs, PAGE_BYTES_MAX) {
         send(&responses, CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
     }
-    for (topic, next_id) in next_ids {
+    for (topic, next_id, aborted_below) in ends {
         let cursor = cursors.topic(topic);
         send_sequences(&responses, storage, topic, cursor.sequences_from..next_id).await?;
         send_times(&responses, storage, topic, cursor.times_from..next_id).await?;
+        send_aborted(&responses, rpc, topic, cursor.aborted_from..aborted_below).await?;
     }
     for (log, range) in orders {
         send_orders(&responses, storage, log, range).await?;
@@ -232,6 +237,25 @@ async fn send_times(
         return Ok(());
     }
     send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await
+}
+
+/// Sends the ranges of aborted IDs that overlap `ids`.
+async fn send_aborted(
+    responses: &Responder<CopyIndexResponse>,
+    rpc: &RpcContext,
+    topic: TopicId,
+    mut ids: Range<MessageId>,
+) -> Result<(), StoreError> {
+    while !ids.is_empty() {
+        let page = rows::aborted(&*rpc.storage, topic, ids.clone(), ROWS_MAX).await?;
+        // The ranges of a topic that was deleted after the snapshot may have been purged.
+        rpc.repairer.earliest(topic).await.ok_or(StoreError::TopicDeleted)?;
+        ids.start = page.last().map_or(ids.end, |last| last.end);
+        let ranges = page.iter().flat_map(|range| [range.start.0, range.end.0]).collect();
+        let aborted = vec![CopiedAborts { topic_id: topic.0, ranges }];
+        send(responses, CopyIndexResponse { aborted, ..CopyIndexResponse::default() }).await?;
+    }
+    Ok(())
 }
 
 /// Sends the ordered runs of a log's records `range`.

@@ -183,7 +183,15 @@ impl PayloadStream {
         let (sender, receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
         let mut source = Self { sender, receiver };
         let target = Some(read_payload_request::Target::Record(record));
-        source.send(ReadPayloadRequest { hello: Some(ctx.envelope()), target, first_chunk, credit }).await?;
+        source
+            .send(ReadPayloadRequest {
+                hello: Some(ctx.envelope()),
+                target,
+                first_chunk,
+                credit,
+                uncommitted: false,
+            })
+            .await?;
         Ok(source)
     }
 

@@ -48,7 +48,13 @@ pub(crate) async fn serve(
             let (log, seq) = (convert::log_id(log)?, Sequence(number(sequence, "sequence")?));
             (open_by_record(rpc, log, seq).await?, limited_bucket(rpc, caller, log, seq).await?)
         }
-        read_payload_request::Target::Message(address) => (open_by_message(rpc, address).await?, None),
+        read_payload_request::Target::Message(address) => {
+            if !first.uncommitted {
+                let id = MessageId(number(address.message_id, "message_id")?);
+                rpc.check_committed(TopicId(address.topic_id), id).await?;
+            }
+            (open_by_message(rpc, address).await?, None)
+        }
     };
     let payload = Some((*reader.payload_ref.descriptor).clone());
     send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;

@@ -36,8 +36,13 @@ impl PayloadReader {
         let opening = async {
             let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
             let of = Some(read_payload_request::Target::Message(location));
-            let request =
-                ReadPayloadRequest { hello: Some(ctx.envelope()), target: of, first_chunk, credit: 0 };
+            let request = ReadPayloadRequest {
+                hello: Some(ctx.envelope()),
+                target: of,
+                first_chunk,
+                credit: 0,
+                uncommitted: false,
+            };
             let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
             // Ignore a send error, because the store's response has the more specific status.
             let _ = source.sender.send(&request).await;

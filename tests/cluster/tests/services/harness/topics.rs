@@ -296,7 +296,8 @@ impl Topics {
 /// Reads from a store directly, so that the call is neither recorded nor edited.
 async fn read(store: &TestNode, topic: TopicId, from: u64) -> Option<ReadResponse> {
     let envelope = Some(store.ctx.envelope());
-    let request = ReadRequest { envelope, topic_id: topic.0, from, max_messages: 1_000, max_bytes: 0 };
+    let request =
+        ReadRequest { envelope, topic_id: topic.0, from, max_messages: 1_000, ..Default::default() };
     let context = CallContext {
         deadline: Instant::now() + LONG,
         trace: None,

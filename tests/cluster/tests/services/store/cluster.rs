@@ -345,7 +345,7 @@ impl Cluster {
             topic_id: topic.0,
             from,
             max_messages: 1_000,
-            max_bytes: 0,
+            ..Default::default()
         };
         self.call(store, READ, &request).await
     }

@@ -110,7 +110,7 @@ pub(crate) async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64
     let (sender, mut receiver) = ctx.network.open(&peer, READ_PAYLOAD, CallOptions::default()).await?;
     let target =
         Some(read_payload_request::Target::Message(MessageAddress { topic_id: topic.0, message_id: id }));
-    let first = ReadPayloadRequest { hello: Some(ctx.envelope()), target, first_chunk: 0, credit: 1 };
+    let first = ReadPayloadRequest { hello: Some(ctx.envelope()), target, credit: 1, ..Default::default() };
     sender.send(&first).await.unwrap();
     let (mut payload, mut expected) = (Vec::new(), None);
     while let Some(response) = receiver.next().await? {

@@ -28,7 +28,7 @@ async fn read_returns_records_only_to_pop_nodes() {
         topic_id: topic.0,
         from: 1,
         max_messages: 10,
-        max_bytes: 0,
+        ..Default::default()
     };
     for (roles, records) in [("push", 0), ("push,probe", 0), ("pop", 2), ("push,pop", 2)] {
         let network = cluster.network.network_as(&process, Authentication::Node(roles.into()));

@@ -279,6 +279,7 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
         from: params.from,
         max_messages: params.messages_max,
         max_bytes: params.bytes_max,
+        uncommitted: false,
     };
     // A read that starts just before its deadline would finish too late. A long poll may get further callers.
     let timeout = params.deadline.saturating_duration_since(Instant::now()) * 3 / 4;

@@ -1,0 +1,77 @@
+//! Hides the records of aborted transactions (I15).
+//!
+//! A partition can have any number of aborted ranges, so the worker knows only where the last one ends. A read below that ID
+//! looks them up on disk.
+
+use std::ops::Range;
+
+use trunkline_types::{IntervalSet, MessageId, TopicId};
+use trunkline_wire::internal::{ReadRequest, ReadResponse};
+
+use crate::disk::rows;
+use crate::read::lookup::read_limits;
+use crate::shared::error::StoreError;
+use crate::shared::input::ReadInput;
+use crate::shared::rpc_context::RpcContext;
+
+/// The number of adjacent ranges that one read can skip.
+const SKIPPED_RANGES_MAX: usize = 32;
+
+impl RpcContext {
+    /// Returns those of `ids` that are in their first `ranges_max` aborted ranges. `ids` must be below the stable end.
+    ///
+    /// Ranges are purged with their messages, so an ID that is missing from the result must still be unexpired afterward to
+    /// count as committed. The caller must hold no disk permit.
+    pub(crate) async fn aborted(
+        &self,
+        topic: TopicId,
+        ids: Range<MessageId>,
+        ranges_max: usize,
+    ) -> Result<IntervalSet, StoreError> {
+        if ids.is_empty() {
+            return Ok(IntervalSet::new());
+        }
+        self.handle.request(|reply| ReadInput::FlushAborts { reply }).await?;
+        let _permit = self.acquire_disk_permit().await?;
+        let ranges = rows::aborted(&*self.storage, topic, ids.clone(), ranges_max).await?;
+        Ok(ranges.into_iter().map(|range| range.start.max(ids.start).0..range.end.min(ids.end).0).collect())
+    }
+
+    /// Fills `response` with the messages from its `first_id` up to the next aborted IDs, and skips those. Adds nothing if the
+    /// first message has expired since the lookup.
+    pub(super) async fn read_committed(
+        &self,
+        request: &ReadRequest,
+        mut response: ReadResponse,
+    ) -> Result<ReadResponse, StoreError> {
+        let (first, end) = (response.first_id, response.watermark + 1);
+        let aborted =
+            self.aborted(TopicId(request.topic_id), MessageId::range(first..end), SKIPPED_RANGES_MAX).await?;
+        let gap = aborted.iter().next().unwrap_or(end..end);
+        if first < gap.start {
+            // A transaction has only whole batches, so the last batch within this limit ends before the gap.
+            let max_messages =
+                u32::try_from(read_limits(request).0.min(gap.start - first)).unwrap_or(u32::MAX);
+            let found =
+                self.read_own_log(ReadRequest { max_messages, uncommitted: true, ..*request }).await?;
+            if found.first_id == first {
+                (response.batches, response.lost) = (found.batches, found.lost);
+            }
+        }
+        if first + response.count() == gap.start {
+            response.aborted = gap.end - gap.start;
+        }
+        Ok(response)
+    }
+
+    /// Fails with [`StoreError::MessageNotFound`] if a read would hide the message `id`. The caller must then check that it has
+    /// not expired.
+    pub(crate) async fn check_committed(&self, topic: TopicId, id: MessageId) -> Result<(), StoreError> {
+        let request = ReadRequest { topic_id: topic.0, from: u64::MAX, ..ReadRequest::default() };
+        self.check_read(&request)?;
+        let bounds = self.look_up(request).await?.into_bounds();
+        let is_hidden = id.0 > bounds.watermark
+            || (id.0 < bounds.aborted_below && !self.aborted(topic, id..id + 1, 1).await?.is_empty());
+        if is_hidden { Err(StoreError::MessageNotFound(id)) } else { Ok(()) }
+    }
+}
