@@ -265,10 +265,10 @@ class Processes(Cluster):
         "store2": "message-store",
     }
 
-    def launch(self, datacenters=DATACENTERS, settings="", secure=False, buckets=16, kafka=False):
+    def launch(self, datacenters=DATACENTERS, settings="", secure=False, buckets=16, kafka=False, groups=1):
         """Starts the cluster. `settings` is TOML for the configuration file of every process."""
         self.listen, self.flags = {}, {}
-        cluster_map = f'name = "test"\nbuckets = {buckets}\nordering-groups = 1\nposition-groups = 1\n'
+        cluster_map = f'name = "test"\nbuckets = {buckets}\nordering-groups = {groups}\nposition-groups = {groups}\n'
         cluster_map += f"replicas-per-datacenter = {list(self.ROLES.values()).count('message-store')}\n"
         for index, datacenter in enumerate(datacenters):
             round_trips = ", ".join(f"{other} = 70" for other in datacenters[:index])

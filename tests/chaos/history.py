@@ -28,8 +28,9 @@ kafka_offset  offset: the committed one, or a negative number
 
 Kafka's transactions use several partitions, which are named TOPIC/INDEX. No value is sent in two transactions, except to COPIES.
 
-transaction         values, outcome; `ending`, when its commit was requested; `fenced` if a successor had started by then
+transaction         values, outcome; `ending` and `protocol`, the time and version of its commit; `fenced` if a successor had started by then
 transaction_read    api, partition, values, offsets: committed records from the offset `first` on; `final` as above
+transaction_deliver values, offsets: from a subscription to COPIES
 transaction_offset  partition, offset: the copiers' committed offset at the end
 transaction_copier  the error after which a copier started again
 """
@@ -43,7 +44,7 @@ DATACENTERS = ("nyc", "mci", "sea")
 NONE, LOCAL, ORDERED, EVERYWHERE = 1, 2, 3, 4
 # Outcomes of a push. STORED is an error that reports that the message has reached LOCAL.
 ACKED, STORED, NOT_STORED, UNKNOWN = "A", "S", "N", "?"
-# Outcomes of a transaction, besides UNKNOWN. ABORTED means that its commit was never requested.
+# Outcomes of a transaction, besides UNKNOWN. ABORTED means that its commit was never requested, or that its abort was confirmed.
 COMMITTED, ABORTED = "committed", "aborted"
 # The partition into which a consumer group copies the records of all other transactions.
 COPIES = "kafka-copies/0"

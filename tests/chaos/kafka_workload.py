@@ -22,12 +22,13 @@ class KafkaWorkload:
         self.machines, self.workload, self.recorder = machines, workload, workload.recorder
         machines.change_policy(*(f"acl grant {PRINCIPAL} {permissions} --prefix {TOPIC}" for permissions in ("push,consume,manage", "group")))
         workload.clients["nyc"].CreateTopic(topic=TOPIC)
+        self.credential = machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS)
         self.settings = {
             "security.protocol": "SASL_SSL",
             "ssl.ca.location": str(machines.ca),
             "sasl.mechanism": "PLAIN",
             "sasl.username": PRINCIPAL,
-            "sasl.password": machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS).token,
+            "sasl.password": self.credential.token,
             "reconnect.backoff.max.ms": 500,
             "log_level": 2,
         }

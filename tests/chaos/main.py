@@ -141,7 +141,8 @@ def main():
         return 2
     with machines:
         machines.binary = old or machines.binary
-        machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else ""), secure=True, kafka=True)
+        # With two Raft groups of each kind, a transaction has several participants.
+        machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else ""), secure=True, kafka=True, groups=2)
         run = Run(machines, arguments.seed)
         run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
 

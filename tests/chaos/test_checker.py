@@ -78,12 +78,13 @@ def committed_read(partition, values, at=50, first=0, **fields):
     return call("transaction_read", at, partition=partition, values=values, first=first, **defaults | fields)
 
 
-def transactions(*events, outcome=COMMITTED, fenced=False, a=(0, 1), b=(2,), copies=(0,), offset=1):
+def transactions(*events, outcome=COMMITTED, fenced=False, a=(0, 1), b=(2,), copies=(0,), offset=1, delivered=None, protocols=(1, 2)):
     """A valid history in which value 0 is committed and copied. A second transaction writes 1 to `a` and 2 to `b`."""
     logs = {"a": a, "b": b, COPIES: copies}
     return history(
-        call("transaction", 10, values=[0], outcome=COMMITTED, ending=10, fenced=False),
-        call("transaction", 20, values=[1, 2], outcome=outcome, ending=20.5, fenced=fenced),
+        *(call("transaction", 10, values=[0], outcome=COMMITTED, ending=10, fenced=False, protocol=one) for one in protocols),
+        committed_read(COPIES, copies if delivered is None else delivered) | {"type": "transaction_deliver"},
+        call("transaction", 20, values=[1, 2], outcome=outcome, ending=20.5, fenced=fenced, protocol=1),
         call("transaction_offset", 100, partition="a", offset=offset),
         *(committed_read(*log, 110, datacenter=name, final=True) for name in DATACENTERS for log in logs.items()),
         *events,
@@ -215,6 +216,9 @@ EXAMPLES = [
     (transaction_rules.offsets_commit_with_their_output, transactions(copies=[0, 0]), transactions()),
     (transaction_rules.readers_agree, transactions(committed_read("a", [1], offsets=[2])), transactions(committed_read("a", [1], first=2))),
     (transaction_rules.readers_agree, transactions(committed_read("a", [0], final=True)), transactions(committed_read("a", [0]))),
+    (transaction_rules.subscription_gets_the_committed_records, transactions(delivered=[]), transactions()),
+    (transaction_rules.subscription_gets_the_committed_records, transactions(delivered=[0, 0]), transactions()),
+    (transaction_rules.transactions_end, transactions(protocols=[1]), transactions()),
     (transaction_rules.transactions_end, transactions()[:-1], transactions()),
     (transaction_rules.transactions_end, transactions(copies=[], offset=-1), transactions()),
     (

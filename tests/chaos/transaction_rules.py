@@ -81,6 +81,13 @@ def readers_agree(history):
             yield f"{read['api']} of {read['partition']} in {read['datacenter']} at {read['end']:.1f} s differs in {difference}"
 
 
+def subscription_gets_the_committed_records(history):
+    """I5, I15: a subscription receives every committed record, and no other."""
+    delivered, log = set(records(history.of("transaction_deliver"))), set(final_logs(history).get(COPIES, ()))
+    for offset, value in sorted(delivered ^ log):
+        yield f"value {value} at offset {offset} was {'not delivered' if (offset, value) in log else 'delivered, but not committed'}"
+
+
 def transactions_end(history):
     """Transactions commit and are copied, and none holds its readers back forever."""
     if not history.of("transaction"):
@@ -88,6 +95,8 @@ def transactions_end(history):
     logs = final_logs(history)
     if not logs.get(COPIES):
         yield "no record was copied"
+    for protocol in {1, 2} - {one["protocol"] for one in history.of("transaction") if one["outcome"] == COMMITTED}:
+        yield f"no transaction of protocol version {protocol} was committed"
     complete = {(read["datacenter"], read["partition"]) for read in history.of("transaction_read") if read["final"] and not read["error"]}
     for datacenter, partition in sorted({(name, partition) for name in DATACENTERS for partition in logs} - complete):
         yield f"{datacenter} does not return the end of {partition}"
@@ -101,5 +110,6 @@ RULES = [
     fenced_producers_cannot_commit,
     offsets_commit_with_their_output,
     readers_agree,
+    subscription_gets_the_committed_records,
     transactions_end,
 ]

@@ -6,21 +6,24 @@ import itertools
 import logging
 import time
 
-from client import ApiError, ids
+from client import ApiError, ids, seconds, tokens
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from history import ABORTED, COMMITTED, COPIES, DATACENTERS, UNKNOWN
 from kafka_workload import CONSUMER, content, only
-from workload import DEADLINE_SECONDS, PRINCIPAL, decode, encode
+from roaming_producer import RoamingProducer
+from workload import DEADLINE_SECONDS, PRINCIPAL, decode, encode, spawn
 
-# Topics, with their numbers of partitions.
+# Topics, with their numbers of partitions. These names are in different ordering groups.
 SOURCES = {"kafka-debits": 2, "kafka-credits": 1}
 SOURCE_PARTITIONS = [f"{topic}/{index}" for topic, count in SOURCES.items() for index in range(count)]
 PARTITIONS = [*SOURCE_PARTITIONS, COPIES]
 # The payload of the last record of each partition.
 END = b"end"
 # A request times out before its transaction does, so that it is repeated in another datacenter.
-TIMEOUT_SECONDS = 10
+TIMEOUT_SECONDS = 20
 PRODUCER = {"transaction.timeout.ms": TIMEOUT_SECONDS * 1000, "socket.timeout.ms": DEADLINE_SECONDS * 1000}
+# As in the guide. Otherwise librdkafka discards its brokers when all are down, but keeps waiting for one as a group coordinator.
+PRODUCER["metadata.recovery.strategy"] = "none"
 # The history has the errors, and fenced producers would fill the output with them.
 PRODUCER["logger"] = logging.Logger("transactions", logging.CRITICAL + 1)
 READER = CONSUMER | {"group.id": "kafka-copiers", "isolation.level": "read_committed"}
@@ -35,6 +38,8 @@ class TransactionWorkload:
         kafka.machines.change_policy(f"acl grant {PRINCIPAL} transaction --prefix kafka")
         for topic, count in collections.Counter(split(name)[0] for name in PARTITIONS).items():
             self.workload.clients["nyc"].CreateTopic(topic=topic, options={"partitions": count})
+        self.subscribers = {name: client.using(topic=split(COPIES)[0]) for name, client in self.workload.clients.items()}
+        self.subscribers["nyc"].subscribe(ack_deadline=seconds(5))
 
     def start(self):
         for datacenter in DATACENTERS:
@@ -42,37 +47,41 @@ class TransactionWorkload:
             self.workload.run("producers", 1, self.transaction_copier, datacenter)
             self.workload.run("consumers", 1, self.transaction_reader, datacenter)
 
-    def initialize(self, name, datacenter):
-        """Returns a producer that has fenced the earlier ones of this name."""
-        producer = self.kafka.connect(Producer, datacenter, PRODUCER | {"transactional.id": f"kafka-{name}"})
+    def initialize(self, rng, name, datacenter):
+        """Returns a producer that has fenced the earlier ones of this name. Without a datacenter, it uses all."""
+        settings = PRODUCER | {"transactional.id": f"kafka-{name}"}
+        producer = self.kafka.connect(Producer, datacenter, settings) if datacenter else RoamingProducer(self.kafka, rng, settings)
         producer.init_transactions(DEADLINE_SECONDS)
         return producer
 
     def transaction_writer(self, rng, datacenter):
-        """Commits, aborts, or tries to commit after a successor has started. A successor uses a random datacenter."""
-        name, producer = f"writer-{datacenter}", None
+        """Commits, aborts, or tries to commit after a successor has started. A successor uses a random datacenter and protocol version."""
+
+        def successor():
+            return self.initialize(rng, f"writer-{datacenter}", rng.choice([rng.choice(DATACENTERS), None]))
+
+        producer = None
         while True:
             with self.kafka.call("transaction", datacenter, values=[], outcome=ABORTED, fenced=False) as event:
-                writer, producer = self.initialize(name, rng.choice(DATACENTERS)) if producer is None else producer, None
+                writer, producer = successor() if producer is None else producer, None
                 writer.begin_transaction()
                 self.write(rng, writer, event)
                 # An abort discards the records that have not been sent.
                 writer.flush(DEADLINE_SECONDS)
                 if rng.random() < 0.1:
-                    producer, event["fenced"] = self.initialize(name, rng.choice(DATACENTERS)), True
+                    producer, event["fenced"] = successor(), True
                 if rng.random() < 0.5:
                     self.write(rng, writer, event)
                 if rng.random() < 0.2:
                     writer.abort_transaction(TIMEOUT_SECONDS)
                 else:
-                    event.update(outcome=UNKNOWN, ending=self.recorder.now())
-                    writer.commit_transaction(TIMEOUT_SECONDS)
-                    event["outcome"] = COMMITTED
+                    event.update(outcome=UNKNOWN, ending=self.recorder.now(), protocol=2 if isinstance(writer, RoamingProducer) else 1)
+                    event["outcome"] = commit(writer)
                 producer = writer
-            yield not event["error"]
+            yield event["fenced"] or not event["error"]
 
     def write(self, rng, producer, event):
-        for partition in rng.choices(SOURCE_PARTITIONS, k=4):
+        for partition in rng.choices(SOURCE_PARTITIONS, k=3):
             event["values"].append(next(self.values))
             send(producer, partition, encode(event["values"][-1]))
 
@@ -80,7 +89,7 @@ class TransactionWorkload:
         """Starts again from the committed offsets after an error."""
         while True:
             with self.kafka.call("transaction_copier", datacenter):
-                producer = self.initialize(f"copier-{datacenter}", datacenter)
+                producer = self.initialize(rng, f"copier-{datacenter}", datacenter)
                 with contextlib.closing(self.kafka.connect(Consumer, datacenter, COPIER)) as consumer:
                     yield from copy(rng, consumer, producer)
             yield False
@@ -91,7 +100,7 @@ class TransactionWorkload:
         return contextlib.closing(consumer)
 
     def transaction_reader(self, _, datacenter):
-        """Follows every partition with Kafka's Fetch, and with the native Read."""
+        """Follows every partition with Kafka's Fetch and the native Read, and COPIES also with a subscription."""
         client, next_offset, next_id = self.workload.clients[datacenter], collections.Counter(), dict.fromkeys(PARTITIONS, 1)
 
         def record(api, name, offsets, values):
@@ -112,7 +121,19 @@ class TransactionWorkload:
                         record("Read", name, [id - 1 for id in ids(page.messages)], list(map(decode, page.messages)))
                         next_id[name] = page.next
                         read += page.messages
+                self.pop(datacenter)
                 yield bool(fetched and read)
+
+    def pop(self, datacenter):
+        """Returns the position of the subscription, or 0 after an error."""
+        client = self.subscribers[datacenter]
+        with contextlib.suppress(ApiError):
+            if deliveries := client.Pop(DEADLINE_SECONDS, max_messages=1000, wait=seconds(0.1)).deliveries:
+                found = [one for one in deliveries if one.message.message.payload != END]
+                self.recorder.record("transaction_deliver", offsets=[id - 1 for id in ids(found)], values=list(map(decode, found)))
+                client.Ack(DEADLINE_SECONDS, tokens=tokens(deliveries))
+            return client.GetSubscription(DEADLINE_SECONDS).subscription.position
+        return 0
 
     def finish(self, patience_seconds):
         """Appends END to each partition, reads up to it, and records the copiers' offsets. The other clients must have stopped."""
@@ -120,15 +141,17 @@ class TransactionWorkload:
         for name in PARTITIONS:
             send(producer, name, END)
         producer.flush(patience_seconds)
-        for datacenter in DATACENTERS:
-            self.read_everything(datacenter, patience_seconds)
+        last_copy = max(self.read_everything(datacenter, patience_seconds) for datacenter in DATACENTERS)
+        deadline = time.monotonic() + patience_seconds
+        while self.pop("nyc") <= last_copy and time.monotonic() < deadline:
+            time.sleep(0.1)
         with self.follow("nyc") as consumer:
             for name in SOURCE_PARTITIONS:
                 with self.kafka.call("transaction_offset", "nyc", partition=name, offset=-1) as event:
                     event["offset"] = only(consumer.committed([TopicPartition(*split(name))], patience_seconds)).offset
 
     def read_everything(self, datacenter, patience_seconds):
-        """The final read. It reaches END only after all earlier transactions have ended."""
+        """The final read. It reaches END only after all earlier transactions have ended. Returns the offset of the last copy."""
         logs, unfinished, progress = {name: [] for name in PARTITIONS}, set(PARTITIONS), time.monotonic()
         with self.follow(datacenter) as consumer:
             while unfinished and time.monotonic() - progress < patience_seconds:
@@ -139,6 +162,19 @@ class TransactionWorkload:
         for name, log in logs.items():
             fields = {"api": "Fetch", "partition": name, "first": 0, "error": "timed out" if name in unfinished else None}
             self.recorder.record("transaction_read", datacenter=datacenter, final=True, **fields, **content(log))
+        return logs[COPIES][-1].offset() if logs[COPIES] else -1
+
+
+def commit(producer):
+    """Returns the outcome. Raises an error if that is unknown."""
+    try:
+        producer.commit_transaction(TIMEOUT_SECONDS)
+        return COMMITTED
+    except KafkaException as error:
+        if isinstance(producer, RoamingProducer) or not error.args[0].txn_requires_abort():
+            raise
+    producer.abort_transaction(TIMEOUT_SECONDS)
+    return ABORTED
 
 
 def copy(rng, consumer, producer):
@@ -159,13 +195,29 @@ def copy(rng, consumer, producer):
             producer.begin_transaction()
             for one in batch:
                 send(producer, COPIES, one.value())
-            producer.send_offsets_to_transaction([TopicPartition(*key, end) for key, end in ends.items()], generation, TIMEOUT_SECONDS)
+            send_offsets(producer, [TopicPartition(*key, end) for key, end in ends.items()], generation)
             if rng.random() < 0.2:
                 producer.abort_transaction(TIMEOUT_SECONDS)
             else:
                 producer.commit_transaction(TIMEOUT_SECONDS)
                 batch.clear()
         yield bool(ends)
+
+
+def send_offsets(producer, offsets, generation):
+    """Enforces the timeout, which librdkafka ignores while it waits for a coordinator (confluentinc/librdkafka#5456)."""
+    errors = [KafkaException("send_offsets_to_transaction hangs")]
+
+    def call():
+        try:
+            producer.send_offsets_to_transaction(offsets, generation, TIMEOUT_SECONDS)
+            errors[0] = None
+        except KafkaException as error:
+            errors[0] = KafkaException(str(error))
+
+    spawn(call).join(TIMEOUT_SECONDS + 1)
+    if error := errors[0]:
+        raise error
 
 
 def split(partition):

@@ -28,6 +28,8 @@ TOKEN_SECONDS = 1_000 * DAY
 BATCH = 30
 CHUNK_BYTES = 256 << 10
 DEADLINE_SECONDS = 4
+# The run continues without a client that needs longer to stop, because its library hangs.
+STOP_SECONDS = 120
 # grpcio's default backoff grows to two minutes, which would hide the recovery of a server.
 CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 200), ("grpc.max_reconnect_backoff_ms", 500)]
 
@@ -134,8 +136,9 @@ class Workload:
 
     def stop(self, group):
         self.stopping[group].set()
+        deadline = time.monotonic() + STOP_SECONDS
         for thread in self.threads[group]:
-            thread.join()
+            thread.join(max(0, deadline - time.monotonic()))
 
     @contextlib.contextmanager
     def call(self, type, datacenter, **fields):

@@ -207,9 +207,9 @@ class Requests:
 class Connection(Requests, contextlib.AbstractContextManager):
     """Raises ConnectionError once the broker has closed the connection. A token is sent with SASL PLAIN."""
 
-    def __init__(self, address, credential=PLAINTEXT, client_id="test"):
+    def __init__(self, address, credential=PLAINTEXT, client_id="test", timeout=2 * TIMEOUT):
         host, port = address.split(":")
-        self.socket = socket.create_connection((host, int(port)), 2 * TIMEOUT)
+        self.socket = socket.create_connection((host, int(port)), timeout)
         if credential.ca:
             self.socket = credential.ssl_context().wrap_socket(self.socket, server_hostname=host)
         self.reader, self.client_id, self.sent, self.pending = self.socket.makefile("rb"), client_id, 0, collections.deque()
