@@ -33,6 +33,7 @@ mod times;
 mod timestamps;
 mod timing;
 mod traces;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -92,6 +92,17 @@ fn events_that_the_copy_includes_do_not_forget_its_producers() {
 }
 
 #[test]
+fn events_that_the_copy_includes_do_not_change_its_open_transaction() {
+    let mut store = gaining();
+    finish_gain(&mut store, 2);
+    let first = Some(MessageId(2));
+    for held_from in [None, first] {
+        store.stage(vec![OrderEvent::OpenFrom { topic: topic(1), first }]);
+        assert_eq!(store.catalog.topic(topic(1)).unwrap().held_from(), held_from);
+    }
+}
+
+#[test]
 fn backlog_needs_the_index_the_cutover_and_the_earlier_records() {
     let mut store = gaining();
     let backlog = |store: &Store, cutover| Backlog::at_cutover(&store.catalog, cutover, |_| true);

@@ -99,7 +99,7 @@ fn cursors_by_bucket(
     for (id, topic) in catalog.topics().iter() {
         if let Some(cursors) = all.get_mut(&id.bucket()) {
             let next = topic.staged_next.0;
-            let aborted_from = topic.transactions.open_from.unwrap_or_default().0;
+            let aborted_from = topic.transactions.open_from.map_or(0, |first| first.0.min(next));
             cursors.topics.push(IndexTopicCursor {
                 topic_id: id.0,
                 times_from: next,
