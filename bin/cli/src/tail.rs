@@ -161,7 +161,12 @@ async fn ids(
         client.message_ids_by_partition(topic, from, until).await?
     };
     let has_gaps = args.last.is_some()
-        && client.topic(topic).await?.partitions.iter().any(|info| info.compacted_below > 0);
+        && client
+            .topic(topic)
+            .await?
+            .partitions
+            .iter()
+            .any(|info| info.compacted_below > 0 || info.aborted_below.is_some());
     for (range, partition) in all.iter_mut().zip(PartitionCount::MAX.partitions()) {
         if let Some(last) = args.last {
             let client = if is_single { client.clone() } else { client.in_partition(partition) };

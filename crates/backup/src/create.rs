@@ -8,7 +8,7 @@
 //! 2. The subscriptions, and the offsets of consumer groups. Steps 1 and 2 are repeated once, for the topics that have
 //!    appeared meanwhile.
 //! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
-//! 4. The messages.
+//! 4. The messages. This waits for the transactions that were open in step 3, so no saved offset lacks its output.
 //!
 //! Step 2 concerns a whole topic, and the others each partition. Step 3 also decides how many partitions are saved, so
 //! they include all those in which a saved subscription has made progress.

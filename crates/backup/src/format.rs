@@ -301,7 +301,7 @@ pub(crate) fn describe_payload(payload: &[u8]) -> v1::LargePayload {
 /// Returns a message that has an ID and no content.
 pub(crate) fn placeholder(message_id: u64, commit_time: Option<prost_types::Timestamp>) -> v1::SavedMessage {
     let received = v1::ReceivedMessage { message_id, ..Default::default() };
-    v1::SavedMessage { received: Some(received), commit_time, lost: true, waiting: false }
+    v1::SavedMessage { received: Some(received), commit_time, lost: true, ..Default::default() }
 }
 
 /// Serializes a value as a JSON string. Many JSON parsers round numbers above 2^53.

@@ -50,7 +50,7 @@ pub struct ImportReport {
 /// Writes a header line for `topic` to `output`, and then one line per message, partition by partition. Each partition
 /// ends at its entry in `last_ids`, or else at its current end. A message that expires meanwhile or is declared lost gets
 /// a line with `"lost":true`. Delayed messages that have no ID yet are omitted, as are the IDs that compaction has
-/// removed.
+/// removed. The export waits for open transactions, and an aborted ID gets `"aborted":true` in addition to `lost`.
 ///
 /// A compacted topic is first copied to a temporary file. If a compaction overtakes that copy, the partition's range grows
 /// to its new end. If messages expire before they are read, the range starts after them.
@@ -195,7 +195,7 @@ pub async fn import(
             {
                 return Err(Error::TopicChanged(topic.to_owned()));
             }
-            lost += u64::from(message.lost);
+            lost += u64::from(message.lost && !message.aborted);
             producers.add_message(&message);
             writer.append(message, payload).await?;
         }

@@ -9,6 +9,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 use trunkline_api::v1::{self, backup_service};
 use trunkline_api::{Code, Status};
+use trunkline_types::access::PrincipalQuota;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -120,7 +121,8 @@ impl<'a, C: Cluster> Reader<'a, C> {
 
     /// Returns the next item, or `None` after the last ID.
     pub(crate) async fn next(&mut self) -> Result<Option<Item<'a>>, Error> {
-        let since = Instant::now();
+        let started = Instant::now();
+        let mut since = started;
         while self.next_id <= self.last_id {
             if let Some(message) = self.page.pop_front() {
                 return self.with_payload(message).await.map(Some);
@@ -158,6 +160,9 @@ impl<'a, C: Cluster> Reader<'a, C> {
             self.page = response.messages.into();
             if response.earliest > from {
                 return Ok(Some(self.skip_to(response.earliest).await));
+            }
+            if response.held {
+                since = Instant::now().min(started + PrincipalQuota::TRANSACTION_TIMEOUT_HIGHEST);
             }
             if self.page.is_empty() {
                 self.wait_for_store(since).await?;

@@ -210,7 +210,16 @@ impl Fetch {
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
         let (consumer, token) = self.delivery.clone();
         let (waiting, partition) = (self.waiting, self.client.partition_number());
-        let request = FetchRequest { topic, message_id, first_chunk, consumer, token, waiting, partition };
+        let request = FetchRequest {
+            topic,
+            message_id,
+            first_chunk,
+            consumer,
+            token,
+            waiting,
+            partition,
+            uncommitted: false,
+        };
         // If sending fails, the receiver reports the reason.
         let _ = sender.send(&request).await;
         Ok((endpoint, receiver))

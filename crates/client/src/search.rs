@@ -357,7 +357,8 @@ impl Search {
         } else if response.next >= end {
             self.unread.end = from;
             self.buffer.extend(messages.rev());
-            if from < response.compacted_below && 2 * (self.buffer.len() as u64) < count {
+            let is_aborted = self.buffer.is_empty() && response.expired.is_empty();
+            if (is_aborted || from < response.compacted_below) && 2 * (self.buffer.len() as u64) < count {
                 self.stride = self.stride.saturating_mul(2);
             }
             if bytes < WINDOW_GROWTH_BYTES_MAX {

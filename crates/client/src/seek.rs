@@ -156,12 +156,15 @@ impl SeekPreview {
         let from = retained.start.max(position + 1);
         // The position can be above the watermark if this datacenter is behind.
         let end = from.max(retained.end);
-        // The lag does not count compacted messages, so they would appear to be acknowledged.
-        let compacted_below = topic.partitions.get(partition.index()).map_or(0, |info| info.compacted_below);
+        // The lag does not count compacted or aborted messages, so they would appear to be acknowledged.
+        let gaps_below = topic
+            .partitions
+            .get(partition.index())
+            .map_or(0, |info| info.compacted_below.max(info.aborted_below()));
         let acknowledged =
-            lag.filter(|_| from >= compacted_below).map_or(0, |lag| (end - from).saturating_sub(lag));
+            lag.filter(|_| from >= gaps_below).map_or(0, |lag| (end - from).saturating_sub(lag));
         let to = to.clamp(retained.start, end);
-        Self { from, to, acknowledged, delayed, has_gaps: from != to && from.min(to) < compacted_below }
+        Self { from, to, acknowledged, delayed, has_gaps: from != to && from.min(to) < gaps_below }
     }
 }
 

@@ -110,7 +110,10 @@ impl Client {
             kind: IdQueryKind::Next.into(),
             timestamp_ms: 0,
         };
-        let request = FindIdsRequest { queries: (0..options.partition_count().get()).map(query).collect() };
+        let request = FindIdsRequest {
+            queries: (0..options.partition_count().get()).map(query).collect(),
+            uncommitted: false,
+        };
         let ends = self.find_ids(&request).await?;
         let mut state = State::new(&ends);
         state.set_options(&options);

@@ -374,6 +374,8 @@ pub struct PrincipalQuota {
 impl PrincipalQuota {
     /// The lowest byte rate that can be set.
     pub const BYTES_PER_SECOND_MIN: u64 = 1_024;
+    /// The highest limit on the timeout of transactions that can be set.
+    pub const TRANSACTION_TIMEOUT_HIGHEST: Duration = Duration::from_secs(3_600);
 
     /// Returns the limit on transactional IDs. There is always one, by default 10,000.
     pub fn transactional_ids_max(&self) -> u64 {

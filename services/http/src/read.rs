@@ -42,6 +42,8 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
             "has expired"
         } else if id < read.compacted_below {
             "was removed by compaction"
+        } else if id < read.next {
+            "belongs to an aborted transaction"
         } else {
             "does not exist in this datacenter yet"
         };

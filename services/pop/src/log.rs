@@ -35,6 +35,7 @@ use crate::error::{AccessError, PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::pacing::{Pacer, Poller};
 use crate::shared::calls::validate;
+use crate::shared::stores::Isolation;
 use batches::BatchReader;
 use ids::IdFinder;
 
@@ -81,7 +82,8 @@ impl LogService for LogServer {
         let poller = || Poller::reader(&context.caller, positions);
         let paced = self.pacer.admit(poller, wait, validate::deadline(&context), || ready(())).await?;
         request.wait = paced.wait.or(request.wait);
-        BatchReader { access, topics, stores, context: &context, deadline: paced.deadline }
+        let isolation = Isolation::new(request.uncommitted);
+        BatchReader { isolation, access, topics, stores, context: &context, deadline: paced.deadline }
             .read(&request, paced)
             .await
     }
@@ -109,7 +111,8 @@ impl LogService for LogServer {
             }
         }
         let Shared { access, topics, stores, .. } = &*self.shared;
-        let finder = IdFinder { topics, stores, access, caller, deadline };
+        let isolation = Isolation::new(request.uncommitted);
+        let finder = IdFinder { topics, stores, access, caller, isolation, deadline };
         let failed =
             |error: Status| v1::FoundId { error: Some(status::to_message(&error)), ..Default::default() };
         let results = finder.find_all(queries, &targets).await;

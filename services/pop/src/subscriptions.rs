@@ -46,7 +46,7 @@ use crate::shared::positions::{
 };
 use crate::shared::starts::{Start, StartResolver};
 use crate::shared::{Shared, partitions};
-use backlog::{PartitionLag, TotalLag, age, subtract_compacted};
+use backlog::{PartitionLag, TotalLag, age, subtract_gaps};
 use lag_scan::{LagScans, SubscriptionLag};
 use requested_options::RequestedOptions;
 use routing::DispatchRouter;
@@ -449,7 +449,7 @@ impl SubscriptionHandler {
             (outstanding, attempted) = (reported.outstanding, attempted_partition(reported));
         }
         lags.iter_mut().zip(bounds).for_each(|(lag, bounds)| lag.set_bounds(bounds));
-        subtract_compacted(self.shared.topics.client(), Vec::from_iter(&mut lags), deadline).await;
+        subtract_gaps(self.shared.topics.client(), Vec::from_iter(&mut lags), deadline).await;
         self.find_ages(key.topic, &mut lags, deadline).await;
         let dead_letters_blocked = self.dead_letters_blocked(stored, deadline).await.unwrap_or_default();
         let total = TotalLag::new(&lags);

@@ -184,9 +184,8 @@ impl Cluster for RemoteCluster {
                 messages_per_second: set(quota.messages_per_second),
                 streams: set(quota.streams),
                 producers: set(quota.producers),
-                // A cluster whose feature version lacks transactions rejects any update of these.
-                transactional_ids: quota.transactional_ids.and(set(quota.transactional_ids)),
-                transaction_timeout_ms: quota.transaction_timeout_ms.and(set(quota.transaction_timeout_ms)),
+                transactional_ids: set(quota.transactional_ids),
+                transaction_timeout_ms: set(quota.transaction_timeout_ms),
                 delete: false,
             };
             self.call_admin(access_service::SET_PRINCIPAL_QUOTA, &request).await?;

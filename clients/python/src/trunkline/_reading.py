@@ -33,7 +33,8 @@ class Page:
     """The result of `read`, for one partition.
 
     To continue, pass `next_id` as `start`, together with `topic_id`. More messages can be read at once if `next_id` is
-    at most `newest_id`. `expired` has the requested IDs that retention has removed.
+    at most `newest_id`. `expired` has the requested IDs that retention has removed. The IDs of aborted transactions are
+    skipped, so `next_id` can advance without messages.
 
     The last two fields are those of the API's `ReadResponse`. They show whether a reader may have missed tombstones.
     """
@@ -68,7 +69,8 @@ class Reader:
         with _tracing.span("read", self.topic) as span:
             while True:
                 response = await self.connection().poll("Read", request, deadline)
-                if response.messages or response.expired or time.monotonic() >= deadline:
+                has_passed_aborted = isinstance(start, int) and 0 < start < response.next
+                if response.messages or response.expired or has_passed_aborted or time.monotonic() >= deadline:
                     break
             page = await self._page(response)
             span.set_message_count(len(page.messages))

@@ -50,8 +50,8 @@ pub trait Payload: Clone {
         false
     }
 
-    /// Returns the number of consecutive IDs that compaction has removed, if this entry of a read stands for such a gap. For a
-    /// message, it is 0.
+    /// Returns the number of consecutive IDs that are aborted or that compaction has removed, if this entry of a read stands for
+    /// such a gap. For a message, it is 0.
     fn removed(&self) -> u64 {
         0
     }

@@ -1,7 +1,7 @@
 //! Decides which messages a subscription skips, which means that it acknowledges them without a delivery.
 //!
 //! A message is skipped if it was redriven to another subscription, does not match the filter, or is past its time to
-//! live (TTL). So are the IDs that compaction has removed.
+//! live (TTL). So are aborted IDs, and those that compaction has removed.
 //!
 //! A subscription that starts before a message that was redriven to it reads both the original and the copy. The copy
 //! is skipped only when the original is finished, and waits unacknowledged until then. If the original is skipped or has

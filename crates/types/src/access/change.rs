@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AccessPolicy, Grant, Grantee, IssuedCredential, Permission, PrefixQuota, Principal, PrincipalName,
-    PrincipalQuota, Revocation, TopicPrefix, UNIX_SECONDS_MAX,
+    AccessPolicy, Grant, Grantee, IssuedCredential, PrefixQuota, Principal, PrincipalName, PrincipalQuota,
+    Revocation, TopicPrefix, UNIX_SECONDS_MAX,
 };
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
@@ -149,19 +149,6 @@ pub enum InvalidPolicy {
 }
 
 impl PolicyChange {
-    /// Returns whether the change names a permission or a limit of transactions, which older nodes cannot read.
-    pub fn concerns_transactions(&self) -> bool {
-        match self {
-            Self::Grant(_, grants) | Self::Revoke(_, grants) => {
-                grants.iter().any(|grant| grant.permission == Permission::Transaction)
-            }
-            Self::SetPrincipalQuota { transactional_ids, transaction_timeout, .. } => {
-                !(transactional_ids.is_keep() && transaction_timeout.is_keep())
-            }
-            _ => false,
-        }
-    }
-
     /// Checks the values in this change, independently of any policy.
     ///
     /// # Errors
@@ -288,7 +275,8 @@ impl AccessPolicy {
             let is_valid = quota.producers.is_none_or(|count| count <= PRODUCERS_PER_PRINCIPAL_MAX);
             require(is_valid, "producers", "must be at most 1500000")?;
             require(quota.transactional_ids_max() <= 100_000, "transactional_ids", "must be at most 100000")?;
-            let is_valid = (1_000..=3_600_000).contains(&quota.transaction_timeout_max().as_millis());
+            let timeouts = Duration::from_secs(1)..=PrincipalQuota::TRANSACTION_TIMEOUT_HIGHEST;
+            let is_valid = timeouts.contains(&quota.transaction_timeout_max());
             require(is_valid, "transaction_timeout", "must be from 1 s to 1 h")?;
         }
         for quota in self.prefix_quotas.values() {
@@ -336,7 +324,7 @@ fn require(is_valid: bool, field: &'static str, rule: &'static str) -> Result<()
 mod tests {
     use super::LimitChange::{Keep, Set, Unlimited};
     use super::*;
-    use crate::access::Permission::{Admin, Backup, Consume, Push};
+    use crate::access::Permission::{self, Admin, Backup, Consume, Push};
 
     fn alice() -> PrincipalName {
         "alice".parse().unwrap()

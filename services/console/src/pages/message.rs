@@ -51,7 +51,7 @@ async fn read(client: &Client, topic: &str, id: PartitionedId) -> Result<Receive
     let found = messages.pop().filter(|received| received.partitioned_id() == id);
     found.ok_or_else(|| {
         Status::not_found(format!(
-            "message {id} of {topic} has expired or does not exist yet, or compaction has removed it"
+            "message {id} of {topic} has expired or does not exist yet, or compaction has removed it, or it is not committed"
         ))
     })
 }
@@ -94,9 +94,9 @@ pub(super) async fn show(
         Some(_) => format!("trunkline fetch {topic} {id}"),
         None => format!("trunkline tail {topic} --from {partition}:{number} --max 1"),
     };
-    // Compaction leaves gaps, in which only the next message can be found with one read.
+    // Compaction and aborted transactions leave gaps, in which only the next message can be found with one read.
     let mut next = number + 1;
-    if next < retained.compacted_below {
+    if next < retained.compacted_below.max(retained.aborted_below()) {
         let page = client.read_partition(&topic, partition, next, 1, Duration::ZERO).await?;
         next = page.messages.first().map_or(next, |following| following.message_id);
     }

@@ -34,19 +34,21 @@ pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
     let restored = properties.restored.take();
     let commit_time = restored.as_ref().map(|restored| timestamp::from_ms(restored.commit_time_ms));
     (content.producer_id, content.producer_sequence) = match restored {
-        Some(restored) if restored.lost => return v1::SavedMessage { commit_time, ..placeholder(id) },
+        Some(restored) if restored.lost => {
+            return v1::SavedMessage { commit_time, aborted: restored.aborted, ..placeholder(id) };
+        }
         Some(restored) => (restored.producer_id, restored.producer_sequence),
         // The key of a delayed message stays in its delay log, and a compacted one has none. The topic's producer state has both.
         None => from_producer_seq(key.filter(|key| !key.producer.is_reserved())),
     };
     let received = v1::ReceivedMessage { message: Some(content), ..without_content(id, &properties) };
-    v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false }
+    v1::SavedMessage { received: Some(received), commit_time, ..Default::default() }
 }
 
 /// Returns the saved form of a lost message, without a commit time.
 pub(super) fn placeholder(id: MessageId) -> v1::SavedMessage {
     let received = v1::ReceivedMessage { message_id: id.0, ..v1::ReceivedMessage::default() };
-    v1::SavedMessage { received: Some(received), commit_time: None, lost: true, waiting: false }
+    v1::SavedMessage { received: Some(received), lost: true, ..Default::default() }
 }
 
 /// A validated message of a restore.
@@ -78,6 +80,9 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
             "needs a due_time, and cannot be combined with lost",
         ));
     }
+    if saved.aborted && !saved.lost {
+        return Err(invalid(format!("{field}.aborted"), "needs lost"));
+    }
     if saved.lost {
         received = v1::ReceivedMessage::default();
     }
@@ -92,9 +97,9 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         restored: Some(RestoredRecord {
             commit_time_ms,
             lost: saved.lost,
+            aborted: saved.aborted,
             producer_id,
             producer_sequence,
-            aborted: false,
         }),
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
         due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,

@@ -23,7 +23,7 @@ use crate::shared::Shared;
 use crate::shared::calls::access::received_amount;
 use crate::shared::calls::validate;
 use crate::shared::positions::{ListFilter, SubscriptionKey, history, position};
-use crate::shared::stores::{ReadBatch, ReadRange};
+use crate::shared::stores::{Isolation, ReadBatch, ReadRange};
 use crate::subscriptions::routing::DispatchRouter;
 use crate::subscriptions::worker::diagnosis::{DescribeQuery, Described};
 
@@ -249,6 +249,7 @@ impl Saver {
         Ok(v1::ReadSavedMessagesResponse {
             messages,
             earliest: batch.earliest.0,
+            held: batch.open_from.is_some_and(|first| first <= range.from),
             compacted_below,
             tombstones_removed_below: batch.tombstones_removed_below.0,
             ..Default::default()
@@ -346,7 +347,8 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
     }
 }
 
-/// Returns the messages of `batch` up to ID `last`.
+/// Returns the messages of `batch` up to ID `last`. Each aborted ID gets a placeholder, because a restore assigns
+/// consecutive IDs.
 fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     if batch.lost && batch.placeholder.is_none() {
         // A compacted batch always ends with a message. Its other IDs may be gaps, so they get no placeholders.
@@ -354,7 +356,14 @@ fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
         return Vec::from_iter((id <= last).then(|| record::placeholder(id)));
     }
     let messages = batch.placeholder.iter().chain(&batch.messages).take_while(|message| message.id() <= last);
-    messages.map(|message| record::save(message.id(), message.stored())).collect()
+    let aborted = batch.trailing_gap().unwrap_or_default();
+    let aborted = aborted.start.up_to(aborted.end.min(last + 1));
+    let aborted = aborted.map(|id| v1::SavedMessage { aborted: true, ..record::placeholder(id) });
+    messages
+        .map(|message| record::save(message.id(), message.stored()))
+        .chain(aborted)
+        .take(READ_MESSAGES_MAX)
+        .collect()
 }
 
 fn invalid_page_token() -> PopError {
@@ -367,6 +376,7 @@ fn read_range(topic: TopicId, ids: Range<MessageId>, deadline: Instant) -> ReadR
     ReadRange {
         messages_max: (ids.end - ids.start).min(READ_MESSAGES_MAX as u64),
         bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+        isolation: Isolation::WithPlaceholders,
         ..ReadRange::one(topic, None, ids.start, wait, deadline)
     }
 }

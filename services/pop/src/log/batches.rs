@@ -24,9 +24,9 @@ use crate::error::PopError;
 use crate::shared::calls::access::AccessControl;
 use crate::shared::calls::pacing::{Paced, Poller};
 use crate::shared::calls::{unless_cut_off, validate};
-use crate::shared::partitions::CONCURRENCY_MAX;
+use crate::shared::partitions::{CONCURRENCY_MAX, stable_end};
 use crate::shared::stores::unopened::UnopenedBatch;
-use crate::shared::stores::{ID_PAST_END, ReadBatch, ReadRange, StoreClient};
+use crate::shared::stores::{ID_PAST_END, Isolation, ReadBatch, ReadRange, StoreClient};
 
 /// The maximum size of the batches of a response, as they are stored. It leaves room in a frame for the other fields.
 const STORED_BYTES_MAX: u64 = 7 << 20;
@@ -38,7 +38,7 @@ const BOUNDS_CONCURRENCY_MAX: usize = 256;
 const FILL_TIME_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of batches in a response, because their framing does not count as their size.
 const BATCHES_MAX: usize = 20_000;
-/// The maximum number of reads that return only lost IDs. A store reports those one at a time.
+/// The maximum number of reads that return only lost or aborted IDs. A store reports lost ones one at a time.
 const GAPS_MAX: usize = 1_000;
 
 /// The index of a partition in the request, and the result of a read from it.
@@ -50,6 +50,7 @@ pub(super) struct BatchReader<'a> {
     pub(super) topics: &'a TopicResolver,
     pub(super) stores: &'a StoreClient,
     pub(super) context: &'a CallContext,
+    pub(super) isolation: Isolation,
     pub(super) deadline: Instant,
 }
 
@@ -208,7 +209,12 @@ impl BatchReader<'_> {
     async fn read_store(&self, wanted: Wanted, wait: Duration) -> Outcome {
         let Wanted { partition, from, messages_max, bytes_max, .. } = wanted;
         let first = ReadRange::one(partition, self.context.caller.principal_tag(), from, wait, self.deadline);
-        let read = self.stores.read_unopened(ReadRange { messages_max, bytes_max, ..first });
+        let read = self.stores.read_unopened(ReadRange {
+            messages_max,
+            bytes_max,
+            isolation: self.isolation,
+            ..first
+        });
         let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
         (wanted.index, result.and_then(|read| read.map_err(PopError::from)))
     }
@@ -262,7 +268,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn add_bounds(&mut self, earliest: u64, highest: u64) {
+    fn add_bounds(&mut self, earliest: u64, stable: u64, highest: u64) {
+        self.result.stable_watermark = self.result.stable_watermark.max(stable);
         self.result.earliest = self.result.earliest.max(earliest);
         self.result.watermark = self.result.watermark.max(highest);
     }
@@ -400,7 +407,9 @@ impl Response {
         let cursor = &mut self.cursors[index];
         let from = cursor.next.0;
         match range {
-            Ok(range) if from <= range.next_id => cursor.add_bounds(range.earliest_id, range.next_id - 1),
+            Ok(range) if from <= range.next_id => {
+                cursor.add_bounds(range.earliest_id, stable_end(&range) - 1, range.next_id - 1)
+            }
             Ok(range) => {
                 self.fail(index, out_of_range(from, &format!("above the next ID {}", range.next_id)))
             }
@@ -431,6 +440,10 @@ impl Response {
             }
         }
         if read.unopened.is_empty() && self.cursors[index].next > from {
+            // A consumer may be waiting for its position to reach the end of the partition.
+            if !read.lost {
+                self.missing_bytes = 0;
+            }
             self.gap_count += 1;
             if self.gap_count >= GAPS_MAX {
                 self.close(index);
@@ -455,8 +468,12 @@ impl Response {
 
     fn take_bounds(&mut self, index: usize, read: &ReadBatch) {
         let cursor = &mut self.cursors[index];
-        cursor.add_bounds(read.earliest.0, read.watermark.max(read.indexed).0);
-        if cursor.progress == Progress::Unread && cursor.next.0 > cursor.result.watermark {
+        let visible = read.watermark.max(read.indexed);
+        let stable = read.open_from.map_or(visible, |first| visible.min(first - 1));
+        cursor.add_bounds(read.earliest.0, stable.0, visible.max(read.open_watermark).0);
+        if cursor.progress == Progress::Unread
+            && cursor.next.0 > visible.0.max(cursor.result.stable_watermark)
+        {
             cursor.progress = Progress::AtEnd;
         }
         self.fail_if_expired(index);

@@ -56,6 +56,7 @@ struct FetchProgress<'a> {
     caller: &'a Caller,
     topic: &'a TopicName,
     location: MessageAddress,
+    uncommitted: bool,
     /// The index of the next chunk to queue for the client.
     next_chunk: u32,
     /// Whether the response that describes the payload has been queued.
@@ -128,6 +129,7 @@ impl FetchHandler {
             caller,
             topic: name,
             location,
+            uncommitted: request.uncommitted,
             next_chunk: request.first_chunk,
             header_sent: false,
             outbox: Outbox::new(responses),
@@ -184,9 +186,14 @@ impl FetchHandler {
     /// one and the rate quota allows it. Chunks left in the store's stream would be uncounted, and would block the
     /// connection that all fetches share.
     async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress<'_>) -> Result<(), FetchError> {
-        let mut source =
-            PayloadReader::open(self.shared.peers.ctx(), peer, progress.location, progress.next_chunk)
-                .await?;
+        let mut source = PayloadReader::open(
+            self.shared.peers.ctx(),
+            peer,
+            progress.location,
+            progress.next_chunk,
+            progress.uncommitted,
+        )
+        .await?;
         progress.send_header(&source.payload).await.map_err(FetchError::Client)?;
         let (quotas, caller) = (progress.access.stream_quotas(), progress.caller);
         let (count, mut next_request) = (source.payload.count(), progress.next_chunk);

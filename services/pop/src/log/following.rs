@@ -238,8 +238,9 @@ impl TopicFollower {
             let to = batch.expired_until(from);
             response.expired.extend(batch.expired_range(from));
             let (received, taken) = entries(messages, limits);
+            let end = batch.trailing_gap().filter(|_| taken == messages.len() as u64).map(|gap| gap.end.0);
             let (ids, below) = (
-                received.iter().map(|one| one.message_id),
+                received.iter().map(|one| one.message_id).chain(end),
                 batch.missed_tombstones_below(&mut self.tombstones),
             );
             response.expired.extend(gaps(batch.partition.get(), to.0, ids, below));

@@ -15,8 +15,8 @@ use trunkline_types::{MessageId, TopicId};
 use super::targets::{Ranges, Target};
 use crate::error::PopError;
 use crate::shared::calls::access::AccessControl;
-use crate::shared::partitions::CONCURRENCY_MAX;
-use crate::shared::stores::{ReadRange, StoreClient};
+use crate::shared::partitions::{CONCURRENCY_MAX, stable_end};
+use crate::shared::stores::{Isolation, ReadRange, StoreClient};
 
 /// Maximum wait for a batch that a store in another datacenter has found.
 const BATCH_WAIT: Duration = Duration::from_secs(2);
@@ -38,6 +38,7 @@ pub(super) struct IdFinder<'a> {
     pub(super) stores: &'a StoreClient,
     pub(super) access: &'a AccessControl,
     pub(super) caller: &'a Caller,
+    pub(super) isolation: Isolation,
     pub(super) deadline: Instant,
 }
 
@@ -70,10 +71,13 @@ impl IdFinder<'_> {
     ) -> Result<FoundId, Status> {
         let target = target.as_ref().map_err(Status::clone)?;
         let range = ranges.of(target)?;
-        let ids = MessageId(range.earliest_id)..MessageId(range.next_id);
+        let (stable, next) = (MessageId(stable_end(&range)), MessageId(range.next_id));
+        let end = if self.isolation == Isolation::Uncommitted { next } else { stable };
+        let ids = MessageId(range.earliest_id)..end;
         let found = match query.kind() {
             IdQueryKind::Earliest => Some((ids.start, 0)),
-            IdQueryKind::Next | IdQueryKind::Unspecified => Some((ids.end, 0)),
+            IdQueryKind::Next | IdQueryKind::Unspecified => Some((next, 0)),
+            IdQueryKind::NextStable => Some((stable, 0)),
             IdQueryKind::Timestamp => self.first_at(target.partition, ids, query.timestamp_ms).await?,
             IdQueryKind::HighestTimestamp => self.highest(target.partition, ids).await?,
         };
@@ -123,7 +127,7 @@ impl IdFinder<'_> {
             return Ok(None);
         };
         let range = ReadRange::one(partition, self.caller.principal_tag(), from, BATCH_WAIT, self.deadline);
-        let read = self.stores.read_unopened(range);
+        let read = self.stores.read_unopened(ReadRange { isolation: self.isolation, ..range });
         let read = timeout_at(self.deadline, read).await.map_err(|_| PopError::StoresUnreadable)??;
         if read.is_empty(from) {
             return Err(PopError::StoresUnreadable);

@@ -4,10 +4,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::convert::timestamp::to_ms;
+use trunkline_api::status::{reason, unavailable};
 use trunkline_api::tombstones::AgeLimit;
 use trunkline_api::{Message as _, partitions, v1};
 use trunkline_cluster::topics::TopicResolver;
@@ -17,13 +19,14 @@ use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RECORD_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
-use trunkline_wire::internal::{KeyPartition, OrderFindTopicResponse};
+use trunkline_wire::internal::{KeyPartition, OrderFindTopicResponse, PartitionRange};
 
 use crate::error::PopError;
 use crate::shared::Shared;
 use crate::shared::calls::access::received_amount;
 use crate::shared::calls::unless_cut_off;
 use crate::shared::calls::validate::{self, ReadStart};
+use crate::shared::partitions::stable_end;
 use crate::shared::stores::batches::message_sizes;
 use crate::shared::stores::memory::CachedMessage;
 use crate::shared::stores::{ReadBatch, ReadError, ReadRange};
@@ -33,6 +36,10 @@ use crate::shared::stores::{ReadBatch, ReadError, ReadRange};
 const RECORD_OVERHEAD_BYTES: u64 = 128;
 /// A Read counts toward a byte rate with at least the bytes that were decompressed for it, divided by this number.
 const DECOMPRESSED_BYTES_DIVISOR: u64 = 16;
+/// The maximum number of reads with only aborted IDs that one Read makes before it returns without a message.
+const SKIPPED_READS_MAX: u32 = 64;
+/// The interval at which a consistent GetKey checks whether open transactions have ended.
+const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The limits of one response.
 #[derive(Clone, Copy)]
@@ -142,6 +149,7 @@ impl ReadHandler {
         };
         // After the wait, a store must still return the bounds of the topic.
         let until = (Instant::now() + wait).min(respond_by(deadline));
+        let mut skipped = 0;
         loop {
             let topic = self.find_topic(&name, request.topic_id, deadline).await?;
             let topics = &self.shared.topics;
@@ -181,7 +189,15 @@ impl ReadHandler {
                 let accepts_gaps = request.accept_gaps;
                 let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps };
                 let response = response(topic, &batch, requested, limits);
-                return Ok((response, batch.decompressed_bytes));
+                // A reader that has passed an ID may be waiting to reach the end, so it learns of a gap there at once.
+                let continues = response.messages.is_empty()
+                    && response.expired.is_empty()
+                    && (response.next <= response.watermark || request.from == 0)
+                    && skipped < SKIPPED_READS_MAX;
+                match batch.trailing_gap().filter(|_| continues) {
+                    Some(gap) => (begin, skipped) = (ReadStart::Id(gap.end), skipped + 1),
+                    None => return Ok((response, batch.decompressed_bytes)),
+                }
             }
         }
     }
@@ -320,8 +336,10 @@ impl ReadHandler {
         topic = TopicId(found.topic_id);
         let count = u32::try_from(ranges.len()).ok().and_then(PartitionCount::new);
         let count = count.ok_or(PopError::MalformedResponse("partitions"))?;
+        let end = |range: &PartitionRange| if request.consistent { range.next_id } else { stable_end(range) };
         let wanted =
-            self.searched(topic, count, request.partition, |partition| ranges[partition.index()].next_id)?;
+            self.searched(topic, count, request.partition, |partition| end(&ranges[partition.index()]))?;
+        self.await_transactions(topic, &wanted, ranges, deadline).await?;
         let lookup = match first {
             Ok(first) if first.covers(&wanted) => first,
             Ok(_) | Err(_) => self.shared.stores.find_key(&request.key, &wanted, deadline).await?,
@@ -337,6 +355,30 @@ impl ReadHandler {
             one.message.as_ref().is_some_and(|message| !message.null_payload)
                 && now_ms < limit.end_ms(one.partition, one.message_id, push_ms)
         }))
+    }
+
+    /// Waits until no open transaction holds back a `wanted` ID. `ranges` is the current state of the partitions of `topic`.
+    async fn await_transactions(
+        &self,
+        topic: TopicId,
+        wanted: &[KeyPartition],
+        mut ranges: Vec<PartitionRange>,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        for one in wanted {
+            while ranges.get(TopicId(one.topic_id).partition().index()).map_or(0, stable_end) < one.at_least {
+                if Instant::now() + HELD_POLL_INTERVAL >= respond_by(deadline) {
+                    let problem = "an open transaction holds the topic back; retry, omit `consistent`, or see \
+                                   `trunkline transactions list`";
+                    return Err(unavailable(reason::STALE, problem).into());
+                }
+                sleep(HELD_POLL_INTERVAL).await;
+                let found =
+                    Box::pin(self.shared.topics.client().partition_ranges(topic, false, deadline)).await?;
+                ranges = found.ok_or(PopError::TopicDeleted)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the partition `number` of `topic`, or all `count`. The search must reflect the IDs below `next_id`.

@@ -6,7 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
-use trunkline_wire::internal::{TopicDescription, TopicQuery};
+use trunkline_wire::internal::{PartitionRange, TopicDescription, TopicQuery};
 
 use super::stores::{Bounds, StoreClient};
 use crate::error::PopError;
@@ -35,6 +35,11 @@ pub(crate) async fn ids(
     let partitions = PartitionCount::MAX.partitions().take(known.max(count.get() as usize));
     let layout = topics.client().layout();
     Ok(partitions.map(|partition| layout.partition_id(topic, partition)).collect())
+}
+
+/// Returns the first ID that an open transaction holds back, or else the next ID.
+pub(crate) fn stable_end(range: &PartitionRange) -> u64 {
+    if range.open_from > 0 { range.open_from } else { range.next_id }
 }
 
 /// Returns the bounds of each of `partitions`, with the guarantees of [`StoreClient::bounds`].

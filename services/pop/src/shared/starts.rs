@@ -13,10 +13,11 @@ use trunkline_api::v1::start_position::At;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
+use trunkline_wire::internal::PartitionRange;
 
 use super::calls::validate::invalid_time;
 use super::partitions::{self, try_all};
-use super::stores::{Bounds, ReadError, ReadRange, StoreClient};
+use super::stores::{Bounds, Isolation, ReadError, ReadRange, StoreClient};
 use crate::error::PopError;
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
@@ -78,7 +79,7 @@ impl StartResolver {
     /// to the end of each. For `known`, see [`partitions::ids`].
     ///
     /// A seek to the end or to the present must leave no earlier message, so it asks the ordering group, and fails if that
-    /// has no quorum.
+    /// has no quorum. The end is before the oldest open transaction, whose messages arrive only when it commits.
     pub(crate) async fn resolve_seek(
         &self,
         name: &TopicName,
@@ -94,7 +95,7 @@ impl StartResolver {
         };
         if matches!(to, At::Latest(_)) {
             // The ordering group may have more partitions than `ids`.
-            let next_ids = self.next_ids(topic, deadline).await?;
+            let next_ids = self.ends(topic, partitions::stable_end, deadline).await?;
             let ends = PartitionCount::MAX.partitions().zip(next_ids);
             let selected = ends.filter(|(one, _)| partition.is_none_or(|number| number == one.get()));
             return Ok(selected.map(|(one, end)| (one, end..end)).collect());
@@ -235,7 +236,7 @@ impl StartResolver {
             WithoutQuorum::UseStore => now + END_WAIT.min(deadline.saturating_duration_since(now) / 2),
             WithoutQuorum::Fail => deadline,
         };
-        let next_ids = ends.next_ids.get_or_init(|| self.next_ids(topic, until)).await;
+        let next_ids = ends.next_ids.get_or_init(|| self.ends(topic, |range| range.next_id, until)).await;
         match next_ids.as_ref().map(|ids| ids.get(topic.partition().index()).copied()) {
             Ok(Some(end)) if end > found.end => {
                 Ok(self.stores.committed_since(topic, at_ms, end, deadline).await?.start.max(found.start))
@@ -245,12 +246,17 @@ impl StartResolver {
         }
     }
 
-    /// Returns the next ID of each partition of the topic to which `id` belongs. The read is linearizable.
-    async fn next_ids(&self, id: TopicId, deadline: Instant) -> Result<Vec<MessageId>, Status> {
+    /// Returns the `end` of each partition of the topic to which `id` belongs. The read is linearizable.
+    async fn ends(
+        &self,
+        id: TopicId,
+        end: fn(&PartitionRange) -> u64,
+        deadline: Instant,
+    ) -> Result<Vec<MessageId>, Status> {
         let client = self.topics.client();
         let ranges = client.partition_ranges(client.layout().topic_of(id), true, deadline).await?;
         let ranges = ranges.ok_or_else(|| PopError::TopicDeleted.to_status())?;
-        Ok(ranges.iter().map(|range| MessageId(range.next_id).max(MessageId::FIRST)).collect())
+        Ok(ranges.iter().map(|range| MessageId(end(range)).max(MessageId::FIRST)).collect())
     }
 
     /// Whether the push time of message `id` is `at_ms` or later. `false` if the message is expired or unreadable.
@@ -262,6 +268,7 @@ impl StartResolver {
         deadline: Instant,
     ) -> Result<bool, PopError> {
         let range = ReadRange::one(topic, None, id, PROBE_WAIT, deadline);
+        let range = ReadRange { isolation: Isolation::Uncommitted, ..range };
         let batch = loop {
             match timeout_at(deadline, self.stores.read(range)).await {
                 // Treating the message as older would skip it.

@@ -67,6 +67,8 @@ pub(crate) struct Bounds {
     pub(crate) watermark: MessageId,
     /// The ID below which the partition has been compacted, or 0.
     pub(crate) compacted_below: MessageId,
+    /// The ID after the last aborted one, or 0.
+    pub(crate) aborted_below: MessageId,
 }
 
 impl From<TopicDescription> for Bounds {
@@ -75,7 +77,26 @@ impl From<TopicDescription> for Bounds {
             earliest: MessageId(found.earliest),
             watermark: MessageId(found.watermark),
             compacted_below: MessageId(found.compacted_below),
+            aborted_below: MessageId(found.aborted_below),
         }
+    }
+}
+
+/// The records of transactions that a read returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    /// The partition ends before its oldest open transaction, and aborted IDs are gaps (I15).
+    Committed,
+    /// The same, but the placeholders that a restore or a compaction has written for aborted IDs count as messages.
+    WithPlaceholders,
+    /// The records of open and aborted transactions count as messages.
+    Uncommitted,
+}
+
+impl Isolation {
+    /// Converts the flag of a request.
+    pub(crate) fn new(uncommitted: bool) -> Self {
+        if uncommitted { Self::Uncommitted } else { Self::Committed }
     }
 }
 
@@ -100,10 +121,11 @@ pub(crate) struct ReadRange<'a> {
     pub(crate) may_linger: bool,
     /// Messages that this filter excludes are counted toward the limits, but are not returned.
     pub(crate) filter: Option<&'a Filters>,
+    pub(crate) isolation: Isolation,
 }
 
 impl ReadRange<'_> {
-    /// Returns an unfiltered read of one message.
+    /// Returns an unfiltered read of one committed message.
     pub(crate) fn one(
         topic: TopicId,
         principal: Option<PrincipalTag>,
@@ -122,6 +144,7 @@ impl ReadRange<'_> {
             deadline,
             may_linger: false,
             filter: None,
+            isolation: Isolation::Committed,
         }
     }
 }
@@ -326,7 +349,8 @@ impl StoreClient {
                 Ok(response) => {
                     let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
                     let compacted_below = MessageId(response.compacted_below);
-                    let bounds = Bounds { earliest, watermark, compacted_below };
+                    let aborted_below = MessageId(response.aborted_below);
+                    let bounds = Bounds { earliest, watermark, compacted_below, aborted_below };
                     if watermark >= MessageId(response.indexed) {
                         return Ok(bounds);
                     }
@@ -363,7 +387,8 @@ impl StoreClient {
         found.is_ok_and(|found| MessageId(found.next_id) == MessageId::FIRST)
     }
 
-    /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none.
+    /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none. Open transactions do
+    /// not limit it.
     pub(crate) async fn watermark_highest(&self, topic: TopicId, deadline: Instant) -> MessageId {
         let until = deadline.min(self.failure_deadline());
         let candidates = self.peers.stores(topic.bucket());
@@ -372,7 +397,7 @@ impl StoreClient {
         responses
             .into_iter()
             .flatten()
-            .map(|response| MessageId(response.watermark))
+            .map(|response| MessageId(response.watermark.max(response.open_watermark)))
             .max()
             .unwrap_or_default()
     }
@@ -547,6 +572,7 @@ impl StoreClient {
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,
                 long_poll,
+                uncommitted: range.isolation == Isolation::Uncommitted,
                 may_linger: range.may_linger,
                 deadline,
                 traceparent: trace::current(),
@@ -631,6 +657,10 @@ impl StoreClient {
             if !is_complete {
                 break;
             }
+        }
+        // The aborted IDs follow the store's last message, which a limit may have left out.
+        if response.aborted > 0 && !read.lost && read.next_id().0 == response.first_id + response.count() {
+            read.skip_to(read.next_id().saturating_add(response.aborted));
         }
         if read.is_empty(range.from) { ReadOutcome::Empty(read) } else { ReadOutcome::Batch(read) }
     }

@@ -49,8 +49,8 @@ pub(crate) struct PartitionLag {
     pub(crate) position: MessageId,
     pub(crate) summary: AckSummary,
     pub(crate) backlog: Backlog,
-    /// The ID below which the partition has been compacted, or 0.
-    pub(crate) compacted_below: MessageId,
+    /// The ID below which the partition has aborted IDs or has been compacted, or 0.
+    pub(crate) gaps_below: MessageId,
     /// The age of the oldest unacknowledged message, or zero if there is none. `None` if it is unknown.
     pub(crate) age: Option<Duration>,
 }
@@ -64,7 +64,7 @@ impl PartitionLag {
             position: MessageId(progress.map_or(0, position)),
             summary: progress.and_then(|progress| progress.ack_summary).unwrap_or_default(),
             backlog: Backlog::default(),
-            compacted_below: MessageId(0),
+            gaps_below: MessageId(0),
             age: Some(Duration::ZERO),
         }
     }
@@ -88,13 +88,13 @@ impl PartitionLag {
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
         self.backlog = Backlog::new(self.position, self.summary, bounds.earliest, bounds.watermark);
         self.age = self.backlog.oldest.is_none().then_some(Duration::ZERO);
-        self.compacted_below = bounds.compacted_below;
+        self.gaps_below = bounds.compacted_below.max(bounds.aborted_below);
     }
 
     /// Returns the partition's topic ID and the ID after its last acknowledged one, if the backlog may have gaps from there on.
-    fn first_compacted(&self) -> Option<(TopicId, MessageId)> {
+    fn gaps_from(&self) -> Option<(TopicId, MessageId)> {
         let first = self.backlog.oldest?.max(MessageId(self.summary.end));
-        (first < self.compacted_below).then_some((self.id, first))
+        (first < self.gaps_below).then_some((self.id, first))
     }
 
     /// Returns the partition's topic ID and its oldest unacknowledged message.
@@ -103,16 +103,12 @@ impl PartitionLag {
     }
 }
 
-/// Subtracts the IDs that compaction has removed from the backlogs of `lags`. Makes no call if none has a compacted part.
+/// Subtracts aborted IDs, and those that compaction has removed, from the backlogs of `lags`. Makes no call if none has any.
 ///
 /// A backlog stays too high if no store responds, and by the removed IDs that precede an acknowledged one. The message
-/// before `compacted_below` is always kept, so it never becomes empty.
-pub(crate) async fn subtract_compacted(
-    client: &TopicClient,
-    lags: Vec<&mut PartitionLag>,
-    deadline: Instant,
-) {
-    let starts = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.first_compacted()));
+/// before `compacted_below` is always kept, so only aborted IDs can make it empty.
+pub(crate) async fn subtract_gaps(client: &TopicClient, lags: Vec<&mut PartitionLag>, deadline: Instant) {
+    let starts = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.gaps_from()));
     if starts.is_empty() {
         return;
     }
@@ -121,8 +117,12 @@ pub(crate) async fn subtract_compacted(
     let described = client.describe(&queries, deadline).await;
     let described = BTreeMap::from_iter(starts.into_iter().zip(described));
     for lag in lags {
-        if let Some(found) = lag.first_compacted().and_then(|start| described[&start]) {
-            lag.backlog.messages = lag.backlog.messages.saturating_sub(found.compacted_after).max(1);
+        if let Some(found) = lag.gaps_from().and_then(|start| described[&start]) {
+            let least = u64::from(found.aborted_below == 0);
+            lag.backlog.messages = lag.backlog.messages.saturating_sub(found.compacted_after).max(least);
+            if lag.backlog.messages == 0 {
+                (lag.backlog.oldest, lag.age) = (None, Some(Duration::ZERO));
+            }
         }
     }
 }

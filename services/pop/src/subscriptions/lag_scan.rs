@@ -6,7 +6,7 @@
 //!
 //! 1. It lists each ordering group for the numbers of partitions, and each position group. On a busy machine, a periodic
 //!    scan spreads that over a few seconds, so that it does not delay pushes and pops.
-//! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call. If a backlog is compacted, it
+//! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call. If a backlog has gaps, it
 //!    also asks for the number of removed IDs.
 //! 3. It asks the stores for the commit times of the oldest unacknowledged messages, also 256 per call. Times that the
 //!    previous scan found are reused, so a stuck subscription causes no further disk reads.
@@ -34,7 +34,7 @@ use trunkline_wire::internal::{
     ScanConsumerGroupsRequest, StoredConsumerGroup, StoredSubscription, TopicQuery,
 };
 
-use super::backlog::{PartitionLag, TotalLag, age, subtract_compacted};
+use super::backlog::{PartitionLag, TotalLag, age, subtract_gaps};
 use super::webhooks::Webhooks;
 use crate::error::PopError;
 use crate::options::Options;
@@ -392,11 +392,11 @@ impl LagMeter {
     }
 
     /// Sets the backlogs and their ages, and removes the entries of deleted topics. Takes three steps, and
-    /// one more if a backlog is compacted.
+    /// one more if a backlog has gaps.
     pub(crate) async fn measure<T>(&mut self, entries: &mut Vec<Measured<T>>, deadline: Instant) {
         self.find_backlogs(entries, deadline).await;
         let lags = Vec::from_iter(entries.iter_mut().flat_map(|one| &mut one.partitions));
-        subtract_compacted(self.shared.topics.client(), lags, step_deadline(deadline)).await;
+        subtract_gaps(self.shared.topics.client(), lags, step_deadline(deadline)).await;
         self.find_ages(entries, deadline).await;
     }
 

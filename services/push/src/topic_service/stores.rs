@@ -65,11 +65,17 @@ async fn partition_info(
     };
     // The stores learn of a cancellation only after a few seconds.
     let stats = stats_of(found).map(|stats| TopicStats { delayed_messages: range.delayed_messages, ..stats });
-    Ok(PartitionInfo { stats, ..ids })
+    let aborted_below = found.map(|found| found.aborted_below).filter(|below| *below > ids.earliest);
+    Ok(PartitionInfo { stats, aborted_below, ..ids })
 }
 
 fn id_range(earliest: u64, watermark: u64, compacted_below: u64) -> PartitionInfo {
-    PartitionInfo { watermark, earliest: earliest.max(MessageId::FIRST.0), stats: None, compacted_below }
+    PartitionInfo {
+        watermark,
+        earliest: earliest.max(MessageId::FIRST.0),
+        compacted_below,
+        ..Default::default()
+    }
 }
 
 /// Returns the IDs from the earliest retained message to the watermark, as reported by the nearest replica that responds.

@@ -25,7 +25,7 @@ fn saved(id: u64) -> v1::SavedMessage {
     let message = Some(v1::Message { payload: format!("order {id}").into(), ..Default::default() });
     let time = Some(timestamp::from_ms(1_000 * id));
     let received = v1::ReceivedMessage { message_id: id, message, push_time: time, ..Default::default() };
-    v1::SavedMessage { received: Some(received), commit_time: time, lost: false, waiting: false }
+    v1::SavedMessage { received: Some(received), commit_time: time, ..Default::default() }
 }
 
 fn placeholder(id: u64) -> v1::SavedMessage {

@@ -171,6 +171,11 @@ impl CachedMessage {
         self.properties().restored.as_ref().is_some_and(|restored| restored.lost)
     }
 
+    /// Returns whether that message belonged to an aborted transaction.
+    pub(super) fn is_aborted(&self) -> bool {
+        self.properties().restored.as_ref().is_some_and(|restored| restored.aborted)
+    }
+
     /// Decodes the message with everything that a store keeps about it.
     pub(crate) fn stored(&self) -> StoredMessage {
         self.batch.opened().message(self.offset)

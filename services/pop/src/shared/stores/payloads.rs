@@ -32,6 +32,7 @@ impl PayloadReader {
         peer: &Peer,
         location: MessageAddress,
         first_chunk: u32,
+        uncommitted: bool,
     ) -> Result<Self, Status> {
         let opening = async {
             let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
@@ -41,7 +42,7 @@ impl PayloadReader {
                 target: of,
                 first_chunk,
                 credit: 0,
-                uncommitted: false,
+                uncommitted,
             };
             let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
             // Ignore a send error, because the store's response has the more specific status.
@@ -103,7 +104,8 @@ impl Download {
         let stores = self.peers.stores(TopicId(self.location.topic_id).bucket());
         for store in stores.iter() {
             let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
-            let opened = PayloadReader::open(self.peers.ctx(), &peer, self.location, self.next_chunk).await;
+            let opened =
+                PayloadReader::open(self.peers.ctx(), &peer, self.location, self.next_chunk, false).await;
             if let Ok(source) = opened
                 && let Some(chunk) = self.read(source).await
             {
@@ -136,7 +138,7 @@ pub(super) async fn copy(
     for store in peers.stores(TopicId(from.topic_id).bucket()).iter() {
         let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
         let copying = async {
-            let mut source = PayloadReader::open(peers.ctx(), &peer, from, 0).await?;
+            let mut source = PayloadReader::open(peers.ctx(), &peer, from, 0, false).await?;
             source.request_chunks(FETCH_CHUNKS_AHEAD).await;
             let payload = source.payload.clone();
             let mut upload = Upload::open(

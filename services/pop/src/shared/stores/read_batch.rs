@@ -17,13 +17,13 @@ use trunkline_wire::internal::{ReadResponse, SelectedBatch};
 use super::batches::SharedBatch;
 use super::memory::CachedMessage;
 use super::unopened::UnopenedBatch;
-use super::{ReadError, ReadRange, StoreClient};
+use super::{Isolation, ReadError, ReadRange, StoreClient};
 
 /// The maximum number of ranges that are read at the same time.
 const CONCURRENT_RANGES_MAX: usize = 64;
 
 /// The result of a read: zero or more messages, and the topic's bounds. It covers the IDs from `first_id` up to
-/// [`Self::next_id`]. Those that have no message were filtered, removed by compaction, or lost.
+/// [`Self::next_id`]. Those that have no message were filtered, aborted, removed by compaction, or lost.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
     /// The partition to which all IDs refer. [`StoreClient::bounds`] does not set it.
@@ -39,7 +39,7 @@ pub(crate) struct ReadBatch {
     pub(super) unopened_count: u64,
     /// The number of messages that the read's filter has left out of `messages`.
     pub(super) filtered: u64,
-    /// The IDs around `messages` that compaction has removed, in ascending order.
+    /// The IDs around `messages` that are aborted or that compaction has removed, in ascending order.
     pub(super) gaps: Vec<Range<MessageId>>,
     /// The size of all messages that were read, including the filtered ones.
     pub(super) bytes: u64,
@@ -49,6 +49,10 @@ pub(crate) struct ReadBatch {
     pub(crate) watermark: MessageId,
     /// The highest ID in the store's index. [`StoreClient::bounds`] does not set it.
     pub(crate) indexed: MessageId,
+    /// The first ID that an open transaction holds back.
+    pub(crate) open_from: Option<MessageId>,
+    /// With `open_from`: the watermark of an uncommitted read.
+    pub(crate) open_watermark: MessageId,
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
     /// Whether all batches must come from the compacted log.
@@ -78,6 +82,8 @@ impl ReadBatch {
             end: MessageId(if response.lost { response.next_id } else { 0 }),
             watermark: MessageId(response.watermark),
             indexed: MessageId(response.indexed),
+            open_from: (response.open_from > 0).then_some(MessageId(response.open_from)),
+            open_watermark: MessageId(response.open_watermark),
             earliest: MessageId(response.earliest),
             compacted_below: MessageId(response.compacted_below),
             tombstones_removed_below: MessageId(response.tombstones_removed_below),
@@ -123,9 +129,22 @@ impl ReadBatch {
         self.next_id().max(self.first_retained(from))
     }
 
-    /// Returns whether the batch has neither messages nor expired, removed or lost IDs for a reader at `from`.
+    /// Returns whether the batch has neither messages nor expired, aborted, removed or lost IDs for a reader at `from`.
     pub(crate) fn is_empty(&self, from: MessageId) -> bool {
         self.end <= self.first_id && self.first_retained(from) == from
+    }
+
+    /// Returns the gap at the end of the read. Only aborted IDs cause one.
+    pub(crate) fn trailing_gap(&self) -> Option<Range<MessageId>> {
+        self.gaps.last().filter(|gap| gap.end == self.end).cloned()
+    }
+
+    /// Adds a gap from [`Self::next_id`] up to `end`, which must be higher.
+    pub(super) fn skip_to(&mut self, end: MessageId) {
+        let next = self.next_id();
+        let start = self.gaps.pop_if(|last| last.end == next).map_or(next, |last| last.start);
+        self.gaps.push(start..end);
+        self.end = end;
     }
 
     /// Drops the first `count` messages, and the gaps before them. The read must have had no filter.
@@ -205,11 +224,16 @@ impl ReadBatch {
             return false;
         }
         self.bytes += message.bytes();
+        let is_aborted = message.is_aborted();
+        if is_aborted && range.isolation != Isolation::WithPlaceholders {
+            self.skip_to(id.saturating_add(1));
+            return true;
+        }
         if range.filter.is_some_and(|filter| excludes(filter, &message)) {
             self.filtered += 1;
-        } else if message.is_lost() {
+        } else if message.is_lost() && !is_aborted {
             // After other messages or an expired range, the next read reports it. The lost IDs include the gap before it, as
-            // those of a lost batch do, so that no result has only a gap.
+            // those of a lost batch do.
             if next == range.from {
                 (self.lost, self.end, self.placeholder) = (true, id.saturating_add(1), Some(message));
             }
@@ -219,7 +243,7 @@ impl ReadBatch {
             self.messages.push(message);
         }
         if next < id {
-            self.gaps.push(next..id);
+            self.skip_to(id);
         }
         self.end = id.saturating_add(1);
         true

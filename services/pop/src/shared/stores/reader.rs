@@ -32,7 +32,7 @@ use trunkline_types::{MessageId, PartitionCount, TopicId};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
 use super::memory::CachedMessage;
-use super::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
+use super::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
 
 /// How long one long poll waits at a store. A check detects one that misses a message.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
@@ -74,7 +74,7 @@ struct Cursor {
     backoff: Backoff,
 }
 
-/// The result of a read that has found messages, or expired, removed or lost IDs.
+/// The result of a read that has found messages, or expired, aborted, removed or lost IDs.
 pub(crate) struct Queued {
     /// The index of the partition among those of the reader.
     pub(crate) index: usize,
@@ -424,6 +424,7 @@ impl PartitionReader {
                 deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
                 may_linger: false,
                 filter: filters.as_deref(),
+                isolation: Isolation::Committed,
             };
             (index, stores.read(range).await)
         };

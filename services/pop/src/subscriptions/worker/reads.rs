@@ -26,7 +26,7 @@ use trunkline_wire::internal::TopicQuery;
 use super::context::{Dispatched, InFlight, RetryDelay};
 use crate::shared::stores::memory::CachedMessage;
 use crate::shared::stores::reader::{PartitionReader, Queued};
-use crate::shared::stores::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
+use crate::shared::stores::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
 
 /// Timeout for a check for expired messages, a deleted topic or added partitions.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,6 +140,7 @@ impl Reads {
             deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
             may_linger: may_linger && further.is_empty(),
             filter: None,
+            isolation: Isolation::Committed,
         };
         self.slot(request.wait).start(trace::scope(trace::current(), async move {
             (request.number, stores.read_ranges(range, &further, &filters).await)

@@ -279,7 +279,7 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
         let [due_time, push_time] = [due_ms, push_ms].map(|ms| Some(timestamp::from_ms(ms)));
         let received =
             Some(v1::ReceivedMessage { message_id, message, due_time, push_time, ..Default::default() });
-        v1::SavedMessage { received, commit_time: due_time, lost: false, waiting: true }
+        v1::SavedMessage { received, commit_time: due_time, waiting: true, ..Default::default() }
     };
     let topic = Some(v1::TopicReference {
         name: "t".to_owned(),

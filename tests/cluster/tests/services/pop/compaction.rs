@@ -101,7 +101,8 @@ async fn stored_batches_start_at_the_next_message() {
     let cluster = with_gaps(1).await;
     let partitions =
         vec![v1::PartitionRead { topic: "t".to_owned(), partition: 0, from: 6, max_bytes: 1 << 20 }];
-    let request = v1::ReadBatchesRequest { partitions, max_bytes: 1 << 20, min_bytes: 1, wait: None };
+    let request =
+        v1::ReadBatchesRequest { partitions, max_bytes: 1 << 20, min_bytes: 1, ..Default::default() };
     let result =
         cluster.call("nyc", log_service::READ_BATCHES, &request, TIMEOUT).await.unwrap().results.remove(0);
     // Bytes 23 to 26 have the last offset delta.

@@ -15,6 +15,7 @@ fn request(starts: &[u64], wait_s: i64) -> v1::ReadBatchesRequest {
         max_bytes: 1 << 20,
     };
     v1::ReadBatchesRequest {
+        uncommitted: false,
         partitions: (0..).zip(starts).map(read).collect(),
         max_bytes: 1 << 20,
         min_bytes: 1,
@@ -42,7 +43,7 @@ fn counts(results: &[v1::PartitionBatches]) -> Vec<usize> {
 
 async fn find(cluster: &TestCluster, kind: IdQueryKind, timestamp_ms: u64) -> Result<(u64, u64), Code> {
     let query = v1::IdQuery { topic: "t".to_owned(), partition: 0, kind: kind.into(), timestamp_ms };
-    let request = v1::FindIdsRequest { queries: vec![query] };
+    let request = v1::FindIdsRequest { queries: vec![query], uncommitted: false };
     let found =
         cluster.call("nyc", log_service::FIND_IDS, &request, TIMEOUT).await.unwrap().results.remove(0);
     found.error.map_or(Ok((found.id, found.timestamp_ms)), |error| Err(status::from_message(&error).code()))

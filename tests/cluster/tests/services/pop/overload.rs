@@ -126,7 +126,7 @@ async fn congested_server_slows_down_restores() {
             let received = Some(v1::ReceivedMessage { message_id, message, ..Default::default() });
             let request = v1::RestoreMessagesRequest {
                 topic: Some(v1::TopicReference { name: "t".to_owned(), topic_id, partition: 0 }),
-                messages: vec![v1::SavedMessage { received, commit_time, lost: false, waiting: false }],
+                messages: vec![v1::SavedMessage { received, commit_time, ..Default::default() }],
                 gap_position: None,
             };
             cluster.call("nyc", v1::backup_service::RESTORE_MESSAGES, &request, 10 * SECOND).await.unwrap();

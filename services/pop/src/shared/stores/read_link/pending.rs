@@ -38,11 +38,19 @@ pub(crate) struct ReadParams {
     pub(crate) bytes_max: u64,
     /// Whether this is a long poll, which waits for a first message until the caller cancels it.
     pub(crate) long_poll: bool,
+    pub(crate) uncommitted: bool,
     /// Whether the read may wait for several batching ticks.
     pub(crate) may_linger: bool,
     /// When the caller cancels the read.
     pub(crate) deadline: Instant,
     pub(crate) traceparent: Option<String>,
+}
+
+impl ReadParams {
+    /// Returns the key under which long polls share a response.
+    fn sharing_key(&self) -> (TopicId, u64, bool) {
+        (self.topic, self.from, self.uncommitted)
+    }
 }
 
 /// One caller's read. The caller cancels it by dropping the receiver.
@@ -88,8 +96,8 @@ impl Default for Slots {
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
     reads: BTreeMap<u64, PendingRead>,
-    /// The tag of the long poll for each (topic, message ID).
-    long_polls: BTreeMap<(TopicId, u64), u64>,
+    /// The tag of the long poll for each [`ReadParams::sharing_key`].
+    long_polls: BTreeMap<(TopicId, u64, bool), u64>,
     /// The watermarks of topics for which a response has left messages at the store. A long poll up to the watermark
     /// finds messages at once, so delaying it would only slow down a reader that is behind.
     backlogs: BTreeMap<TopicId, u64>,
@@ -132,7 +140,7 @@ impl PendingReads {
         if caller.is_closed() {
             return;
         }
-        let key = (params.topic, params.from);
+        let key = params.sharing_key();
         if params.long_poll
             && let Some(shared) = self.long_polls.get(&key).and_then(|tag| self.reads.get_mut(tag))
         {
@@ -189,7 +197,7 @@ impl PendingReads {
 
     /// Removes `read` from `long_polls`, if it is there.
     fn remove_long_poll(&mut self, tag: u64, read: &PendingRead) {
-        let key = (read.params.topic, read.params.from);
+        let key = read.params.sharing_key();
         if self.long_polls.get(&key) == Some(&tag) {
             self.long_polls.remove(&key);
         }
@@ -279,7 +287,7 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
         from: params.from,
         max_messages: params.messages_max,
         max_bytes: params.bytes_max,
-        uncommitted: false,
+        uncommitted: params.uncommitted,
     };
     // A read that starts just before its deadline would finish too late. A long poll may get further callers.
     let timeout = params.deadline.saturating_duration_since(Instant::now()) * 3 / 4;
@@ -311,6 +319,7 @@ mod tests {
             messages_max: 10,
             bytes_max: 100,
             long_poll,
+            uncommitted: false,
             may_linger: false,
             deadline: Instant::now() + Duration::from_secs(8),
             traceparent: None,
@@ -349,6 +358,17 @@ mod tests {
         pending.add(again);
         assert_eq!(tags(&pending.next_message()), [4], "the previous long poll has completed");
         drop((third, fourth));
+    }
+
+    #[test]
+    fn committed_long_poll_does_not_join_an_uncommitted_one() {
+        let mut pending = PendingReads::default();
+        let ((mut one, _first), (two, _second)) = (read(7, true), read(7, true));
+        one.params.uncommitted = true;
+        pending.add(one);
+        pending.add(two);
+        let sent = pending.next_message().reads.into_iter().map(|tagged| tagged.read.unwrap().uncommitted);
+        assert_eq!(Vec::from_iter(sent), [true, false]);
     }
 
     #[test]
