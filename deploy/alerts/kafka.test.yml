@@ -36,3 +36,20 @@ tests:
             exp_annotations:
               summary: The Kafka clients of sea are sent to another datacenter
               runbook: docs/operations/alerts.md#trunklinekafkaclientsredirected
+
+  - name: one transaction stays open, and another producer commits every minute
+    interval: 1m
+    input_series:
+      - series: trunkline_message_id_transaction_age_seconds{topic="orders",transactional_id="stuck"}
+        values: 5+60x10
+      - series: trunkline_message_id_transaction_age_seconds{topic="orders",transactional_id="slow"}
+        values: 55x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TrunklineLongTransaction }
+      - eval_time: 8m
+        alertname: TrunklineLongTransaction
+        exp_alerts:
+          - exp_labels: { severity: ticket, topic: orders, transactional_id: stuck }
+            exp_annotations:
+              summary: The transaction of stuck delays the readers of orders
+              runbook: docs/operations/alerts.md#trunklinelongtransaction

@@ -52,6 +52,7 @@ mod tail;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod transactions;
 mod upgrade;
 
 use clap::{ArgMatches, Subcommand};
@@ -108,6 +109,9 @@ pub enum Command {
     /// List, describe, reset and delete the consumer groups of Kafka's clients
     #[command(subcommand)]
     ConsumerGroups(consumer_groups::Command),
+    /// List, describe and abort the transactions of Kafka's clients
+    #[command(subcommand)]
+    Transactions(transactions::Command),
     /// List the messages that a subscription gave up on, and return them to it
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
@@ -195,6 +199,7 @@ pub fn run(command: Command, matches: &ArgMatches, mut context: Context) -> Loca
             Command::Oldest(args) => oldest::run(args, &mut context).await,
             Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
             Command::ConsumerGroups(command) => consumer_groups::run(command, &mut context).await,
+            Command::Transactions(command) => transactions::run(command, &mut context).await,
             Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
             Command::Delayed(command) => delayed::run(command, &mut context).await,
             Command::Lag(args) => lag::run(args, &mut context).await,

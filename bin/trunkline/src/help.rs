@@ -12,7 +12,16 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Messages", &["push", "pop", "consume", "tail", "get", "fetch", "oldest", "delayed"]),
     (
         "Topics and subscriptions",
-        &["topics", "subscribe", "subscriptions", "seek", "lag", "dead-letters", "consumer-groups"],
+        &[
+            "topics",
+            "subscribe",
+            "subscriptions",
+            "seek",
+            "lag",
+            "dead-letters",
+            "consumer-groups",
+            "transactions",
+        ],
     ),
     ("Local development", &["dev", "cut", "heal", "stop", "start"]),
     (

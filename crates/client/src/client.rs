@@ -10,7 +10,9 @@ use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::retry::{ErrorClass, FailedAttempts, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::trace::TraceContext;
-use trunkline_api::v1::{Compression, consumer_group_service, pop_service, topic_service};
+use trunkline_api::v1::{
+    Compression, consumer_group_service, pop_service, topic_service, transaction_service,
+};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
@@ -44,6 +46,7 @@ const CHANGES: &[&str] = &[
     consumer_group_service::RESET_OFFSETS.path(),
     consumer_group_service::DELETE_OFFSETS.path(),
     consumer_group_service::DELETE_CONSUMER_GROUP.path(),
+    transaction_service::ABORT_TRANSACTION.path(),
 ];
 
 /// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or

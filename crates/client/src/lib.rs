@@ -81,6 +81,7 @@ mod table;
 mod tests;
 mod topics;
 mod traces;
+mod transactions;
 
 pub use backup::Backup;
 pub use builder::{ClientBuilder, ConnectError};

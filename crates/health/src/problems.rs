@@ -23,6 +23,9 @@ use crate::{LastBackup, copied_percent, disk_left, used_percent};
 pub const LAG_MS: u64 = 5_000;
 /// A disk that will be full sooner than this is a problem. The capacity plan never expects less than 16 days to be left.
 pub const DISK_TIME_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
+/// The next step if an open transaction delays readers.
+pub const LONG_TRANSACTION_ADVICE: &str = "Readers continue when it ends or times out. See `trunkline transactions list`. If \
+    the producer will not return, run `trunkline transactions abort ID`.";
 /// The capacity plan fills a disk to 85%.
 const DISK_PERCENT: u64 = 90;
 const DISK_DAYS_CRITICAL: f64 = 1.0;
@@ -58,7 +61,9 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
     problems.extend([cluster.erasure(), cluster.erasure_in_outage()].into_iter().flatten());
-    problems.extend([cluster.producer_tables(), cluster.producer_quotas()].into_iter().flatten());
+    problems.extend(
+        [cluster.producer_tables(), cluster.producer_quotas(), cluster.transactions()].into_iter().flatten(),
+    );
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
         problems
@@ -482,6 +487,18 @@ impl<'a> Cluster<'a> {
         let next_step = "Their new clients push without deduplication. Restart producers less often, or raise the \
                          quota with `trunkline quota set --principal NAME --producers COUNT`.";
         (!names.is_empty()).then(|| problem(Notice, "producer_quota_full", summary, next_step))
+    }
+
+    /// Only a notice, like [`Self::producer_quotas`].
+    fn transactions(&self) -> Option<Problem> {
+        let mut long = Vec::from_iter(self.running().flat_map(|status| &status.long_transactions));
+        long.sort_by_key(|one| Reverse(one.age_ms));
+        let names =
+            Vec::from_iter(long.iter().map(|one| {
+                format!("{:?} in {} for {} s", one.transactional_id, one.topic, one.age_ms / 1_000)
+            }));
+        let summary = format!("open transactions delay readers: {}", list(&names));
+        (!names.is_empty()).then(|| problem(Notice, "long_transaction", summary, LONG_TRANSACTION_ADVICE))
     }
 
     /// An unreachable store reports nothing itself, and the others do not start their deadline while a datacenter is away.

@@ -4,7 +4,7 @@ use trunkline_testkit::{MapBuilder, fixture};
 use trunkline_types::{Bucket, FeatureState, FeatureVersion, GroupId, Node, NodeId, Role};
 use trunkline_wire::internal::{
     BucketSize, ChangeWait, FeatureVersions, GetChangeResponse, GetStatusResponse, GroupStatus, NodeStatus,
-    ReplicationStatus, StoreStatus,
+    OpenTransaction, ReplicationStatus, StoreStatus,
 };
 
 use super::*;
@@ -455,6 +455,21 @@ fn full_producer_tables_and_quotas_are_reported() {
         .assert_problems(&[
             "Warning: the table of producers is full for generated producer IDs on sea-message-store-1",
             "Notice: the quota of producers is full for generated producer IDs of shop",
+        ]);
+}
+
+#[test]
+fn long_transactions_are_named_oldest_first() {
+    let long = [("a", 6_000), ("b\n", 90_000)].map(|(id, age_ms)| OpenTransaction {
+        transactional_id: id.to_owned(),
+        topic: "t".to_owned(),
+        age_ms,
+        ..OpenTransaction::default()
+    });
+    Fixture::seen_from("nyc")
+        .edit("sea-message-id-1", |status| status.long_transactions = long.to_vec())
+        .assert_problems(&[
+            r#"Notice: open transactions delay readers: "b\n" in t for 90 s and "a" in t for 6 s"#,
         ]);
 }
 

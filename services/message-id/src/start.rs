@@ -34,8 +34,8 @@ use crate::shared::error::StartError;
 use crate::shared::metrics::Metrics;
 use crate::shared::options::Options;
 use crate::shared::voter::Voter;
-use crate::topics::Topics;
 use crate::topics::compaction::CompactionServer;
+use crate::topics::{Topics, transactions};
 
 /// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
 #[derive(Debug)]
@@ -220,6 +220,13 @@ fn register_gauges(registry: &mut Registry, members: &Arc<Members>, router: Arc<
     );
     let members = members.clone();
     registry.register_collector(collector(move |writer| {
+        let long = if writer.wants_labeled() { transactions::long(&members) } else { Vec::new() };
+        let series = long.into_iter().map(|one| {
+            ([("topic", one.topic), ("transactional_id", one.transactional_id)], one.age_ms / 1_000)
+        });
+        let help = "Time for which an open transaction has delayed the readers of a topic, from 5 s on. The leader of an \
+                    ordering group reports its 20 oldest";
+        writer.gauges("transaction_age_seconds", help, series)?;
         let times = members.iter().map(|member| member.read(GroupState::time).commit_ms);
         writer.gauge(
             "commit_timestamp_seconds",
@@ -269,7 +276,11 @@ fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {
 /// Returns the status of this voter's groups. The caller fills in the node's identity and the map version.
 fn status(members: &Members, map_group: Option<&MapGroup>) -> GetStatusResponse {
     let groups = map_group.map(MapGroup::raft).into_iter().chain(members.iter().map(|member| member.raft()));
-    GetStatusResponse { groups: groups.map(group_status).collect(), ..GetStatusResponse::default() }
+    GetStatusResponse {
+        groups: groups.map(group_status).collect(),
+        long_transactions: transactions::long(members),
+        ..GetStatusResponse::default()
+    }
 }
 
 fn group_status(group: &dyn Group) -> GroupStatus {

@@ -57,6 +57,9 @@ consumer-groups describe NAME-g
 consumer-groups delete-offsets NAME-g NAME --yes
 consumer-groups delete NAME-g --yes
 !consumer-groups describe NAME-g
+transactions list --topic NAME
+!transactions describe NAME
+!transactions abort NAME --yes
 tail NAME --from earliest --max 1
 oldest NAME
 fetch NAME 1 --output NAME.bin

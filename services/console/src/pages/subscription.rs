@@ -6,7 +6,7 @@ use serde::Deserialize;
 use trunkline_client::api::{ClientState, ConnectedClient, Subscription, SubscriptionStatus};
 
 use super::subscriptions::{oldest_age, state};
-use super::topic::partition_choice;
+use super::topic::{held_notice, partition_choice};
 use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, cut_off_notice, empty, figure, heading, notice, table};
@@ -35,7 +35,10 @@ pub(super) async fn show(
     let response = client.subscription(&topic, &consumer).await?;
     let (subscription, status) =
         (response.subscription.unwrap_or_default(), response.status.unwrap_or_default());
-    let history = client.history(&subscription.topic, &consumer).await;
+    let (history, held) = tokio::join!(
+        client.history(&subscription.topic, &consumer),
+        held_notice(&client, &subscription.topic)
+    );
     let subtitle = html! { "Subscription to " a href=(urls::topic(&topic)) { (topic) } };
     let body = html! {
         (heading(&consumer, subtitle, html! { div id="state" data-live { (state(&status)) } }))
@@ -46,6 +49,7 @@ pub(super) async fn show(
         @if saved { (notice(Tone::Good, "Done", "The subscription is saved", "", None)) }
         div.stack id="status" data-live {
             (cut_off_notice(status.cut_off))
+            (held)
             @if let Some(stall) = &status.stall {
                 @let oldest = urls::message(&topic, format::id(status.oldest_partition, status.oldest_unacknowledged));
                 (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))

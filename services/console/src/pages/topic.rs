@@ -6,12 +6,12 @@ use std::time::Duration;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, SlowProducer, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
-use trunkline_health::unconditional_warning;
-use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX};
+use trunkline_health::{LONG_TRANSACTION_ADVICE, unconditional_warning};
+use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX, TRANSACTION_LONG_MS};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
 use super::topics;
@@ -30,6 +30,8 @@ const SEARCH_BYTES_MAX: u64 = 64 << 20;
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
 /// A page is not live if it reads more than this, because reads count toward the user's quota.
 const LIVE_BYTES_MAX: u64 = 1 << 20;
+/// The wait for the open transactions. A page must also load without a quorum.
+const HELD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The fields of the search form, of which empty ones select everything, and the position within its results.
 #[derive(Default, Deserialize)]
@@ -111,7 +113,8 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
     let (client, topic) = (session.client()?, browse.topic.as_str());
     let described = client.topic(topic).await?;
     let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
-    let (history, slow) = tokio::join!(client.history(topic, ""), client.slow_producers(topic));
+    let (history, slow, held) =
+        tokio::join!(client.history(topic, ""), client.slow_producers(topic), held_notice(&client, topic));
     // The list is only a hint, so the page does not report its failure.
     let slow = slow.unwrap_or_default();
     let (count, searched) = (options.partition_count(), browse.searched(options.partition_count())?);
@@ -140,6 +143,7 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
         @if let Some(text) = unconditional_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not conditional", text, None)) }
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
+            (held)
             (figures(topic, &described))
             (slow_producers(&slow, options.kafka_local_acks))
             (chart::card("The last hour", &history, &Measure::ALL))
@@ -171,6 +175,22 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
         }
     };
     Ok(Page::new(Section::Topics, topic, body))
+}
+
+/// Names the oldest transaction that delays the readers of `topic`, if it is a long one.
+pub(super) async fn held_notice(client: &Client, topic: &str) -> Markup {
+    let Ok(Ok(held)) = timeout(HELD_TIMEOUT, client.held_partitions(topic)).await else { return html! {} };
+    let oldest = held.into_iter().next().unwrap_or_default();
+    let age = Duration::try_from(oldest.age.unwrap_or_default()).unwrap_or_default();
+    if age < Duration::from_millis(TRANSACTION_LONG_MS) {
+        return html! {};
+    }
+    let (name, age) = (format::untrusted(&oldest.transactional_id), format::duration(age));
+    let title = format!(
+        "The transaction of {name} has delayed the readers of partition {} for {age}",
+        oldest.partition
+    );
+    notice(Tone::Warning, "Warning", &title, LONG_TRANSACTION_ADVICE, None)
 }
 
 fn key_form(topic: &str) -> Markup {

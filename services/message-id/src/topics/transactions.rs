@@ -1,17 +1,22 @@
 //! Serves the ordering groups' part of transactions.
 
+use std::collections::BTreeSet;
+
 use tokio::time::Instant;
 use trunkline_ordering::group::{ApplyResult, Entry};
-use trunkline_types::limits::TRANSACTION_PARTITIONS_MAX;
+use trunkline_types::limits::{TRANSACTION_LONG_MS, TRANSACTION_PARTITIONS_MAX};
 use trunkline_types::transactions::Advance;
 use trunkline_wire::internal::{
     AdvanceTransactionRequest, AdvanceTransactionResponse, ListOpenTransactionsRequest,
     ListOpenTransactionsResponse, OpenTransaction,
 };
 
-use crate::groups::member::Member;
+use crate::groups::member::{Member, Members};
 use crate::shared::error::{GroupError, InvalidField};
 use crate::shared::voter::Voter;
+
+/// The most transactions of one group that the status and the metrics name.
+const LONG_TRANSACTIONS_MAX: usize = 20;
 
 /// Commits the state of a transactional ID unless this voter has it, and waits until this voter has applied it.
 pub(crate) async fn advance(
@@ -47,8 +52,21 @@ pub(crate) async fn list(
     Ok(ListOpenTransactionsResponse { transactions: open(member, &request) })
 }
 
+/// Returns the oldest transactions that have been open for [`TRANSACTION_LONG_MS`], once per topic. Only a leader reports them,
+/// because a voter that is cut off does not learn of their end.
+pub(crate) fn long(members: &Members) -> Vec<OpenTransaction> {
+    let (mut long, mut seen) = (Vec::new(), BTreeSet::new());
+    for member in members.iter().filter(|member| member.leadership().is_leader && member.keeps_up()) {
+        let all = open(member, &ListOpenTransactionsRequest::default()).into_iter();
+        let old = all.take_while(|one| one.age_ms >= TRANSACTION_LONG_MS);
+        let distinct = old.filter(|one| seen.insert((one.topic.clone(), one.transactional_id.clone())));
+        long.extend(distinct.take(LONG_TRANSACTIONS_MAX));
+    }
+    long
+}
+
 /// Returns the oldest open transactions that the filters of `request` select, according to this voter's state.
-pub(crate) fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTransaction> {
+fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTransaction> {
     let now_ms = member.view().retention_ms();
     member.read(|state| {
         let mut found = Vec::from_iter(state.transactions().open_records().filter(|records| {

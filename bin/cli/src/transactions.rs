@@ -1,0 +1,98 @@
+//! `trunkline transactions`: lists, describes and aborts Kafka's transactions.
+
+use serde_json::json;
+use trunkline_client::api::TransactionSummary;
+use trunkline_json::to_json;
+
+use crate::args::Connection;
+use crate::confirm::Confirm;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{self, cell};
+use crate::printer::Listing;
+
+/// The subcommands of `trunkline transactions`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// List the open transactions that delay readers, by partition, oldest first
+    #[command(
+        after_help = "Examples:\n  trunkline transactions list\n  trunkline transactions list --topic orders --json"
+    )]
+    List {
+        /// Show only the partitions of this topic
+        #[arg(long, default_value = "", hide_default_value = true)]
+        topic: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show the principal, the timeout and the latest transaction of a transactional ID
+    #[command(after_help = "Examples:\n  trunkline transactions describe billing-1")]
+    Describe {
+        /// The producer's transactional.id
+        transactional_id: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Abort an open transaction, as its timeout would
+    #[command(after_help = "Examples:\n  trunkline transactions abort billing-1")]
+    Abort {
+        /// The producer's transactional.id
+        transactional_id: String,
+        #[command(flatten)]
+        confirm: Confirm,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+const ABORT_WARNING: &str = "This discards the messages and offsets of the open transaction, and its producer gets an error. A job \
+    that has already checkpointed the transaction, as Flink does, loses these messages.";
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::List { topic, connection } => {
+            let client = context.client(&connection)?;
+            let mut table =
+                Listing::new(&["transactional ID", "topic", "partition", "first ID", "open for"], &[2, 3, 4]);
+            for held in client.held_partitions(&topic).await? {
+                let cells = vec![
+                    cell(&held.transactional_id),
+                    held.topic.clone(),
+                    held.partition.to_string(),
+                    held.first_id.to_string(),
+                    output::lag_time(held.age),
+                ];
+                context.out.add_row(&mut table, || to_json(&held), cells)?;
+            }
+            Ok(context.out.print_listing(&table)?)
+        }
+        Command::Describe { transactional_id, connection } => {
+            let client = context.client(&connection)?;
+            let found = client.transaction(&transactional_id).await?;
+            Ok(context.out.print_line(to_json(&found), &describe(&found))?)
+        }
+        Command::Abort { transactional_id, confirm, connection } => {
+            let client = context.client(&connection)?;
+            let found = client.transaction(&transactional_id).await?;
+            confirm.ask(context, &format!("{}\n{ABORT_WARNING}", describe(&found)))?;
+            client.abort_transaction(&found).await?;
+            let text = format!("aborted the transaction of {}", cell(&transactional_id));
+            Ok(context
+                .out
+                .print_line(json!({"transactionalId": transactional_id, "aborted": true}), &text)?)
+        }
+    }
+}
+
+fn describe(found: &TransactionSummary) -> String {
+    let topics = Vec::from_iter(found.topics.iter().map(|one| one.topic.as_str()));
+    let facts = [
+        ("transactional ID", found.transactional_id.clone()),
+        ("principal", found.principal.clone()),
+        ("timeout", format!("{} ms", found.timeout_ms)),
+        ("state", found.state().as_str_name().trim_start_matches("TRANSACTION_STATE_").to_lowercase()),
+        ("open since", found.start_time.map(|time| time.to_string()).unwrap_or_default()),
+        ("topics", topics.join(" ")),
+    ];
+    facts.map(|(name, value)| format!("{name:<18}{}", cell(&value))).join("\n")
+}

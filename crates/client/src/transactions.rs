@@ -1,0 +1,43 @@
+//! Client methods that inspect and abort Kafka's transactions. To run one, use a Kafka client.
+
+use trunkline_api::Status;
+use trunkline_api::status::not_found;
+use trunkline_api::v1::{self, TransactionError, transaction_service};
+
+use crate::client::Client;
+
+impl Client {
+    /// Returns the partitions of `topic` whose readers an open transaction delays, oldest first. An empty name selects all topics
+    /// that the caller may see.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn held_partitions(&self, topic: &str) -> Result<Vec<v1::HeldPartition>, Status> {
+        let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned() };
+        Ok(self.call_idempotent(transaction_service::LIST_HELD_PARTITIONS, &request).await?.partitions)
+    }
+
+    /// Returns the latest transaction of a transactional ID.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call, or `NOT_FOUND` if the ID is unknown.
+    pub async fn transaction(&self, id: &str) -> Result<v1::TransactionSummary, Status> {
+        let request =
+            v1::ListTransactionsRequest { transactional_id: Some(id.to_owned()), ..Default::default() };
+        let mut response = self.call_idempotent(transaction_service::LIST_TRANSACTIONS, &request).await?;
+        response.transactions.pop().ok_or_else(|| not_found(format!("there is no transactional ID {id:?}")))
+    }
+
+    /// Aborts the open transaction of a producer that [`Self::transaction`] has returned. A later epoch is not affected.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call, or `FAILED_PRECONDITION` if that epoch has no open transaction.
+    pub async fn abort_transaction(&self, found: &v1::TransactionSummary) -> Result<(), Status> {
+        let id = &found.transactional_id;
+        let request = v1::AbortTransactionRequest { transactional_id: id.clone(), producer: found.producer };
+        match self.call_idempotent(transaction_service::ABORT_TRANSACTION, &request).await?.error() {
+            TransactionError::Unspecified | TransactionError::Aborted => Ok(()),
+            _ => Err(Status::failed_precondition(format!("the transaction of {id:?} has already ended"))),
+        }
+    }
+}
