@@ -7,8 +7,10 @@ mod admin;
 mod data;
 mod groups;
 mod session;
+mod transactions;
 
 pub use self::admin::*;
 pub use self::data::*;
 pub use self::groups::*;
 pub use self::session::*;
+pub use self::transactions::*;

@@ -9,10 +9,10 @@ use crate::call::Call;
 use crate::connection::Handlers;
 use crate::groups::{self, CommitQueue};
 use crate::locator::{Fallback, StrayRequests};
-use crate::produce::{self, Producer, SlowProducers};
+use crate::produce::{Producer, SlowProducers};
 use crate::topic_ids::{IdResolver, add_rejected};
 use crate::topics::Topics;
-use crate::{admin, configs, fetch, metadata, offsets};
+use crate::{admin, configs, fetch, metadata, offsets, transactions};
 
 /// The handlers, with the state that they keep for one connection.
 pub(crate) struct ConnectionHandlers {
@@ -46,7 +46,6 @@ impl ConnectionHandlers {
         }
         match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
-            Q::InitProducerId(request) => A::InitProducerId(produce::init_producer_id(call, request).await),
             Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
@@ -81,6 +80,29 @@ impl ConnectionHandlers {
             Q::ListGroups(request) => A::ListGroups(groups::list_groups(call, request).await),
             Q::DescribeGroups(request) => A::DescribeGroups(groups::describe_groups(call, request).await),
             Q::DeleteGroups(request) => A::DeleteGroups(groups::delete_groups(call, request).await),
+            Q::InitProducerId(request) => {
+                A::InitProducerId(transactions::init_producer_id(call, request).await)
+            }
+            Q::AddPartitionsToTxn(request) => {
+                A::AddPartitionsToTxn(transactions::add_partitions(call, request).await)
+            }
+            Q::AddOffsetsToTxn(request) => A::AddOffsetsToTxn(transactions::add_offsets(call, request).await),
+            Q::TxnOffsetCommit(request) => {
+                A::TxnOffsetCommit(transactions::commit_offsets(call, request).await)
+            }
+            Q::EndTxn(request) => A::EndTxn(transactions::end(call, request).await),
+            Q::ListTransactions(request) => {
+                A::ListTransactions(transactions::list_transactions(call, request).await)
+            }
+            Q::DescribeTransactions(request) => {
+                A::DescribeTransactions(transactions::describe_transactions(call, request).await)
+            }
+            Q::DescribeProducers(request) => {
+                A::DescribeProducers(transactions::describe_producers(call, topics, request).await)
+            }
+            Q::WriteTxnMarkers(request) => {
+                A::WriteTxnMarkers(transactions::write_markers(call, topics, request).await)
+            }
             Q::ApiVersions(_) | Q::SaslHandshake(_) | Q::SaslAuthenticate(_) => {
                 unreachable!("the connection answers these itself")
             }

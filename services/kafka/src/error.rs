@@ -14,7 +14,7 @@ pub(crate) enum Operation {
     Read,
     /// Describing or changing a topic.
     Admin,
-    /// Any request about a consumer group.
+    /// Any request to the coordinator of a consumer group or of a transaction.
     Group,
 }
 
@@ -31,14 +31,6 @@ impl Failure {
         Self { code, message: message.into() }
     }
 
-    /// The error for any use of transactions. Clients give up at once only with this code.
-    pub(crate) fn no_transactions() -> Self {
-        Self::new(
-            ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
-            "Trunkline does not support transactions; remove transactional.id",
-        )
-    }
-
     /// Converts `error`. Handlers use [`Call::fail`](crate::call::Call::fail), which also audits it.
     pub(crate) fn of(error: &Status, operation: Operation) -> Self {
         Self::new(permanent(error, operation).unwrap_or_else(|| retryable(error, operation)), error.message())
@@ -49,6 +41,9 @@ impl Failure {
 fn permanent(error: &Status, operation: Operation) -> Option<ErrorCode> {
     let is_group = operation == Operation::Group && status::metadata_of(error, "topic").is_none();
     Some(match (error.code(), Cause::of(error)) {
+        (Code::PermissionDenied, _) if status::metadata_of(error, "transactional_id").is_some() => {
+            ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        }
         (Code::PermissionDenied, _) if is_group => ErrorCode::GROUP_AUTHORIZATION_FAILED,
         (Code::PermissionDenied, _) => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         (Code::NotFound, _) if is_group => ErrorCode::GROUP_ID_NOT_FOUND,

@@ -1,6 +1,7 @@
 //! Fetch. Stored batches already have Kafka's format, so only their base offset and leader epoch are replaced.
 //!
-//! The gateway creates no fetch sessions (KIP-227), so every request names all its partitions.
+//! The gateway creates no fetch sessions (KIP-227), so every request names all its partitions. It lists no aborted
+//! transactions, because the stores leave out their records for a `read_committed` client.
 
 #[cfg(test)]
 mod tests;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::batch::{BatchError, RecordBatch, Summary, empty_batch, header_timestamp_ms};
+use trunkline_api::batch::{BatchError, RecordBatch, Summary, control_batch, header_timestamp_ms};
 use trunkline_api::v1::{self, log_service, pop_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
@@ -24,7 +25,7 @@ use crate::error::Operation;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The first version whose clients read Zstandard (KIP-110).
 const ZSTD_VERSION: i16 = 10;
-const READ_COMMITTED: i8 = 1;
+pub(crate) const READ_COMMITTED: i8 = 1;
 /// The size of a batch's base offset, length and leader epoch, which its CRC does not cover.
 const PREFIX_BYTES: usize = 16;
 
@@ -141,6 +142,7 @@ impl Reader<'_> {
             max_bytes: size(request.max_bytes).saturating_sub(self.bytes),
             min_bytes: size(request.min_bytes).saturating_sub(self.bytes),
             wait: wait.try_into().ok(),
+            uncommitted: request.isolation_level != READ_COMMITTED,
         };
         let response = call.native_within(wait + DEADLINE_DEFAULT, log_service::READ_BATCHES, read).await?;
         self.held.extend(call.context.reserve_response(&response));
@@ -163,10 +165,10 @@ impl Reader<'_> {
         }
         let mut chunks = Vec::with_capacity(2 * read.batches.len());
         let from = entry.fetch_offset.cast_unsigned().saturating_add(1);
-        // Without a batch, the client would never get past lost offsets.
+        // The client must get past aborted or lost offsets. An empty batch would not move librdkafka's position.
         if read.batches.is_empty() && read.next > from {
-            let gap = empty_batch((read.next - from - 1).try_into().unwrap_or(i32::MAX));
-            chunks.extend([prefix(from, &gap), gap.slice(PREFIX_BYTES..)]);
+            let marker = control_batch();
+            chunks.extend([prefix(read.next - 1, &marker), marker.slice(PREFIX_BYTES..)]);
         }
         for batch in read.batches {
             let (id, mut records) = (batch.first_id, batch.records);
@@ -179,6 +181,7 @@ impl Reader<'_> {
                     topic,
                     partition: Some(partition),
                     message_id: id,
+                    uncommitted: self.request.isolation_level != READ_COMMITTED,
                     ..Default::default()
                 };
                 let completed = with_large_payload(call, request, records, large.bytes, &mut self.held).await;
@@ -192,10 +195,9 @@ impl Reader<'_> {
             self.bytes += records.len() as u64;
             chunks.extend([prefix(id, &records), records.slice(PREFIX_BYTES..)]);
         }
-        let end = offset_of(read.watermark + 1);
         Ok(FetchResult {
-            high_watermark: end,
-            last_stable_offset: end,
+            high_watermark: offset_of(read.watermark + 1),
+            last_stable_offset: offset_of(read.stable_watermark + 1),
             log_start_offset: offset_of(read.earliest),
             aborted_transactions: (self.request.isolation_level == READ_COMMITTED).then(Vec::new),
             records: Records(chunks),

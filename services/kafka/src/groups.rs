@@ -24,12 +24,12 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::CallContext;
 
-pub(crate) use self::admin::{delete_groups, describe_groups, list_groups};
+pub(crate) use self::admin::{delete_groups, describe_groups, list_as_coordinator, list_groups, read_part};
 pub(crate) use self::commits::CommitQueue;
 pub(crate) use self::members::{heartbeat, join_group, leave_group, sync_group};
-pub(crate) use self::offsets::{offset_delete, offset_fetch};
+pub(crate) use self::offsets::{native_topic, offset_delete, offset_fetch};
 use crate::call::Call;
-use crate::error::{Failure, Operation};
+use crate::error::Operation;
 use crate::fetch::not_leader;
 
 // The types of keys in FindCoordinator.
@@ -50,22 +50,22 @@ pub(crate) fn find_coordinator(call: &Call, request: &FindCoordinatorRequest) ->
 }
 
 fn coordinator_of(call: &Call, key_type: i8) -> FindCoordinatorResponse {
-    let Failure { code, message } = match key_type {
-        GROUP_KEY => {
-            let Broker { node_id, host, port, .. } = call.view.leader.clone();
-            return FindCoordinatorResponse { node_id, host, port, ..Default::default() };
-        }
-        TRANSACTION_KEY => Failure::no_transactions(),
-        _ => Failure::new(ErrorCode::INVALID_REQUEST, "Trunkline supports only classic consumer groups"),
-    };
-    FindCoordinatorResponse { error_code: code, error_message: Some(message), ..Default::default() }
+    if !matches!(key_type, GROUP_KEY | TRANSACTION_KEY) {
+        return FindCoordinatorResponse {
+            error_code: ErrorCode::INVALID_REQUEST,
+            error_message: Some("Trunkline coordinates only consumer groups and transactions".to_owned()),
+            ..Default::default()
+        };
+    }
+    let Broker { node_id, host, port, .. } = call.view.leader.clone();
+    FindCoordinatorResponse { node_id, host, port, ..Default::default() }
 }
 
-/// Makes the call of a member. Fails unless this broker is the client's coordinator.
+/// Makes the call of a member or a transactional producer. Fails unless this broker is the client's coordinator.
 ///
 /// A rate quota can delay or reject the call. It sets no throttle time, because the connection must go on reading
 /// heartbeats.
-async fn call_as_member<Q: 'static, A: 'static>(
+pub(crate) async fn call_as_member<Q: 'static, A: 'static>(
     call: &Call,
     deadline: Instant,
     method: Unary<Q, A>,
@@ -79,7 +79,7 @@ async fn call_as_member<Q: 'static, A: 'static>(
 }
 
 /// Reports the error of a call. A size limit of consumer groups has the code `full`.
-fn fail_with_limit(call: &Call, error: &Status, full: ErrorCode) -> ErrorCode {
+pub(crate) fn fail_with_limit(call: &Call, error: &Status, full: ErrorCode) -> ErrorCode {
     match call.fail(error, Operation::Group).code {
         ErrorCode::POLICY_VIOLATION => full,
         code => code,
@@ -94,7 +94,7 @@ fn record_denial(call: &Call, topic: &str) {
 }
 
 /// Gives each partition of `topics`, in order, the next of `codes`.
-fn partition_results(
+pub(crate) fn partition_results(
     call: &Call,
     topics: Vec<Topic<i32>>,
     codes: impl IntoIterator<Item = ErrorCode>,
@@ -114,7 +114,7 @@ fn partition_results(
 }
 
 /// Converts the number of a [`GroupError`].
-fn code_of(error: i32) -> ErrorCode {
+pub(crate) fn code_of(error: i32) -> ErrorCode {
     let Ok(error) = GroupError::try_from(error) else { return ErrorCode::UNKNOWN_SERVER_ERROR };
     match error {
         GroupError::Unspecified => ErrorCode::NONE,

@@ -23,6 +23,7 @@ mod read_ahead;
 mod settings;
 mod topic_ids;
 mod topics;
+mod transactions;
 
 pub use gateway::Gateway;
 pub use options::{Brokers, Options};

@@ -13,7 +13,7 @@ use trunkline_types::limits::LOG_PARTITIONS_MAX;
 
 use crate::call::Call;
 use crate::error::Operation;
-use crate::fetch::{bounded, native_partition, not_leader, offset_of};
+use crate::fetch::{READ_COMMITTED, bounded, native_partition, not_leader, offset_of};
 
 /// Each negative timestamp, with its first version and its lookup. Without tiered storage, the first local offset (-4) is the
 /// earliest one.
@@ -40,10 +40,11 @@ struct Lookup<'a> {
 
 pub(crate) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let (mut results, lookups) = validate(&request, call.version);
+    let uncommitted = request.isolation_level != READ_COMMITTED;
     for part in lookups.chunks(LOG_PARTITIONS_MAX) {
         let found = if call.view.is_leader {
             let queries = part.iter().map(query).collect();
-            call.native(log_service::FIND_IDS, v1::FindIdsRequest { queries }).await
+            call.native(log_service::FIND_IDS, v1::FindIdsRequest { queries, uncommitted }).await
         } else {
             Err(not_leader())
         };
@@ -84,6 +85,7 @@ fn validate(request: &ListOffsetsRequest, version: i16) -> (Vec<ListOffsetsResul
         let kind = match entry.timestamp {
             _ if counts[&(entry.index, topic)] > 1 => Err(ErrorCode::INVALID_REQUEST),
             0.. => Ok(IdQueryKind::Timestamp),
+            -1 if request.isolation_level == READ_COMMITTED => Ok(IdQueryKind::NextStable),
             special => SPECIAL_TIMESTAMPS
                 .into_iter()
                 .find_map(|(timestamp, first, kind)| {

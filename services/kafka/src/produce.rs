@@ -1,10 +1,11 @@
-//! Produce and InitProducerId. A connection's batches go unopened into one `PushStream`, in the order of their requests.
+//! Produce. A connection's batches go unopened into one `PushStream`, in the order of their requests.
 //!
 //! A batch must not overtake an earlier one that the client will retry. After such an error, the connection stores nothing
 //! more in that partition, because it cannot tell a retry from a later batch that was already on its way. It closes
 //! instead, and the client resends its batches in order. Any other error stops only its producer; see [`StoppedBatches`].
 
 mod slow;
+mod stamps;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -21,16 +22,14 @@ use trunkline_api::Status;
 use trunkline_api::batch::{StoppedBatches, Summary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{AckLevel, Compression, EncodedBatch, PushResult, PushStreamRequest};
-use trunkline_kafka_wire::messages::{
-    InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest, ProduceResponse,
-    ProduceResult,
-};
+use trunkline_kafka_wire::messages::{ProducePartition, ProduceRequest, ProduceResponse, ProduceResult};
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
 use trunkline_types::{MutexExt as _, ProducerId, ProducerSeq};
 
 use self::slow::Detector;
 pub(crate) use self::slow::SlowProducers;
+use self::stamps::{Stamp, Stamps};
 use self::stream::{BatchStream, LIFETIME, PendingResult};
 use crate::call::{Call, millis};
 use crate::error::{Failure, Operation};
@@ -42,20 +41,12 @@ const UNKNOWN_OFFSET: i64 = -(1 << 40);
 /// Maximum number of topics that one request looks up at once.
 const LOOKUPS_MAX: usize = 16;
 
-/// Returns a random ID, which needs no consensus.
-pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {
-    if request.transactional_id.is_some() {
-        return InitProducerIdResponse { error_code: Failure::no_transactions().code, ..Default::default() };
-    }
-    let producer_id = (call.backend.process.random() >> 1).cast_signed();
-    InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }
-}
-
 /// The writes of one connection.
 #[derive(Debug)]
 pub(crate) struct Producer {
     state: Mutex<State>,
     stream: OnceLock<BatchStream>,
+    stamps: Stamps,
 }
 
 #[derive(Debug)]
@@ -81,7 +72,11 @@ impl Entry {
     fn first(self) -> Option<ProducerSeq> {
         self.summary.filter(|summary| summary.producer_id >= 0).map(|summary| ProducerSeq {
             // Each epoch is another producer, because its numbers start again.
-            producer: ProducerId::of_kafka(summary.producer_id, summary.producer_epoch),
+            producer: if summary.is_transactional {
+                ProducerId::of_transactional(summary.producer_id, summary.producer_epoch)
+            } else {
+                ProducerId::of_kafka(summary.producer_id, summary.producer_epoch)
+            },
             // The push server rejects 0.
             sequence: u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1),
         })
@@ -96,7 +91,7 @@ impl Producer {
             must_close: false,
             detector: Detector::new(slow),
         };
-        Self { state: Mutex::new(state), stream: OnceLock::new() }
+        Self { state: Mutex::new(state), stream: OnceLock::new(), stamps: Stamps::default() }
     }
 
     /// Returns whether the connection must read no further `Produce`, and close after its pending responses.
@@ -134,20 +129,11 @@ impl Producer {
         let (mut started, timeout) =
             (Instant::now(), millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX));
         let (refusal, acks) = (refusal(call, &request), request.acks);
+        let stamp = if refusal.is_none() { self.stamps.stamp(call, &request).await } else { None };
         let mut destinations: Vec<Result<KnownTopic, Failure>> = if let Some(refusal) = refusal {
             vec![Err(refusal); request.topics.len()]
         } else {
-            let (mut found, mut lookups) = (Vec::with_capacity(request.topics.len()), FuturesOrdered::new());
-            for topic in &request.topics {
-                if lookups.len() == LOOKUPS_MAX {
-                    found.extend(lookups.next().await);
-                }
-                lookups.push_back(within(call, started + timeout, find(topic.name.clone())));
-            }
-            while let Some(destination) = lookups.next().await {
-                found.push(destination);
-            }
-            found
+            find_all(call, &request.topics, started + timeout, find).await
         };
         // This has no timeout, or the next request could pass the previous one. That one's quota and deadline limit the wait.
         if let Some(previous) = previous {
@@ -166,7 +152,9 @@ impl Producer {
             let mut pending = Vec::with_capacity(partitions.len());
             for ProducePartition { index, records } in partitions {
                 let entry = Entry { partition: index, bytes: records.len(), summary: Summary::of(&records) };
-                let push = destination.clone().and_then(|to| to.request(call, &name, acks, entry, records));
+                let push = destination
+                    .clone()
+                    .and_then(|to| to.request(call, &name, acks, entry, records, stamp.as_ref()));
                 let result = match push {
                     Ok(push) => within(call, deadline, self.send(call, entry, push)).await,
                     Err(failure) => Err(failure),
@@ -266,9 +254,7 @@ impl State {
 
 /// Returns the error of all partitions, if the request as a whole cannot be served.
 fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
-    if request.transactional_id.is_some() {
-        Some(Failure::no_transactions())
-    } else if !(-1..=1).contains(&request.acks) {
+    if !(-1..=1).contains(&request.acks) {
         Some(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all"))
     } else if call.view.accepts_writes() || (request.acks == 0 && call.view.is_serving) {
         // With acks=0, a producer does not repeat a rejected write, and may not move (confluentinc/librdkafka#4976).
@@ -276,6 +262,26 @@ fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
     } else {
         Some(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, "another datacenter serves this client"))
     }
+}
+
+/// Looks up `topics`, a few at a time. Returns the results in order.
+async fn find_all<F: Future<Output = Result<KnownTopic, Status>>>(
+    call: &Call,
+    topics: &[Topic<ProducePartition>],
+    deadline: Instant,
+    find: impl Fn(String) -> F,
+) -> Vec<Result<KnownTopic, Failure>> {
+    let (mut found, mut lookups) = (Vec::with_capacity(topics.len()), FuturesOrdered::new());
+    for topic in topics {
+        if lookups.len() == LOOKUPS_MAX {
+            found.extend(lookups.next().await);
+        }
+        lookups.push_back(within(call, deadline, find(topic.name.clone())));
+    }
+    while let Some(destination) = lookups.next().await {
+        found.push(destination);
+    }
+    found
 }
 
 async fn within<T>(
@@ -333,13 +339,11 @@ impl KnownTopic {
         acks: i16,
         entry: Entry,
         records: Bytes,
+        stamp: Option<&Stamp>,
     ) -> Result<PushStreamRequest, Failure> {
         let Entry { partition, bytes, summary } = entry;
         let partition = u32::try_from(partition)
             .map_err(|_| Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the partition is negative"))?;
-        if summary.is_some_and(|summary| summary.is_transactional) {
-            return Err(Failure::no_transactions());
-        }
         if call.version < ZSTD_VERSION
             && summary.and_then(|summary| summary.compression) == Some(Compression::Zstd)
         {
@@ -362,7 +366,9 @@ impl KnownTopic {
             batch.producer_sequence = first.sequence;
             batch.sequence_wraps = true;
         }
-        let level = if (acks == 0 && !self.conditional) || self.local_acks {
+        // A transactional batch can be discarded until it has its IDs.
+        let transactional = summary.filter(|summary| summary.is_transactional);
+        let level = if transactional.is_none() && ((acks == 0 && !self.conditional) || self.local_acks) {
             AckLevel::Local
         } else if acks == -1 && self.everywhere {
             AckLevel::Everywhere
@@ -373,7 +379,13 @@ impl KnownTopic {
             let message = "this broker is not the leader, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
-        if self.conditional && may_be_outdated(call, acks) {
+        if let Some(summary) = transactional {
+            let Some(stamp) = stamp else {
+                let message = "a request with a transactional batch needs a transactional ID";
+                return Err(Failure::new(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
+            };
+            stamp.apply(topic, summary, &mut batch)?;
+        } else if self.conditional && may_be_outdated(call, acks) {
             let message =
                 "the request may be older than a write through another broker; retry on a new connection";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));

@@ -31,6 +31,11 @@ const APIS: [fn(&mut Input<'_>); ApiKey::ALL.len()] = [
     round_trip::<messages::DeleteTopicsRequest>,
     round_trip::<messages::DeleteRecordsRequest>,
     round_trip::<messages::InitProducerIdRequest>,
+    round_trip::<messages::AddPartitionsToTxnRequest>,
+    round_trip::<messages::AddOffsetsToTxnRequest>,
+    round_trip::<messages::EndTxnRequest>,
+    round_trip::<messages::WriteTxnMarkersRequest>,
+    round_trip::<messages::TxnOffsetCommitRequest>,
     round_trip::<messages::DescribeConfigsRequest>,
     round_trip::<messages::AlterConfigsRequest>,
     round_trip::<messages::DescribeLogDirsRequest>,
@@ -39,6 +44,9 @@ const APIS: [fn(&mut Input<'_>); ApiKey::ALL.len()] = [
     round_trip::<messages::DeleteGroupsRequest>,
     round_trip::<messages::IncrementalAlterConfigsRequest>,
     round_trip::<messages::OffsetDeleteRequest>,
+    round_trip::<messages::DescribeProducersRequest>,
+    round_trip::<messages::DescribeTransactionsRequest>,
+    round_trip::<messages::ListTransactionsRequest>,
 ];
 
 /// Decodes the rest of the case as a request of the API and the version that its first two bytes select.

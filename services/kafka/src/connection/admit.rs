@@ -28,6 +28,9 @@ pub(super) fn limits(api: ApiKey) -> Limits {
         | ApiKey::DescribeLogDirs
         | ApiKey::ListGroups
         | ApiKey::DescribeGroups
+        | ApiKey::ListTransactions
+        | ApiKey::DescribeTransactions
+        | ApiKey::DescribeProducers
         | ApiKey::OffsetFetch => Limits::BULK_READ,
         _ => Limits::SHORT,
     }
@@ -45,6 +48,7 @@ pub(super) fn is_administrative(api: ApiKey) -> bool {
             | ApiKey::IncrementalAlterConfigs
             | ApiKey::DeleteGroups
             | ApiKey::OffsetDelete
+            | ApiKey::WriteTxnMarkers
     )
 }
 

@@ -11,7 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::frame::{Decoded, RequestHead};
-use trunkline_kafka_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
+use trunkline_kafka_wire::messages::{
+    ApiVersionsRequest, ApiVersionsResponse, FinalizedFeature, SupportedFeature,
+};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ENTRY_BYTES_MAX, ErrorCode};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{ConnectionState, Reservation};
@@ -277,7 +279,16 @@ fn decode(api: ApiKey, head: RequestHead, body: Bytes) -> Result<Decoded<AnyRequ
 
 fn api_versions(error_code: ErrorCode) -> AnyResponse {
     let api_keys = ApiKey::ALL.iter().copied().map(ApiKey::listing).collect();
-    AnyResponse::ApiVersions(ApiVersionsResponse { error_code, api_keys, ..Default::default() })
+    // Clients choose the transaction protocol by this feature (KIP-890).
+    let name = "transaction.version".to_owned();
+    AnyResponse::ApiVersions(ApiVersionsResponse {
+        error_code,
+        api_keys,
+        throttle_time_ms: 0,
+        supported_features: vec![SupportedFeature { name: name.clone(), min_version: 1, max_version: 2 }],
+        finalized_features_epoch: 1,
+        finalized_features: vec![FinalizedFeature { name, max_version_level: 2, min_version_level: 2 }],
+    })
 }
 
 fn answered(chunks: Vec<Bytes>, permit: OwnedSemaphorePermit) -> PendingReply {

@@ -167,6 +167,10 @@ fn may_have_changed(response: &AnyResponse) -> bool {
         AnyResponse::OffsetDelete(all) => {
             all.topics.iter().flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
         }
+        AnyResponse::WriteTxnMarkers(all) => {
+            let topics = all.markers.iter().flat_map(|marker| &marker.topics);
+            topics.flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
+        }
         _ => false,
     }
 }

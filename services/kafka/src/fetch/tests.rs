@@ -32,6 +32,7 @@ fn call(version: i16, partitions: Vec<Vec<v1::LogBatch>>) -> Call {
             error: (read.from != 5).then(|| status::to_message(&Status::out_of_range(""))),
             batches: partitions[read.partition as usize].clone(),
             watermark: 9,
+            stable_watermark: 7,
             earliest: 3,
             next: 8,
         };
@@ -69,18 +70,18 @@ async fn batch_gets_its_offset_and_is_not_copied() {
     let stored = batch(5, b"value", v1::Compression::Unspecified);
     let results = results(&call(11, vec![vec![stored.clone()]; 2]), &[4, -1]).await;
     let read = &results[0];
-    assert_eq!((read.log_start_offset, read.high_watermark, read.last_stable_offset), (2, 9, 9));
+    assert_eq!((read.log_start_offset, read.high_watermark, read.last_stable_offset), (2, 9, 7));
     assert_eq!(read.records.0[0], [&4_i64.to_be_bytes()[..], &stored.records[8..12], &[0xff; 4]].concat());
     assert_eq!(read.records.0[1].as_ptr(), stored.records[PREFIX_BYTES..].as_ptr());
     assert_eq!(results[1], FetchResult { index: 1, ..failed(ErrorCode::OFFSET_OUT_OF_RANGE) });
 }
 
 #[tokio::test]
-async fn lost_offsets_without_a_later_record_are_an_empty_batch() {
+async fn gap_without_a_later_record_ends_with_a_marker() {
     let gap = results(&call(11, vec![Vec::new()]), &[4]).await[0].records.0.concat();
-    assert_eq!((&gap[..8], &gap[23..27]), (&4_i64.to_be_bytes()[..], &2_i32.to_be_bytes()[..]));
-    // The count is checked after the length and the CRC.
-    assert_eq!(RecordBatch::parse(gap.into()), Err(BatchError::Count(0)));
+    assert_eq!((&gap[..8], gap[22]), (&6_i64.to_be_bytes()[..], 0x30));
+    // The attributes are checked after the length and the CRC.
+    assert!(matches!(RecordBatch::parse(gap.into()), Err(BatchError::Unsupported(_))));
 }
 
 #[tokio::test]

@@ -31,24 +31,31 @@ const CLASSIC: &str = "classic";
 /// The first version of DescribeGroups in which a missing consumer group is an error (KIP-1043).
 const NOT_FOUND_VERSION: i16 = 6;
 
-/// Lists the consumer groups that this broker coordinates, which is all or none. Clients ask every broker, and not all of
-/// them remove repeats. A broker that cannot serve fails, because the client may reach no other.
 pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {
+    let (error_code, groups) = list_as_coordinator(call, list(call, request)).await;
+    ListGroupsResponse { throttle_time_ms: call.throttle_time_ms(), error_code, groups }
+}
+
+/// Lists the consumer groups or transactions that this broker coordinates, which is `all` or none. Clients ask every broker, and
+/// not all of them remove repeats. A broker that cannot serve fails, because the client may reach no other.
+pub(crate) async fn list_as_coordinator<T>(
+    call: &Call,
+    all: impl Future<Output = Result<Vec<T>, Status>>,
+) -> (ErrorCode, Vec<T>) {
     let listed = match (call.view.is_leader, call.view.is_serving) {
-        (true, _) => list(call, request).await,
+        (true, _) => all.await,
         (false, true) => Ok(Vec::new()),
         (false, false) => Err(not_leader()),
     };
-    let (error_code, groups) = match listed {
-        Ok(groups) => (ErrorCode::NONE, groups),
+    match listed {
+        Ok(listed) => (ErrorCode::NONE, listed),
         Err(error) if error.code() == Code::PermissionDenied => (ErrorCode::NONE, Vec::new()),
         Err(error) => match call.fail(&error, Operation::Group).code {
             // Clients do not retry a listing after NOT_COORDINATOR.
             ErrorCode::NOT_COORDINATOR => (ErrorCode::COORDINATOR_NOT_AVAILABLE, Vec::new()),
             code => (code, Vec::new()),
         },
-    };
-    ListGroupsResponse { throttle_time_ms: call.throttle_time_ms(), error_code, groups }
+    }
 }
 
 async fn list(call: &Call, request: ListGroupsRequest) -> Result<Vec<ListedGroup>, Status> {
@@ -151,7 +158,7 @@ fn description(membership: v1::Membership) -> DescribedGroup {
 }
 
 /// Reads one of the many parts of a response. The reservation counts it while the others are read.
-pub(super) async fn read_part<Q: Clone + 'static, A: Message + 'static>(
+pub(crate) async fn read_part<Q: Clone + 'static, A: Message + 'static>(
     call: &Call,
     method: Unary<Q, A>,
     request: Q,

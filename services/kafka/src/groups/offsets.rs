@@ -31,7 +31,12 @@ pub(crate) async fn offset_fetch(
     topics: &Topics,
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
-    let reader = &OffsetReader { call, topics, has_several_groups: request.groups.len() > 1 };
+    let reader = &OffsetReader {
+        call,
+        topics,
+        has_several_groups: request.groups.len() > 1,
+        require_stable: request.require_stable,
+    };
     let mut response = OffsetFetchResponse::default();
     if call.version >= GROUP_LIST_VERSION {
         let read = move |group: OffsetFetchGroup| reader.read(group.group_id, group.topics);
@@ -49,6 +54,8 @@ struct OffsetReader<'a> {
     topics: &'a Topics,
     /// A member asks only for its own consumer group, and is served even if its fetches have used up its budget.
     has_several_groups: bool,
+    /// Whether a partition fails while an open transaction has an offset for it (KIP-447).
+    require_stable: bool,
 }
 
 impl OffsetReader<'_> {
@@ -106,6 +113,9 @@ impl OffsetReader<'_> {
         } else {
             named_offsets(call, named, &found)
         });
+        if self.require_stable {
+            reject_pending(&mut offsets, &found.pending);
+        }
         Ok((offsets, held))
     }
 
@@ -124,6 +134,17 @@ impl OffsetReader<'_> {
             }
         };
         run_all(offsets, with_id).await.into_iter().flatten().collect()
+    }
+}
+
+fn reject_pending(offsets: &mut Offsets, pending: &[v1::CommittedOffset]) {
+    let pending =
+        BTreeSet::from_iter(pending.iter().map(|one| (one.topic.as_str(), one.partition.cast_signed())));
+    for Topic { name, partitions, .. } in offsets {
+        for result in partitions.iter_mut().filter(|result| pending.contains(&(name.as_str(), result.index)))
+        {
+            *result = no_offset(result.index, ErrorCode::UNSTABLE_OFFSET_COMMIT);
+        }
     }
 }
 
@@ -169,8 +190,10 @@ fn no_offset(index: i32, error_code: ErrorCode) -> OffsetFetchResult {
 
 pub(crate) async fn offset_delete(call: &Call, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let OffsetDeleteRequest { group_id, topics: named } = request;
-    let request =
-        v1::DeleteOffsetsRequest { consumer_group: group_id, topics: named.iter().map(to_native).collect() };
+    let request = v1::DeleteOffsetsRequest {
+        consumer_group: group_id,
+        topics: named.iter().map(native_topic).collect(),
+    };
     let (error_code, topics) = match call.native(service::DELETE_OFFSETS, request).await {
         Ok(response) if response.error != 0 => (code_of(response.error), Vec::new()),
         Ok(response) => {
@@ -182,7 +205,7 @@ pub(crate) async fn offset_delete(call: &Call, request: OffsetDeleteRequest) -> 
 }
 
 /// A negative index becomes a number that cannot exist either.
-fn to_native(topic: &Topic<i32>) -> v1::TopicPartitions {
+pub(crate) fn native_topic(topic: &Topic<i32>) -> v1::TopicPartitions {
     let partitions = topic.partitions.iter().map(|index| index.cast_unsigned()).collect();
     v1::TopicPartitions { topic: bounded(&topic.name).to_owned(), partitions }
 }

@@ -63,7 +63,7 @@ async fn follower_names_the_leader_and_coordinates_nothing() {
     let mut call = follower(member_calls);
     let find = |key_type| find_coordinator(&call, &FindCoordinatorRequest { key_type, ..Default::default() });
     assert_eq!((find(0).error_code, find(0).node_id, find(0).port), (ErrorCode::NONE, 2, 9093));
-    assert_eq!((find(1).error_code, find(1).node_id), (ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, -1));
+    assert_eq!((find(1), find(2).error_code), (find(0), ErrorCode::INVALID_REQUEST));
     assert_eq!(heartbeat(&call, HeartbeatRequest::default()).await.error_code, ErrorCode::NOT_COORDINATOR);
     assert_eq!(list_groups(&call, ListGroupsRequest::default()).await.error_code, ErrorCode::NONE);
     Arc::make_mut(&mut call.view).is_serving = false;

@@ -1,10 +1,14 @@
+use std::future::ready;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use trunkline_api::batch::RecordBatch;
 use trunkline_api::v1::{
-    AckLevel, BatchRules, Compression, Message, PushStreamResponse, PushStreamResult, push_service,
+    AckLevel, AddToTransactionResponse, BatchRules, Compression, Message, PushStreamResponse,
+    PushStreamResult, push_service, transaction_service,
 };
 use trunkline_rpc::{ConnectionState, Router};
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
@@ -61,6 +65,12 @@ impl Fixture {
                 Ok::<(), Status>(())
             }
         });
+        // Each lookup finds the next transaction.
+        let number = AtomicU64::new(1);
+        let router = router.unary(transaction_service::ADD_TO_TRANSACTION, move |_, _| {
+            let transaction = number.fetch_add(1, Ordering::Relaxed);
+            ready(Ok(AddToTransactionResponse { transaction, ..Default::default() }))
+        });
         let (slow, backend) = (Arc::<SlowProducers>::default(), Call::for_test(router.clone(), 8).backend);
         Self { producer: Producer::new(slow.clone()), router, streams, slow, backend }
     }
@@ -114,6 +124,24 @@ fn with_records(topic: &str, records: Bytes) -> ProduceRequest {
 
 fn request(topic: &str) -> ProduceRequest {
     with_records(topic, records(1, 1).into_bytes())
+}
+
+fn transactional(topic: &str) -> ProduceRequest {
+    let mut bytes = idempotent(&records(1, 1), 0, 0).to_vec();
+    bytes[22] |= 0x10;
+    ProduceRequest { transactional_id: Some("x".to_owned()), ..with_records(topic, bytes.into()) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactional_batches_are_ordered_and_share_a_stamp_while_in_flight() {
+    let fixture = Fixture::new();
+    let results = join_all(["local", "local", "t"].map(|topic| fixture.produce(transactional(topic)))).await;
+    assert_eq!(results[2].error_code, ErrorCode::NOT_ENOUGH_REPLICAS);
+    fixture.respond(&fixture.call(12), transactional("local"), Duration::ZERO).await;
+    assert!(fixture.received().iter().all(|request| request.ack_level() == AckLevel::Ordered));
+    let batches = fixture.received().into_iter().map(|request| request.batch.unwrap());
+    let stamps = Vec::from_iter(batches.map(|batch| (batch.transaction, batch.starts_producer)));
+    assert_eq!(stamps, [(1, false), (1, false), (3, true)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,13 +296,12 @@ async fn topics_are_looked_up_concurrently() {
 #[tokio::test(start_paused = true)]
 async fn refused_batches_leave_the_connection_usable() {
     let fixture = Fixture::new();
-    let mut transactional = records(1, 1).as_bytes().to_vec();
-    transactional[22] |= 0x10;
-    let no_transactions = ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
     let zstd = records(1, 400).compress(Compression::Zstd).into_bytes();
     for (request, code) in [
-        (ProduceRequest { transactional_id: Some("x".to_owned()), ..request("t") }, no_transactions),
-        (with_records("t", transactional.into()), no_transactions),
+        (
+            ProduceRequest { transactional_id: None, ..transactional("t") },
+            ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        ),
         (ProduceRequest { acks: 2, ..request("t") }, ErrorCode::INVALID_REQUIRED_ACKS),
         (with_records("t", records(2, 500).into_bytes()), ErrorCode::MESSAGE_TOO_LARGE),
         (with_records("t", zstd), ErrorCode::UNSUPPORTED_COMPRESSION_TYPE),
@@ -284,10 +311,6 @@ async fn refused_batches_leave_the_connection_usable() {
         assert_eq!(fixture.respond(&fixture.call(6), request, Duration::ZERO).await.error_code, code);
     }
     assert_eq!((fixture.received().len(), fixture.producer.must_close()), (1, false));
-
-    let request = InitProducerIdRequest { transactional_id: Some("x".to_owned()), ..Default::default() };
-    assert_eq!(init_producer_id(&fixture.call(1), request).await.error_code, no_transactions);
-    assert!(init_producer_id(&fixture.call(1), InitProducerIdRequest::default()).await.producer_id >= 0);
 }
 
 #[tokio::test(start_paused = true)]
