@@ -80,8 +80,6 @@ impl<F> fmt::Debug for FnCollector<F> {
 }
 
 /// Writes the metrics of a [`collector`]. Its methods fail only if the output cannot be written.
-///
-/// Label values are not escaped. Names of topics and consumers are safe, because they contain no special characters.
 #[derive(Debug)]
 pub struct MetricWriter<'a>(DescriptorEncoder<'a>);
 

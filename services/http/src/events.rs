@@ -174,7 +174,7 @@ impl Source<'_> {
             Ok(watermark) if last <= watermark => return Ok(()),
             Ok(_) => {
                 let read = native.look_up(topic, topic_id, Some(partition), last, CATCH_UP_WAIT).await?;
-                if !read.messages.is_empty() || !read.expired.is_empty() {
+                if !read.messages.is_empty() || !read.expired.is_empty() || read.next > last {
                     return Ok(());
                 }
                 format!("ends at {}", read.watermark)

@@ -205,6 +205,8 @@ pub(super) struct FakeCluster {
     pub(super) features: Cell<FeatureState>,
     /// The number of messages that `read_saved_messages` has returned.
     pub(super) messages_read: Cell<usize>,
+    /// The end of a transaction that holds back all messages.
+    pub(super) held_until: Cell<Option<tokio::time::Instant>>,
     hook: RefCell<Option<Hook>>,
 }
 
@@ -452,6 +454,9 @@ impl FakeCluster {
                 waiting_end,
                 ..Default::default()
             });
+        }
+        if self.held_until.get() > Some(tokio::time::Instant::now()) {
+            return Ok(v1::ReadSavedMessagesResponse { held: true, ..Default::default() });
         }
         let topic = self.find("read", request.topic.as_ref())?;
         let messages = topic.content.messages.range(request.from..=request.last_id).take(PAGE_MESSAGES);

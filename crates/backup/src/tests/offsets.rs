@@ -55,3 +55,12 @@ async fn topics_and_their_consumers_exist_before_the_verification() {
     assert!(orders.messages.is_empty() && !orders.subscriptions.is_empty());
     assert_eq!(orders.offsets, [saved("g", 3)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn open_transaction_does_not_count_as_a_stall() {
+    let (cluster, location) = (source(), Store::default().location());
+    cluster.held_until.set(Some(Instant::now() + Duration::from_secs(180)));
+    back_up(&cluster, &location).await.unwrap();
+    let topics = restored(&location, None).await;
+    assert_eq!(topics["orders"].messages, cluster.topic("orders").content.messages);
+}

@@ -39,7 +39,10 @@ pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
         }
         Some(restored) => (restored.producer_id, restored.producer_sequence),
         // The key of a delayed message stays in its delay log, and a compacted one has none. The topic's producer state has both.
-        None => from_producer_seq(key.filter(|key| !key.producer.is_reserved())),
+        // No transaction outlasts a restore, so no transactional producer can retry.
+        None => from_producer_seq(
+            key.filter(|key| !key.producer.is_reserved() && !key.producer.is_transactional()),
+        ),
     };
     let received = v1::ReceivedMessage { message: Some(content), ..without_content(id, &properties) };
     v1::SavedMessage { received: Some(received), commit_time, ..Default::default() }

@@ -174,7 +174,9 @@ impl StartResolver {
             }
             At::Time(time) => {
                 let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
-                Box::pin(self.search(partition, at_ms, ends, deadline)).await?
+                let found = Box::pin(self.search(partition, at_ms, ends, deadline)).await?;
+                // No time is later than `Latest`.
+                if bounds.open_from > MessageId(0) { found.min(bounds.open_from) } else { found }
             }
         };
         Ok(Start { id, bounds })

@@ -69,6 +69,8 @@ pub(crate) struct Bounds {
     pub(crate) compacted_below: MessageId,
     /// The ID after the last aborted one, or 0.
     pub(crate) aborted_below: MessageId,
+    /// The first ID that an open transaction holds back, or 0.
+    pub(crate) open_from: MessageId,
 }
 
 impl From<TopicDescription> for Bounds {
@@ -78,6 +80,7 @@ impl From<TopicDescription> for Bounds {
             watermark: MessageId(found.watermark),
             compacted_below: MessageId(found.compacted_below),
             aborted_below: MessageId(found.aborted_below),
+            open_from: MessageId(found.open_from),
         }
     }
 }
@@ -350,7 +353,8 @@ impl StoreClient {
                     let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
                     let compacted_below = MessageId(response.compacted_below);
                     let aborted_below = MessageId(response.aborted_below);
-                    let bounds = Bounds { earliest, watermark, compacted_below, aborted_below };
+                    let open_from = MessageId(response.open_from);
+                    let bounds = Bounds { earliest, watermark, compacted_below, aborted_below, open_from };
                     if watermark >= MessageId(response.indexed) {
                         return Ok(bounds);
                     }
