@@ -3,7 +3,6 @@
 import itertools
 import time
 
-import confluent_kafka
 import pytest
 from client import TIMEOUT, payloads, tokens, wait_until
 from cluster import DATACENTERS
@@ -84,14 +83,6 @@ def test_every_broker_sends_a_client_to_its_home(shared, broker, topic):
             assert connection.offset(topic).error_code == ("NONE" if asked == home else "NOT_LEADER_OR_FOLLOWER")
             cluster_ids.add(response.cluster_id)
     assert len(cluster_ids) == 1
-
-
-def test_transactions_fail_at_once_with_the_reason(shared):
-    with connect(shared, "mci"):
-        producer = confluent_kafka.Producer({"bootstrap.servers": shared.kafka("mci"), "transactional.id": "payments"})
-        with pytest.raises(confluent_kafka.KafkaException, match="does not support transactions") as raised:
-            producer.init_transactions(TIMEOUT)
-    assert raised.value.args[0].name() == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
 
 
 def test_topic_that_is_created_again_has_another_id(shared, broker, nyc, topic):

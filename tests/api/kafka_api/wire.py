@@ -22,6 +22,8 @@ VERSIONS = {
     **dict(OffsetCommit=(2, 10), OffsetFetch=(1, 10), OffsetDelete=(0, 0), ListGroups=(0, 5), DescribeGroups=(0, 6), DeleteGroups=(0, 3)),
     **dict(CreateTopics=(2, 7), DeleteTopics=(1, 6), CreatePartitions=(0, 3), DeleteRecords=(0, 2), DescribeLogDirs=(1, 5)),
     **dict(DescribeConfigs=(1, 4), AlterConfigs=(0, 2), IncrementalAlterConfigs=(0, 1)),
+    **dict(AddPartitionsToTxn=(0, 3), AddOffsetsToTxn=(0, 4), TxnOffsetCommit=(0, 5), EndTxn=(0, 5)),
+    **dict(ListTransactions=(0, 1), DescribeTransactions=(0, 0), DescribeProducers=(0, 0), WriteTxnMarkers=(1, 2)),
     **dict(ApiVersions=(0, 5), SaslHandshake=(0, 1), SaslAuthenticate=(0, 2)),
 }
 # The first versions that identify a topic by its ID.
@@ -43,7 +45,7 @@ TIMEOUT_MS = int(TIMEOUT * 1000)
 
 # To write one, leave the fields from `offset` on unset. Without a timestamp, it gets the current time.
 Record = collections.namedtuple(
-    "Record", "value key headers timestamp offset partition codec has_append_time", defaults=(None, (), None, None, None, None, False)
+    "Record", "value key headers timestamp offset partition codec has_append_time is_marker", defaults=(None, (), *[None] * 4, False, False)
 )
 
 
@@ -52,9 +54,9 @@ def versions(api):
     return range(VERSIONS[api][0], min(VERSIONS[api][1], MESSAGES[f"{api}Request"].max_version) + 1)
 
 
-def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1):
+def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1, is_transactional=False):
     """Encodes `Record`s or values. The batch stays uncompressed unless the codec makes it smaller."""
-    builder = DefaultRecordBatchBuilder(2, CODECS.index(codec), False, producer_id, epoch, sequence, 1 << 30)
+    builder = DefaultRecordBatchBuilder(2, CODECS.index(codec), is_transactional, producer_id, epoch, sequence, 1 << 30)
     for offset, record in enumerate(records):
         record = record if isinstance(record, Record) else Record(record)
         builder.append(offset, record.timestamp, record.key, record.value, list(record.headers))
@@ -65,7 +67,7 @@ def decode_records(encoded):
     records = []
     for one in MemoryRecords(bytes(encoded)):
         assert one.validate_crc()
-        common = {"codec": CODECS[one.compression_type], "has_append_time": bool(one.timestamp_type)}
+        common = {"codec": CODECS[one.compression_type], "has_append_time": bool(one.timestamp_type), "is_marker": one.is_control_batch}
         records += [Record(record.value, record.key, tuple(record.headers), record.timestamp, record.offset, **common) for record in one]
     return records
 
@@ -92,7 +94,7 @@ def to_fields(schema, message, version):
         value = getattr(message, name)
         if value and field.is_struct_array():
             value = [to_fields(field, item, version) for item in value]
-        elif name == "error_code":
+        elif name.endswith("error_code"):
             value = ERRORS.get(value) or errors.for_code(value).message
         elif name == "records" and value is not None:
             value = decode_records(value)
@@ -156,10 +158,10 @@ class Requests:
         resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
         return self.AlterConfigs(resources=[resource], **fields).responses[0].error_code
 
-    def produce(self, topic, encoded, partition=0, acks=-1, **fields):
+    def produce(self, topic, encoded, partition=0, acks=-1, transactional_id=None, **fields):
         """The result also has the `throttle_time_ms` of the response."""
         data = [{"name": topic, "partition_data": [{"index": partition, "records": encoded}], **self.identify(topic, "Produce", fields)}]
-        response = self.Produce(transactional_id=None, acks=acks, timeout_ms=TIMEOUT_MS, topic_data=data, **fields)
+        response = self.Produce(transactional_id=transactional_id, acks=acks, timeout_ms=TIMEOUT_MS, topic_data=data, **fields)
         return Fields(response.responses[0].partition_responses[0], throttle_time_ms=response.throttle_time_ms)
 
     def write(self, topic, *records, partition=0):
