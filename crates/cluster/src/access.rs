@@ -76,19 +76,35 @@ impl Authorizer {
     /// # Errors
     /// `PERMISSION_DENIED`. Its `ErrorInfo` metadata `consumer_group` has up to 255 bytes of the name, for the audit record.
     pub fn check_consumer_group(&self, caller: &Caller, name: &ConsumerGroupName) -> Result<(), Status> {
-        if self.allows(caller, Permission::Group, name.as_str()) {
+        self.check_name(caller, Permission::Group, "consumer_group", name.as_str())
+    }
+
+    /// Checks that `caller` has the transaction permission on a transactional ID.
+    ///
+    /// # Errors
+    /// Like [`Self::check_consumer_group`], with the metadata `transactional_id`.
+    pub fn check_transactional_id(&self, caller: &Caller, name: &str) -> Result<(), Status> {
+        self.check_name(caller, Permission::Transaction, "transactional_id", name)
+    }
+
+    fn check_name(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        key: &str,
+        name: &str,
+    ) -> Result<(), Status> {
+        if self.allows(caller, permission, name) {
             return Ok(());
         }
+        let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
         let denial = status::permission_denied(format!(
-            "{} does not have the group permission on consumer group \"{name}\"; see `trunkline acl grant`",
-            caller.authentication
+            "{} does not have the {permission} permission on {} \"{}\"; see `trunkline acl grant`",
+            caller.authentication,
+            permission.resource(),
+            name.escape_debug()
         ));
-        let name = name.as_str();
-        Err(status::with_metadata(
-            &denial,
-            "consumer_group",
-            &name[..name.floor_char_boundary(NAME_BYTES_MAX)],
-        ))
+        Err(status::with_metadata(&denial, key, name))
     }
 
     /// Checks that `caller` has a [cluster-wide](Permission::is_cluster_wide) `permission`.

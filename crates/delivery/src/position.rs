@@ -8,6 +8,7 @@
 //! - [`entry`]: the commands in the Raft log.
 //! - [`apply_result`]: the results that proposers receive.
 //! - [`consumer_groups`]: the memberships and offsets of consumer groups.
+//! - [`transactions`]: the transactional IDs of Kafka's producers.
 //! - [`subscription`]: the state of one subscription.
 //! - [`Progress`]: its state in one partition.
 //! - [`idle`]: decides when an idle subscription is deleted.
@@ -18,6 +19,7 @@ pub mod consumer_groups;
 pub mod entry;
 pub mod idle;
 pub mod subscription;
+pub mod transactions;
 
 mod errors;
 mod filters;
@@ -30,6 +32,7 @@ mod redrives;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -51,6 +54,7 @@ pub use redrives::Redrives;
 pub use subscription::{
     AttemptCounts, DeadLetterDedupKeys, PartitionCommit, PopNode, RetryDelay, Subscription,
 };
+use transactions::Transactions;
 
 /// Maximum number of deleted subscriptions of one topic whose redrives a position group remembers.
 const DELETED_WITH_REDRIVES_MAX: usize = 16;
@@ -65,7 +69,7 @@ const SCAN_MAX: usize = 10_000;
 /// The estimated encoded size of one subscription.
 const SUBSCRIPTION_BYTES: usize = 256;
 
-/// The replicated state of a position group: all of its subscriptions and consumer groups.
+/// The replicated state of a position group: all of its subscriptions, consumer groups and transactional IDs.
 #[derive(Debug)]
 pub struct Positions {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
@@ -83,6 +87,7 @@ pub struct Positions {
     weight: usize,
     subscriptions_max: usize,
     consumer_groups: ConsumerGroups,
+    transactions: Transactions,
 }
 
 impl Default for Positions {
@@ -114,12 +119,18 @@ impl Positions {
             weight: 0,
             subscriptions_max,
             consumer_groups: ConsumerGroups::default(),
+            transactions: Transactions::default(),
         }
     }
 
     /// Returns the consumer groups.
     pub fn consumer_groups(&self) -> &ConsumerGroups {
         &self.consumer_groups
+    }
+
+    /// Returns the transactional IDs.
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
     }
 
     /// Returns the number of subscriptions.
@@ -219,16 +230,27 @@ impl Positions {
                 ApplyResult::ConsumerGroup(self.consumer_groups.apply(index, *change))
             }
             Entry::HourPassed { hour_seen } => {
-                ApplyResult::ConsumerGroup(self.consumer_groups.pass_hour(index, hour_seen))
+                let outcome = self.consumer_groups.pass_hour(index, hour_seen);
+                self.transactions.expire(self.consumer_groups.hour());
+                ApplyResult::ConsumerGroup(outcome)
             }
+            Entry::Transaction(change) => {
+                ApplyResult::Transaction(self.transactions.apply(index, self.consumer_groups.hour(), *change))
+            }
+            Entry::Advance(advance) => ApplyResult::ConsumerGroup(self.consumer_groups.advance(&advance)),
         }
     }
 
-    /// Encodes all subscriptions and consumer groups in key order, for a Raft snapshot.
+    /// Encodes the state in key order, for a Raft snapshot. That of transactions is an extension, which is absent until there is some.
     pub fn snapshot(&self) -> Vec<u8> {
         let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
         let bytes = subscriptions.len() * SUBSCRIPTION_BYTES + self.consumer_groups.counted_bytes();
-        format::encode_large(&(&subscriptions, &self.orphaned, self.consumer_groups.snapshot()), bytes)
+        let state = (&subscriptions, &self.orphaned, self.consumer_groups.snapshot());
+        let pending = self.consumer_groups.pending_snapshot();
+        if pending.is_none() && self.transactions.last_index() == 0 {
+            return format::encode_large(&state, bytes);
+        }
+        format::encode_large(&(state, (pending, self.transactions.snapshot())), bytes)
     }
 
     /// Replaces the state with the output of [`Self::snapshot`].
@@ -236,9 +258,12 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let (subscriptions, orphaned, groups): (Vec<Subscription>, _, _) = format::decode(bytes)?;
-        let consumer_groups = ConsumerGroups::restore(groups);
-        let mut restored = Self { orphaned, consumer_groups, ..Self::new(self.subscriptions_max) };
+        let (state, (pending, transactions)) = format::decode_extended(bytes)?;
+        let (subscriptions, orphaned, groups): (Vec<Subscription>, _, _) = state;
+        let consumer_groups = ConsumerGroups::restore(groups, pending);
+        let transactions = Transactions::restore(transactions);
+        let mut restored =
+            Self { orphaned, consumer_groups, transactions, ..Self::new(self.subscriptions_max) };
         for subscription in subscriptions {
             restored.insert(subscription);
         }

@@ -10,6 +10,7 @@ use trunkline_wire::internal::{
     metadata_service as metadata, node_service as node, offset_service as offset, order_service as order,
     pop_peer_service as pop_peer, position_service as position, raft_service as raft,
     replication_service as replication, store_change_service as store_change, store_service as store,
+    transaction_coordinator_service as transaction,
 };
 
 const PUSH: NodeRole = NodeRole::Service(Role::Push);
@@ -70,6 +71,9 @@ const RULES: &[Rule] = &[
     (offset::CHANGE_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
     (offset::FIND_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
     (offset::SCAN_CONSUMER_GROUPS.path(), &[POP], &[POSITION]),
+    (transaction::CHANGE_TRANSACTION.path(), &[POP], &[POSITION]),
+    (transaction::SCAN_TRANSACTIONS.path(), &[POP], &[POSITION]),
+    (transaction::ADVANCE_OFFSETS.path(), &[POSITION], &[POSITION]),
     (membership::FORWARD_MEMBER_CALL.path(), &[POP], &[POP]),
     (order::SESSION.path(), &[STORE], &[ID]),
     (order::FORWARD_REPORTS.path(), &[ID], &[ID]),

@@ -277,6 +277,8 @@ pub const PRODUCER_RANGES_MAX: usize = 1_024;
 pub const TRANSACTION_PARTITIONS_MAX: usize = 8_192;
 /// The age in milliseconds from which `trunkline status`, the console and the metrics name an open transaction.
 pub const TRANSACTION_LONG_MS: u64 = 5_000;
+/// Maximum length of a transactional ID. Every Raft entry of its transactions contains it.
+pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1_024;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
 /// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
 pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 22;

@@ -390,9 +390,18 @@ impl ClusterMap {
     }
 
     /// Returns the position group that stores the members and offsets of a consumer group.
-    #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
     pub fn position_group_of(&self, name: &crate::ConsumerGroupName) -> GroupId {
-        GroupId::position((crate::hash64(name.as_str().as_bytes()) % u64::from(self.position_groups)) as u16)
+        self.position_group_by_name(name.as_str())
+    }
+
+    /// Returns the position group that decides the transactions of a transactional ID.
+    pub fn transaction_coordinator(&self, transactional_id: &str) -> GroupId {
+        self.position_group_by_name(transactional_id)
+    }
+
+    #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
+    fn position_group_by_name(&self, name: &str) -> GroupId {
+        GroupId::position((crate::hash64(name.as_bytes()) % u64::from(self.position_groups)) as u16)
     }
 
     /// Returns the number of datacenters in which a record must be durable before it gets an ID. This is two, or

@@ -5,7 +5,7 @@
 //! - `coordinators` runs the group coordinators. They check the rules that have a `GroupError`.
 
 mod coordinators;
-mod offsets;
+pub(crate) mod offsets;
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub(crate) struct ConsumerGroupServer {
     /// Counts the requests and responses of syncs. They have their own rate, so that no other debt prolongs a rebalance.
     syncs: QuotaTracker,
     coordinators: Arc<Coordinators>,
-    offsets: OffsetHandler,
+    pub(crate) offsets: OffsetHandler,
     listings: ListingHandler,
 }
 
@@ -71,9 +71,22 @@ impl ConsumerGroupServer {
     }
 
     /// Validates the name of a consumer group, and checks that `caller` has the permission on it.
-    fn authorize(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
+    pub(crate) fn authorize(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
         let name = validate::consumer_group("consumer_group", name)?;
         self.shared.access.check_consumer_group(caller, &name)?;
+        Ok(name)
+    }
+
+    /// Like [`Self::authorize`], and also validates the member of a commit.
+    pub(crate) fn authorize_commit(
+        &self,
+        caller: &Caller,
+        request: &v1::CommitOffsetsRequest,
+    ) -> Result<ConsumerGroupName, PopError> {
+        let name = self.authorize(caller, &request.consumer_group)?;
+        if let Some(member) = &request.member {
+            check_identity("member", member)?;
+        }
         Ok(name)
     }
 
@@ -219,11 +232,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         context: CallContext,
         request: v1::CommitOffsetsRequest,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
-        let name = self.authorize(&context.caller, &request.consumer_group)?;
-        if let Some(member) = &request.member {
-            check_identity("member", member)?;
-        }
-        self.offsets.commit(&context.caller, &name, request, deadline(&context)).await
+        let name = self.authorize_commit(&context.caller, &request)?;
+        self.offsets.commit(&context.caller, &name, request, None, deadline(&context)).await
     }
 
     async fn get_offsets(

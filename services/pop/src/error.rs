@@ -39,7 +39,7 @@ pub enum StartError {
 }
 
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
-/// The suggested delay after [`PopError::ConsumerGroupsFull`].
+/// The suggested delay after [`PopError::ConsumerGroupsFull`] or [`PopError::TransactionalIdsFull`].
 const FULL_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason why a call failed. Its `Display` text is the message that the client receives.
@@ -80,6 +80,11 @@ pub(crate) enum PopError {
          `trunkline consumer-groups delete` or `delete-offsets`"
     )]
     ConsumerGroupsFull,
+    #[error(
+        "the transactional IDs that were used in the last 15 minutes have reached their quota or their size limit; reuse \
+         them, or see `trunkline quota set --transactional-ids`"
+    )]
+    TransactionalIdsFull,
     /// A call that receives or settles messages needs a subscription first.
     #[error(
         "consumer {1} is not subscribed to topic {0}: call Subscribe(topic = \"{0}\", consumer = \"{1}\") first, \
@@ -251,7 +256,9 @@ impl PopError {
             | Self::NoGlobalName(_)
             | Self::NoConsumerGroup(_)
             | Self::NoSubscription(..) => status::not_found(message),
-            Self::ConsumerGroupsFull => status::quota_exceeded(message, FULL_DELAY),
+            Self::ConsumerGroupsFull | Self::TransactionalIdsFull => {
+                status::quota_exceeded(message, FULL_DELAY)
+            }
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
             Self::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
             Self::HasWebhook => status::failed_precondition(reason::HAS_WEBHOOK, message),

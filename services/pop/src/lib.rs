@@ -1,4 +1,4 @@
-//! The pop service: serves subscriptions, consumer groups, reads of the log, and backups.
+//! The pop service: serves subscriptions, consumer groups, transactions, reads of the log, and backups.
 //!
 //! One pop server at a time dispatches a subscription. It tracks deliveries in memory and commits
 //! acknowledgements asynchronously. It stores none of that on disk, so after a takeover the new dispatcher starts
@@ -20,6 +20,7 @@
 //! |---|---|
 //! | `service` | Implements `PopService`, whose calls belong to two jobs, and the service for other pop servers. |
 //! | `backup` | Reads topics for a backup, and restores them. |
+//! | `transactions` | Passes the calls of Kafka's transactions to their coordinators. |
 //! | `consumer_groups` | Runs the group coordinators, and commits offsets. |
 //! | `subscriptions` | Manages subscriptions, runs their dispatchers, and delivers their messages. |
 //! | `log` | Serves the reads that need no subscription. |
@@ -35,6 +36,7 @@ mod options;
 mod service;
 mod shared;
 mod subscriptions;
+mod transactions;
 
 use std::sync::Arc;
 
@@ -47,6 +49,7 @@ use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{
     BackupService as _, ConsumerGroupService as _, LogService as _, PopPeerService as _, PopService as _,
+    TransactionService as _,
 };
 use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_runtime::{Service, Shutdown};
@@ -70,6 +73,7 @@ use subscriptions::routing::DispatchRouter;
 use subscriptions::webhooks::Webhooks;
 use subscriptions::worker::commands::{WorkerRegistry, watch_changes};
 use subscriptions::worker::context::WorkerContext;
+use transactions::TransactionServer;
 
 pub use error::StartError;
 pub use options::Options;
@@ -107,6 +111,8 @@ pub fn start(
 
         let pop = Arc::new(PopServer::new(&shared, &dispatch, pacer.clone(), lag_scans.clone()));
         let consumer_groups = Arc::new(ConsumerGroupServer::start(&shared, lag_scans, registry));
+        let transactions =
+            Arc::new(TransactionServer { shared: shared.clone(), consumer_groups: consumer_groups.clone() });
         let log = Arc::new(LogServer { shared: shared.clone(), pacer });
         let backup = Arc::new(BackupServer::new(&shared, dispatch.clone()));
         let peer = Arc::new(PeerServer { ctx: ctx.clone(), dispatch: dispatch.clone() });
@@ -119,6 +125,7 @@ pub fn start(
                 .into_router(shared.guard.clone())
                 .merge(backup.into_router(shared.guard.clone()))
                 .merge(consumer_groups.into_router(shared.guard.clone()))
+                .merge(transactions.into_router(shared.guard.clone()))
                 .merge(log.into_router(shared.guard.clone())),
             status: Arc::new(GetStatusResponse::default),
             ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),

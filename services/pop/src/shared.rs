@@ -1,4 +1,4 @@
-//! The parts that several of the four jobs use.
+//! The parts that several of the jobs use.
 //!
 //! - `calls` validates requests, checks permissions and quotas, slows down polls under overload, and queues responses.
 //! - `ownership` runs a call at the one pop server that owns its subscription or consumer group.

@@ -199,7 +199,7 @@ async fn delete(groups: &PositionGroups, member: &GroupMember, idle: DeleteIdle,
 
 /// Never returns. It counts its own wake-ups, so that a jump of the monotonic clock adds at most a minute.
 ///
-/// Counts hours in the Raft logs of the position groups. Offsets and consumer groups expire by that count.
+/// Counts hours in the Raft logs of the position groups. Offsets, consumer groups and transactional IDs expire by that count.
 ///
 /// Every voter counts the minutes, so that a new leader continues the hour. Only the leader proposes.
 pub(crate) async fn count_hours(groups: Arc<PositionGroups>) {
@@ -227,9 +227,9 @@ pub(crate) async fn count_hours(groups: Arc<PositionGroups>) {
     }
 }
 
-/// Returns `None` if the position group has no consumer groups.
+/// Returns `None` if the position group has neither consumer groups nor transactional IDs.
 fn hour(member: &GroupMember) -> Option<u64> {
     let positions = member.state.read();
     let groups = positions.consumer_groups();
-    (!groups.is_empty()).then_some(groups.hour())
+    (!groups.is_empty() || positions.transactions().count() > 0).then_some(groups.hour())
 }

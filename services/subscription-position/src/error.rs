@@ -55,6 +55,11 @@ pub(crate) enum PositionError {
     /// This voter has not applied the index that a read requires.
     #[error("the voter of {0} has not caught up; retry")]
     Lagging(GroupId),
+    /// Like `Lagging`, after a change that may have been committed.
+    #[error("the voter of {0} has not caught up; the change may have taken effect; retry")]
+    Unfinished(GroupId),
+    #[error("{} has not received the state of the transaction: {}; retry", .0, .1.message())]
+    Participant(GroupId, Status),
     /// A proposal or a linearizable read has failed.
     #[error(transparent)]
     Consensus(#[from] ProposeError),
@@ -117,6 +122,9 @@ impl From<PositionError> for Status {
             PositionError::Diverged(group) => status::diverged(group),
             PositionError::Lagging(_) | PositionError::HolderUnknown => {
                 status::not_stored(&status::unavailable(reason::NO_QUORUM, message))
+            }
+            PositionError::Unfinished(_) | PositionError::Participant(..) => {
+                status::unavailable(reason::NO_QUORUM, message)
             }
             PositionError::Consensus(error) => proposal_status(&error),
             PositionError::NotFound => status::not_found(message),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{ApplyResult, DeleteIdle, Entry, Positions};
 use trunkline_placement::{all_voters, required_voters};
@@ -35,8 +35,13 @@ pub(crate) struct GroupMember {
 impl GroupMember {
     /// Returns when this voter has applied `index`, or fails so that the caller tries the next voter.
     pub(crate) async fn catch_up(&self, index: u64) -> Result<(), PositionError> {
+        self.wait_for(index, Instant::now() + CATCH_UP_WAIT).await
+    }
+
+    /// Like [`Self::catch_up`], with a deadline.
+    pub(crate) async fn wait_for(&self, index: u64, deadline: Instant) -> Result<(), PositionError> {
         let mut applied = self.group.applied();
-        if let Ok(Ok(_)) = timeout(CATCH_UP_WAIT, applied.wait_for(|applied| *applied >= index)).await {
+        if let Ok(Ok(_)) = timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await {
             return Ok(());
         }
         Err(PositionError::Lagging(self.group.id()))
@@ -112,6 +117,19 @@ impl PositionGroups {
         Ok(self.propose_indexed(member, call, entry, deadline).await?.1)
     }
 
+    /// Like [`Self::propose`], and also waits until this voter has applied the entry.
+    pub(crate) async fn propose_and_apply(
+        &self,
+        member: &GroupMember,
+        call: &'static str,
+        entry: &Entry,
+        deadline: Instant,
+    ) -> Result<ApplyResult, PositionError> {
+        let (index, result) = self.propose_indexed(member, call, entry, deadline).await?;
+        member.wait_for(index, deadline).await.map_err(|_| PositionError::Unfinished(member.group.id()))?;
+        Ok(result)
+    }
+
     /// Commits an entry, and returns its Raft index and its result.
     pub(crate) async fn propose_indexed(
         &self,
@@ -176,7 +194,7 @@ impl PositionStateMachine {
         let mut positions = self.state.read();
         let sizes = |positions: &Positions| {
             let groups = positions.consumer_groups();
-            [positions.len(), groups.len(), groups.counted_bytes()]
+            [positions.len(), groups.len(), groups.counted_bytes(), positions.transactions().count()]
                 .map(|size| i64::try_from(size).unwrap_or(i64::MAX))
         };
         let before = sizes(&positions);
@@ -185,6 +203,7 @@ impl PositionStateMachine {
         self.metrics.subscriptions.inc_by(after[0] - before[0]);
         self.metrics.consumer_groups.inc_by(after[1] - before[1]);
         self.metrics.consumer_group_bytes.inc_by(after[2] - before[2]);
+        self.metrics.transactional_ids.inc_by(after[3] - before[3]);
         result
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! - `groups`: this node's members of the position groups.
 //! - `offsets`: serves the calls that concern consumer groups.
+//! - `transactions`: decides transactions, and passes their outcomes to the participants.
 //! - `cleanup`: removes idle subscriptions, expired offsets, and the state of deleted topics.
 
 mod cleanup;
@@ -19,12 +20,15 @@ mod offsets;
 mod service;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use trunkline_ports::services::{OffsetService as _, PositionService as _};
+use trunkline_ports::services::{
+    OffsetService as _, PositionService as _, TransactionCoordinatorService as _,
+};
 use trunkline_ports::{Consensus, NodeContext};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, replaced};
@@ -34,6 +38,7 @@ use groups::PositionGroups;
 use metrics::Metrics;
 use offsets::OffsetServer;
 use service::PositionServer;
+use transactions::TransactionServer;
 
 pub use error::StartError;
 
@@ -59,6 +64,7 @@ pub fn start(
                 .feed
                 .router(&ctx)
                 .merge(Arc::new(OffsetServer::new(ctx.clone(), groups.clone())).into_router())
+                .merge(Arc::new(TransactionServer::start(&ctx, groups.clone())).into_router())
                 .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
             public: Router::new(),
             status: Arc::new(move || status.status()),

@@ -20,6 +20,7 @@ pub(crate) struct Metrics {
     pub(crate) subscriptions: Gauge,
     pub(crate) consumer_groups: Gauge,
     pub(crate) consumer_group_bytes: Gauge,
+    pub(crate) transactional_ids: Gauge,
     pub(crate) idle_deletions: Counter,
 }
 
@@ -43,6 +44,12 @@ impl Metrics {
             "delete_offsets",
             "delete_consumer_group",
             "hour_passed",
+            "init_producer",
+            "add_to_transaction",
+            "commit_transaction",
+            "abort_transaction",
+            "release_producer",
+            "advance_offsets",
         ] {
             for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
                 metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
@@ -68,6 +75,11 @@ impl Metrics {
             "consumer_group_bytes",
             "The size of those consumer groups, as it counts toward their limits",
             metrics.consumer_group_bytes.clone(),
+        );
+        registry.register(
+            "transactional_ids",
+            "Transactional IDs in this node's position groups",
+            metrics.transactional_ids.clone(),
         );
         registry.register(
             "idle_deletions",

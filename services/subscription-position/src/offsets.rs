@@ -85,6 +85,9 @@ impl OffsetService for OffsetServer {
             let mut stored = convert::stored(group.name(), group.header(), request.with_membership);
             if request.with_offsets {
                 stored.offsets = convert::stored_offsets(group, None, groups.hour());
+                stored.pending_offsets.extend(
+                    group.pending_offsets().map(|(id, offset)| convert::stored_offset((id, offset, false))),
+                );
             }
             response.consumer_group = Some(stored);
         }
@@ -144,7 +147,7 @@ fn call_label(action: &Action) -> &'static str {
     match action {
         Action::Acquire { .. } => "acquire_consumer_group",
         Action::Save { .. } => "save_membership",
-        Action::Commit { .. } | Action::Restore(_) => "commit_offsets",
+        Action::Commit { .. } | Action::CommitPending { .. } | Action::Restore(_) => "commit_offsets",
         Action::DeleteOffsets(_) => "delete_offsets",
         Action::Delete => "delete_consumer_group",
     }

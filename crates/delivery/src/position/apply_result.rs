@@ -6,6 +6,7 @@ use trunkline_types::TopicId;
 use super::consumer_groups::Outcome;
 use super::format::{self, DecodeError};
 use super::subscription::{PopNode, Subscription};
+use super::transactions;
 
 /// The result of applying a position group's Raft [`Entry`](super::Entry). It is returned to the proposer. If a
 /// variant contains a subscription, that is the subscription's state after the entry was applied.
@@ -56,6 +57,8 @@ pub enum ApplyResult {
     ConsumerGroup(Outcome),
     /// The result of each commit of an [`Entry::Commits`](super::Entry::Commits), in order.
     Commits(Vec<Result<(), CommitRejection>>),
+    /// The outcome of an entry that concerns a transactional ID.
+    Transaction(transactions::Outcome),
 }
 
 /// The reason why a commit was not applied.

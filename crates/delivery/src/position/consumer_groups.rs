@@ -14,26 +14,23 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::PEER_NUMBER_MAX;
+use trunkline_types::transactions::{Advance, Ended, Slots};
 use trunkline_types::{ConsumerGroupName, MessageId, Partition, TopicId};
 
+use super::usage::Usage;
 pub use change::{
     Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic, StoredMembership,
 };
 pub use group::ConsumerGroup;
-use group::OffsetIndex;
-
-/// Maximum counted size of the consumer groups in one position group.
-const CONSUMER_GROUPS_BYTES_MAX: usize = 256 << 20;
-/// Like `CONSUMER_GROUPS_BYTES_MAX`, for those that one principal has created, while no other has any.
-const CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX: usize = 32 << 20;
-/// The owner of the consumer groups that were created without authentication. It has no limit of its own.
-const NO_OWNER: u64 = 0;
+use group::{OffsetIndex, PendingOffsets};
 
 /// All consumer groups of one position group.
 #[derive(Debug, Default)]
 pub struct ConsumerGroups {
     groups: BTreeMap<Arc<str>, ConsumerGroup>,
     counters: Counters,
+    /// The transactions that may write offsets, each with the consumer groups in which it has some.
+    slots: Slots<BTreeSet<ConsumerGroupName>>,
     /// Derived from `groups`.
     by_offset: OffsetIndex,
     /// Derived from `groups`.
@@ -50,6 +47,9 @@ pub(super) struct Counters {
 
 /// The decoded form of [`ConsumerGroups::snapshot`].
 pub(super) type Snapshot = (Counters, BTreeMap<ConsumerGroupName, ConsumerGroup>);
+/// The decoded form of [`ConsumerGroups::pending_snapshot`].
+pub(super) type PendingSnapshot =
+    (Slots<BTreeSet<ConsumerGroupName>>, BTreeMap<ConsumerGroupName, PendingOffsets>);
 
 impl ConsumerGroups {
     /// Returns the number of consumer groups.
@@ -62,9 +62,9 @@ impl ConsumerGroups {
         self.groups.is_empty()
     }
 
-    /// Returns the bytes that count toward `CONSUMER_GROUPS_BYTES_MAX`.
+    /// Returns the bytes that count toward the size limit of the position group.
     pub fn counted_bytes(&self) -> usize {
-        self.usage.total
+        self.usage.total_bytes()
     }
 
     /// Returns the number of hours that the Raft log has counted.
@@ -93,6 +93,11 @@ impl ConsumerGroups {
     /// Returns what `change` would do to the current state. A change for which this is [`Decision::Write`] is within the size
     /// limits of one consumer group.
     pub fn decide(&self, change: &Change) -> Decision {
+        if let Action::CommitPending { transaction, .. } = change.action
+            && self.slots.get(transaction).is_none()
+        {
+            return Decision::Answer(Outcome::Conflict);
+        }
         let (decision, owner, created_bytes) = match self.find(&change.name) {
             Some(group) => (group.decide(change, self.counters.hour), group.header().owner, 0),
             None => {
@@ -122,14 +127,42 @@ impl ConsumerGroups {
             return outcome;
         }
         let mut group = self.take(change.name.as_str()).unwrap_or_else(|| self.new_group(&change));
+        if let Action::CommitPending { transaction, .. } = change.action
+            && let Some(slot) = self.slots.get_mut(transaction)
+        {
+            slot.writes.insert(change.name.clone());
+        }
         let is_deletion = matches!(change.action, Action::Delete);
         let outcome = group.write(index, self.counters.hour, change.action, &mut self.by_offset);
         if is_deletion {
+            for transaction in group.pending().transactions() {
+                if let Some(slot) = self.slots.get_mut(transaction) {
+                    slot.writes.remove(&change.name);
+                }
+            }
             self.counters.last_deletion_index = index;
         } else {
             self.put(group);
         }
         outcome
+    }
+
+    /// Returns whether `advance` needs no Raft entry.
+    pub fn has_applied(&self, advance: &Advance) -> bool {
+        self.slots.is_applied(advance)
+    }
+
+    /// Ends a transaction, and admits the next. Returns [`Outcome::Conflict`] if `advance` is outdated.
+    pub(super) fn advance(&mut self, advance: &Advance) -> Outcome {
+        let Ok(ended) = self.slots.advance(advance) else { return Outcome::Conflict };
+        if let Some(Ended { number, is_committed, writes, .. }) = ended {
+            for name in writes {
+                let Some(mut group) = self.take(name.as_str()) else { continue };
+                group.end_transaction(number, is_committed, &mut self.by_offset);
+                self.put(group);
+            }
+        }
+        Outcome::Done
     }
 
     /// Counts an hour, and deletes the offsets and consumer groups that have expired.
@@ -182,10 +215,18 @@ impl ConsumerGroups {
         (self.counters, BTreeMap::from_iter(self.groups.values().map(|group| (group.name(), group))))
     }
 
-    pub(super) fn restore((counters, groups): Snapshot) -> Self {
-        let mut restored = Self { counters, ..Self::default() };
+    /// Returns a value whose encoding is that of [`PendingSnapshot`], or `None` if no transaction has ever been admitted.
+    pub(super) fn pending_snapshot(&self) -> Option<impl Serialize> {
+        let pending = self.groups.values().map(|group| (group.name(), group.pending()));
+        let pending = pending.filter(|(_, offsets)| offsets.transactions().next().is_some());
+        (!self.slots.is_unused()).then(|| (&self.slots, BTreeMap::from_iter(pending)))
+    }
+
+    pub(super) fn restore((counters, groups): Snapshot, pending: Option<PendingSnapshot>) -> Self {
+        let (slots, mut pending) = pending.unwrap_or_default();
+        let mut restored = Self { counters, slots, ..Self::default() };
         for (name, mut group) in groups {
-            group.restore(&name, &mut restored.by_offset);
+            group.restore(&name, pending.remove(&name).unwrap_or_default(), &mut restored.by_offset);
             restored.put(group);
         }
         restored
@@ -215,40 +256,5 @@ impl ConsumerGroups {
     fn put(&mut self, group: ConsumerGroup) {
         self.usage.add(group.header().owner, group.counted_bytes());
         self.groups.insert(group.shared_name(), group);
-    }
-}
-
-/// The counted bytes of consumer groups.
-#[derive(Debug, Default)]
-struct Usage {
-    total: usize,
-    by_owner: BTreeMap<u64, usize>,
-}
-
-impl Usage {
-    /// A principal's limit shrinks in proportion to the room that the others leave, so that a few cannot use up all of it.
-    fn has_room(&self, owner: u64, bytes: usize) -> bool {
-        let owned = self.by_owner.get(&owner).copied().unwrap_or(0);
-        let room = CONSUMER_GROUPS_BYTES_MAX.saturating_sub(self.total - owned);
-        let shares = if owner == NO_OWNER {
-            1
-        } else {
-            CONSUMER_GROUPS_BYTES_MAX / CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX
-        };
-        bytes == 0 || owned + bytes <= room / shares
-    }
-
-    fn add(&mut self, owner: u64, bytes: usize) {
-        self.total += bytes;
-        *self.by_owner.entry(owner).or_default() += bytes;
-    }
-
-    fn remove(&mut self, owner: u64, bytes: usize) {
-        self.total -= bytes;
-        let owned = self.by_owner.get_mut(&owner).expect("the bytes were added");
-        *owned -= bytes;
-        if *owned == 0 {
-            self.by_owner.remove(&owner);
-        }
     }
 }

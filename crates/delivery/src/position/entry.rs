@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::transactions::Advance;
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, Partition, TopicId, TopicName,
 };
@@ -16,6 +17,7 @@ use super::options::Options;
 use super::progress::Progress;
 use super::redrives::Redrives;
 use super::subscription::{DeadLetterDedupKeys, PartitionCommit, PopNode, Subscription};
+use super::transactions;
 use crate::token::TokenKey;
 
 /// One command in the Raft log of a position group. New variants must be added at the end, because the encoding
@@ -42,13 +44,17 @@ pub enum Entry {
     RecordRedrives(RecordRedrives),
     /// Changes a consumer group.
     ConsumerGroup(Box<Change>),
-    /// Counts an hour toward the expiry of offsets and consumer groups.
+    /// Counts an hour toward the expiry of offsets, consumer groups and transactional IDs.
     HourPassed {
         /// Must equal the current count, so that a repeated entry has no effect.
         hour_seen: u64,
     },
     /// Records the acknowledgements of several subscriptions, in order. Each commit succeeds or fails by itself.
     Commits(Vec<Commit>),
+    /// Changes a transactional ID.
+    Transaction(Box<transactions::Change>),
+    /// Stores or discards the pending offsets of a transaction, and admits those of the next.
+    Advance(Advance),
 }
 
 /// A Raft command that creates a subscription unless it already exists. Idempotent.

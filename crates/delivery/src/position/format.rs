@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
+/// The format version. Adding an enum variant or an extension at the end is compatible; any other change needs a new version.
 const VERSION: u8 = 12;
 
 /// The error returned when a position group's Raft entry, result or snapshot is malformed or has an unknown format
@@ -34,14 +34,44 @@ pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let body = match bytes.split_first() {
-        Some((&VERSION, body)) => body,
-        Some((&version, _)) => return Err(DecodeError::Version(version)),
-        None => return Err(DecodeError::Malformed("empty".to_owned())),
-    };
+    decode_all(body(bytes)?)
+}
+
+/// Decodes a pair, or only its first value. The second then has its default.
+pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned + Default>(
+    bytes: &[u8],
+) -> Result<(T, E), DecodeError> {
+    let (value, rest) =
+        postcard::take_from_bytes(body(bytes)?).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+    Ok((value, if rest.is_empty() { E::default() } else { decode_all(rest)? }))
+}
+
+fn body(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    match bytes.split_first() {
+        Some((&VERSION, body)) => Ok(body),
+        Some((&version, _)) => Err(DecodeError::Version(version)),
+        None => Err(DecodeError::Malformed("empty".to_owned())),
+    }
+}
+
+fn decode_all<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
         Ok(_) => Err(DecodeError::Malformed("trailing bytes".to_owned())),
         Err(error) => Err(DecodeError::Malformed(error.to_string())),
+    }
+}
+
+/// Encodes a protobuf enum as its number.
+pub(super) mod enumeration {
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(crate) fn serialize<T: Copy + Into<i32>, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_i32((*value).into())
+    }
+
+    pub(crate) fn deserialize<'de, T: TryFrom<i32>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+        T::try_from(i32::deserialize(from)?).map_err(|_| D::Error::custom("unknown enum value"))
     }
 }

@@ -296,11 +296,10 @@ impl CallRecord {
         let denied_topic = denial
             .and_then(|error| status::metadata_of(error, "topic"))
             .map(|topic| format!("topic={topic}"));
-        let denied_consumer_group = denial
-            .and_then(|error| status::metadata_of(error, "consumer_group"))
-            .map(|name| trunkline_rpc::declaration::target("consumer_group", &name));
-        let resource =
-            target.or(denied_topic.as_deref()).or(denied_consumer_group.as_deref()).unwrap_or_default();
+        let denied_name = ["consumer_group", "transactional_id"].into_iter().find_map(|key| {
+            Some(trunkline_rpc::declaration::target(key, &status::metadata_of(denial?, key)?))
+        });
+        let resource = target.or(denied_topic.as_deref()).or(denied_name.as_deref()).unwrap_or_default();
         let is_limited = match denial {
             Some(error) => {
                 self.log.count_denial(error);

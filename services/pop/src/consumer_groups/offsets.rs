@@ -22,7 +22,7 @@ use trunkline_types::{ConsumerGroupName, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::{
     ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest, RemoveConsumerGroup,
-    RemoveOffsets, StoredOffset, WriteOffsets,
+    RemoveOffsets, StoredOffset, WriteOffsets, WritePendingOffsets,
 };
 
 use crate::error::PopError;
@@ -33,8 +33,15 @@ use crate::shared::partitions::{CONCURRENCY_MAX, try_all};
 use crate::subscriptions::backlog::{PartitionLag, offset_lag};
 use crate::subscriptions::lag_scan::{LagMeter, Measured};
 
+/// Makes a commit part of a transaction. The fields are those of [`WritePendingOffsets`].
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    pub(crate) transaction: u64,
+    pub(crate) index_seen: u64,
+}
+
 /// Handler of the calls that concern offsets.
-pub(super) struct OffsetHandler {
+pub(crate) struct OffsetHandler {
     pub(super) shared: Arc<Shared>,
     /// Limits the changes in flight. The group coordinators share it.
     pub(super) memory: Budget,
@@ -44,21 +51,22 @@ impl OffsetHandler {
     /// Commits under the cached topic IDs, and again for each topic that turns out to have been replaced. Only the first commit
     /// of an epoch checks that with a linearizable read, which takes longer than the commit itself. The others ask the nearest
     /// voter first, because the cache misses a deletion while that voter is stalled.
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         caller: &Caller,
         name: &ConsumerGroupName,
         request: v1::CommitOffsetsRequest,
+        stamp: Option<Stamp>,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
         let cached = resolve_topics(&self.shared, caller, &request.offsets, deadline).await?;
         let (written, confirmed) = join(
-            self.write(caller, name, request.clone(), cached.clone(), deadline),
+            self.write(caller, name, request.clone(), stamp, cached.clone(), deadline),
             confirm_topics(
                 &self.shared.topics,
                 &cached,
                 &request.offsets,
-                request.commit_epoch == 0,
+                request.commit_epoch == 0 && stamp.is_none(),
                 deadline,
             ),
         )
@@ -72,7 +80,7 @@ impl OffsetHandler {
             let offsets = replaced.iter().map(|&at| request.offsets[at].clone()).collect();
             let ids = replaced.iter().map(|&at| current[at]).collect();
             let again = v1::CommitOffsetsRequest { offsets, commit_epoch: response.commit_epoch, ..request };
-            let errors = self.write(caller, name, again, ids, deadline).await?.errors;
+            let errors = self.write(caller, name, again, stamp, ids, deadline).await?.errors;
             for (at, error) in replaced.into_iter().zip(errors) {
                 response.errors[at] = error;
             }
@@ -86,6 +94,7 @@ impl OffsetHandler {
         caller: &Caller,
         name: &ConsumerGroupName,
         request: v1::CommitOffsetsRequest,
+        stamp: Option<Stamp>,
         mut resolved: Vec<Result<TopicId, GroupError>>,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
@@ -106,7 +115,15 @@ impl OffsetHandler {
         } else if bytes > OFFSETS_BYTES_MAX {
             GroupError::InvalidCommitOffsetSize
         } else {
-            let change = Change::Commit(WriteOffsets { member: request.member, offsets, commit_epoch });
+            let commit = WriteOffsets { member: request.member, offsets, commit_epoch };
+            let change = match stamp {
+                Some(Stamp { transaction, index_seen }) => Change::CommitPending(WritePendingOffsets {
+                    commit: Some(commit),
+                    transaction,
+                    index_seen,
+                }),
+                None => Change::Commit(commit),
+            };
             let response = self.change(caller, name, change, deadline).await?;
             if commit_epoch == 0 && response.outcome() == ConsumerGroupOutcome::Done {
                 commit_epoch = response.index;
@@ -138,23 +155,28 @@ impl OffsetHandler {
         // This comes first, because a restore could write its offsets and finish between the two reads.
         reject_restoring(&self.shared.topics, &allowed, deadline).await?;
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
-        let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default().offsets;
+        let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default();
         let wants_all = allowed.is_empty() && denied.is_empty();
-        let mut offsets: Vec<TopicOffset> = stored
-            .into_iter()
-            .filter_map(|stored| Some((TopicId(stored.topic_id), stored.committed?)))
-            .collect();
-        offsets.retain(|(_, offset)| {
-            allowed.contains(&offset.topic)
-                || (wants_all && self.shared.access.shows_offsets(caller, &offset.topic))
+        let [mut offsets, mut pending] = [stored.offsets, stored.pending_offsets].map(|stored| {
+            let mut offsets: Vec<TopicOffset> = stored
+                .into_iter()
+                .filter_map(|stored| Some((TopicId(stored.topic_id), stored.committed?)))
+                .collect();
+            offsets.retain(|(_, offset)| {
+                allowed.contains(&offset.topic)
+                    || (wants_all && self.shared.access.shows_offsets(caller, &offset.topic))
+            });
+            offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+            offsets
         });
         remove_deleted(&self.shared.topics, &mut offsets, deadline).await?;
-        offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        remove_deleted(&self.shared.topics, &mut pending, deadline).await?;
         let lags = if request.with_lag { self.lags(&offsets, deadline).await } else { Vec::new() };
         Ok(v1::GetOffsetsResponse {
             offsets: offsets.into_iter().map(|(_, offset)| offset).collect(),
             lags,
             denied_topics: denied.into_iter().collect(),
+            pending: pending.into_iter().map(|(_, offset)| offset).collect(),
         })
     }
 
@@ -322,21 +344,32 @@ async fn resolve_topics(
     offsets: &[CommittedOffset],
     deadline: Instant,
 ) -> Result<Vec<Result<TopicId, GroupError>>, PopError> {
+    let named = Vec::from_iter(offsets.iter().map(|offset| (offset.topic.as_str(), offset.partition)));
+    resolve_partitions(topics, &named, &|name: &str| access.allows_offsets(caller, name), deadline).await
+}
+
+/// Returns the topic ID for each topic name and partition in `named`, unless it does not exist or `allows` rejects the name.
+pub(crate) async fn resolve_partitions(
+    topics: &TopicResolver,
+    named: &[(&str, u32)],
+    allows: &(dyn Fn(&str) -> bool + Sync),
+    deadline: Instant,
+) -> Result<Vec<Result<TopicId, GroupError>>, PopError> {
     let mut highest = BTreeMap::<&str, u32>::new();
-    for offset in offsets {
-        let partition = highest.entry(offset.topic.as_str()).or_default();
-        *partition = offset.partition.max(*partition);
+    for &(name, number) in named {
+        let partition = highest.entry(name).or_default();
+        *partition = number.max(*partition);
     }
-    highest.retain(|name, _| access.allows_offsets(caller, name));
+    highest.retain(|name, _| allows(name));
     let mut lookups = Vec::new();
     for (&name, &partition) in &highest {
         lookups.push(find_topic(topics, name, partition, deadline));
     }
     let found = try_all(lookups).await?;
     let found: BTreeMap<&str, _> = highest.into_keys().zip(found).collect();
-    let resolved = offsets.iter().map(|offset| match found.get(offset.topic.as_str()) {
+    let resolved = named.iter().map(|&(name, partition)| match found.get(name) {
         None => Err(GroupError::TopicAuthorizationFailed),
-        Some(&Some((id, count))) if offset.partition < count.get() => Ok(id),
+        Some(&Some((id, count))) if partition < count.get() => Ok(id),
         Some(_) => Err(GroupError::UnknownTopicOrPartition),
     });
     Ok(resolved.collect())

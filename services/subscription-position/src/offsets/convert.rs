@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use trunkline_api::v1::{ConsumerGroupSummary, MemberIdentity, Membership};
+use trunkline_api::v1::{CommittedOffset, ConsumerGroupSummary, MemberIdentity, Membership};
 use trunkline_delivery::position::consumer_groups::{
     Action, Change, ConsumerGroup, Header, Offset, Offsets, Outcome, PartitionsByTopic,
 };
 use trunkline_types::limits::{
     CONSUMER_GROUP_NAME_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, OFFSET_OVERHEAD_BYTES, OFFSETS_BYTES_MAX,
 };
+use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::change_consumer_group_request::Change as Requested;
@@ -23,11 +24,12 @@ use trunkline_wire::internal::{
 use crate::convert::{partition, pop_node, to_pop_node, topic};
 use crate::error::{PositionError, at_most};
 
-pub(super) fn name(name: String) -> Result<ConsumerGroupName, Malformed> {
+pub(crate) fn name(name: String) -> Result<ConsumerGroupName, Malformed> {
     ConsumerGroupName::new(name).map_err(|_| Malformed("consumer_group"))
 }
 
 pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, PositionError> {
+    let mut index_seen = request.index_seen;
     let action = match request.change.ok_or(Malformed("change"))? {
         Requested::Acquire(acquire) => Action::Acquire {
             token_seen: FencingToken(acquire.fencing_token_seen),
@@ -41,21 +43,26 @@ pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, Posi
             Action::Save { token, number: save.number, membership: membership.into() }
         }
         Requested::Commit(commit) => {
-            let member =
-                commit.member.unwrap_or(MemberIdentity { generation: -1, ..MemberIdentity::default() });
-            check_strings("member", member.instance_id.iter().chain([&member.member_id]))?;
+            let member = member(commit.member)?;
             Action::Commit { member, epoch: commit.commit_epoch, offsets: offsets(commit.offsets)? }
+        }
+        Requested::CommitPending(pending) => {
+            index_seen = pending.index_seen;
+            let commit = pending.commit.ok_or(Malformed("commit"))?;
+            let (member, transaction) = (member(commit.member)?, TransactionNumber(pending.transaction));
+            Action::CommitPending { member, transaction, offsets: offsets(commit.offsets)? }
         }
         Requested::Restore(restore) => Action::Restore(offsets(restore.offsets)?),
         Requested::DeleteOffsets(delete) => Action::DeleteOffsets(partitions(delete.offsets)?),
         Requested::Delete(_) => Action::Delete,
     };
-    Ok(Change {
-        name: name(request.consumer_group)?,
-        owner: request.owner,
-        index_seen: request.index_seen,
-        action,
-    })
+    Ok(Change { name: name(request.consumer_group)?, owner: request.owner, index_seen, action })
+}
+
+fn member(member: Option<MemberIdentity>) -> Result<MemberIdentity, Malformed> {
+    let member = member.unwrap_or(MemberIdentity { generation: -1, ..MemberIdentity::default() });
+    check_strings("member", member.instance_id.iter().chain([&member.member_id]))?;
+    Ok(member)
 }
 
 fn check_strings<'a>(
@@ -144,19 +151,15 @@ pub(super) fn stored(name: &str, header: &Header, with_membership: bool) -> Stor
         fencing_token: header.fencing_token.0,
         owner: header.owner,
         membership: with_membership.then(|| membership.clone()),
-        offsets: Vec::new(),
+        ..StoredConsumerGroup::default()
     }
 }
 
 /// Encodes the offsets in the topic `only`, or all.
 pub(super) fn stored_offsets(group: &ConsumerGroup, only: Option<TopicId>, hour: u64) -> Vec<StoredOffset> {
-    group
-        .offsets(hour)
-        .filter(|(id, ..)| only.is_none_or(|only| only == *id))
-        .map(|(id, committed, active)| StoredOffset {
-            topic_id: id.0,
-            committed: Some(committed.clone()),
-            active,
-        })
-        .collect()
+    group.offsets(hour).filter(|(id, ..)| only.is_none_or(|only| only == *id)).map(stored_offset).collect()
+}
+
+pub(super) fn stored_offset((id, committed, active): (TopicId, &CommittedOffset, bool)) -> StoredOffset {
+    StoredOffset { topic_id: id.0, committed: Some(committed.clone()), active }
 }

@@ -7,8 +7,10 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use trunkline_api::Message as _;
 use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
+use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, TopicName};
 
+use crate::position::format::enumeration;
 use crate::position::subscription::PopNode;
 
 /// A Raft command that changes one consumer group.
@@ -69,16 +71,29 @@ pub enum Action {
     DeleteOffsets(PartitionsByTopic),
     /// Deletes a consumer group that has no members, with its offsets.
     Delete,
+    /// Like `Commit`, for offsets that take effect when their transaction commits (KIP-447).
+    CommitPending {
+        /// The consumer whose progress they are. It is not checked if it has neither an ID nor a generation.
+        #[serde(with = "IdentityFields")]
+        member: MemberIdentity,
+        /// The stamp of the request.
+        transaction: TransactionNumber,
+        /// The new offsets.
+        offsets: Offsets,
+    },
 }
 
 impl Action {
     /// Returns the outcome for a consumer group that does not exist, or `None` if the action may create it.
     pub(super) fn outcome_if_absent(&self) -> Option<Outcome> {
         match self {
-            Self::Commit { member, .. } if member.generation >= 0 => {
+            Self::Commit { member, .. } | Self::CommitPending { member, .. } if member.generation >= 0 => {
                 Some(Outcome::Rejected(GroupError::IllegalGeneration))
             }
-            Self::Acquire { create: true, .. } | Self::Commit { .. } | Self::Restore(_) => None,
+            Self::Acquire { create: true, .. }
+            | Self::Commit { .. }
+            | Self::CommitPending { .. }
+            | Self::Restore(_) => None,
             Self::Acquire { create: false, .. }
             | Self::Save { .. }
             | Self::DeleteOffsets(_)
@@ -126,7 +141,7 @@ pub enum Outcome {
     /// The offsets are deleted, except in these topics, to which a member subscribes.
     OffsetsDeleted(Vec<TopicId>),
     /// The protocol forbids the change.
-    Rejected(#[serde(serialize_with = "serialize_error", deserialize_with = "deserialize_error")] GroupError),
+    Rejected(#[serde(with = "enumeration")] GroupError),
     /// The state has changed since the sender saw it.
     Conflict,
     /// The fencing token or the epoch of a commit is outdated. Holds the current state.
@@ -152,14 +167,6 @@ struct OffsetFields {
     partition: u32,
     offset: i64,
     metadata: String,
-}
-
-fn serialize_error<S: Serializer>(error: &GroupError, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_i32(i32::from(*error))
-}
-
-fn deserialize_error<'de, D: Deserializer<'de>>(deserializer: D) -> Result<GroupError, D::Error> {
-    GroupError::try_from(i32::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 // The stored membership of a consumer group.

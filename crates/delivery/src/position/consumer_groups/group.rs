@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_api::consumer_groups::CONSUMER_PROTOCOL_TYPE;
 use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
 use trunkline_types::limits::{CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
+use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, hash64};
 
 use super::change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
@@ -18,6 +19,20 @@ pub(super) type OffsetIndex = BTreeSet<(TopicId, Partition, i64, Arc<str>)>;
 
 type OffsetKey = (TopicId, Partition);
 
+/// The offsets of open transactions in one consumer group.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PendingOffsets(BTreeMap<TransactionNumber, BTreeMap<OffsetKey, StoredOffset>>);
+
+impl PendingOffsets {
+    pub(super) fn transactions(&self) -> impl Iterator<Item = TransactionNumber> {
+        self.0.keys().copied()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&OffsetKey, &StoredOffset)> {
+        self.0.values().flatten()
+    }
+}
+
 /// The committed state of a consumer group.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerGroup {
@@ -27,7 +42,10 @@ pub struct ConsumerGroup {
     /// The number of the latest save under the current fencing token, or 0.
     save_number: u64,
     offsets: BTreeMap<OffsetKey, StoredOffset>,
-    /// The counted size of `offsets`.
+    /// A snapshot has them in its extension.
+    #[serde(skip)]
+    pending: PendingOffsets,
+    /// The counted size of `offsets` and `pending`, so that a transaction's commit never exceeds a limit.
     #[serde(skip)]
     offsets_bytes: usize,
     /// The Raft index of the latest [`Change`] that had an effect.
@@ -46,7 +64,7 @@ struct StoredOffset {
     used_hour: u64,
     /// The hour in which a client that is no member committed this value, if one did.
     outside_hour: Option<u64>,
-    /// `None` for a restored offset.
+    /// `None` for an offset from a restore or a transaction.
     committer: Option<Committer>,
 }
 
@@ -77,8 +95,14 @@ impl ConsumerGroup {
     }
 
     /// Sets the fields that a snapshot omits, and adds the offsets to `by_offset`.
-    pub(super) fn restore(&mut self, name: &ConsumerGroupName, by_offset: &mut OffsetIndex) {
-        self.name = name.as_str().into();
+    pub(super) fn restore(
+        &mut self,
+        name: &ConsumerGroupName,
+        pending: PendingOffsets,
+        by_offset: &mut OffsetIndex,
+    ) {
+        self.offsets_bytes = pending.iter().map(|(_, stored)| stored.value.0.counted_bytes()).sum();
+        (self.name, self.pending) = (name.as_str().into(), pending);
         for (key, stored) in std::mem::take(&mut self.offsets) {
             self.insert(key, stored, by_offset);
         }
@@ -118,6 +142,15 @@ impl ConsumerGroup {
         })
     }
 
+    /// Returns an offset for each partition in which an open transaction has one.
+    pub fn pending_offsets(&self) -> impl Iterator<Item = (TopicId, &CommittedOffset)> {
+        BTreeMap::from_iter(self.pending.iter()).into_iter().map(|(key, stored)| (key.0, &stored.value.0))
+    }
+
+    pub(super) fn pending(&self) -> &PendingOffsets {
+        &self.pending
+    }
+
     pub(super) fn counted_bytes(&self) -> usize {
         CONSUMER_GROUP_OVERHEAD_BYTES + self.name.len() + self.header.membership.size() + self.offsets_bytes
     }
@@ -154,7 +187,39 @@ impl ConsumerGroup {
             Action::Delete if self.has_members() => rejected(GroupError::NonEmptyGroup),
             Action::Delete if self.written_index > change.index_seen => Decision::Answer(Outcome::Conflict),
             Action::Delete => Decision::Write { added_bytes: 0 },
+            Action::CommitPending { member, transaction, offsets } => {
+                // Before KIP-447, a producer could not name the member.
+                let is_unchecked = member.generation < 0
+                    && (!self.has_members() || (member.member_id.is_empty() && member.instance_id.is_none()));
+                match saved.current_member(member) {
+                    Err(error) if !is_unchecked => rejected(error),
+                    _ => self.decide_pending(*transaction, offsets, change.index_seen),
+                }
+            }
         }
+    }
+
+    fn decide_pending(&self, transaction: TransactionNumber, offsets: &Offsets, index_seen: u64) -> Decision {
+        let mut bytes = self.offsets_bytes;
+        for (key, offset) in offsets {
+            bytes += offset.0.counted_bytes();
+            match self.pending.0.get(&transaction).and_then(|earlier| earlier.get(key)) {
+                Some(earlier) if earlier.written_index > index_seen => {
+                    return Decision::Answer(Outcome::Conflict);
+                }
+                Some(earlier) => bytes -= earlier.value.0.counted_bytes(),
+                None => {}
+            }
+        }
+        self.decide_size(bytes)
+    }
+
+    /// Decides on a write after which the offsets have the counted size `bytes`.
+    fn decide_size(&self, bytes: usize) -> Decision {
+        if bytes > OFFSETS_BYTES_MAX {
+            return rejected(GroupError::InvalidCommitOffsetSize);
+        }
+        Decision::Write { added_bytes: bytes.saturating_sub(self.offsets_bytes) }
     }
 
     fn check_committer(&self, member: &MemberIdentity) -> Result<(), GroupError> {
@@ -169,6 +234,7 @@ impl ConsumerGroup {
     }
 
     /// An unchanged offset is written if it has a new committer, so that a delayed commit of the previous one cannot replace it.
+    /// The same holds for a pending offset that was written earlier.
     fn decide_offsets(
         &self,
         offsets: &Offsets,
@@ -189,14 +255,15 @@ impl ConsumerGroup {
             bytes =
                 bytes + offset.0.counted_bytes() - stored.map_or(0, |stored| stored.value.0.counted_bytes());
         }
+        for (_, pending) in self.pending.iter().filter(|(key, _)| offsets.contains_key(*key)) {
+            (has_effect, written_index) = (true, written_index.max(pending.written_index));
+        }
         if !has_effect {
             Decision::Answer(Outcome::Done)
         } else if written_index > index_seen {
             Decision::Answer(Outcome::Conflict)
-        } else if bytes > OFFSETS_BYTES_MAX {
-            rejected(GroupError::InvalidCommitOffsetSize)
         } else {
-            Decision::Write { added_bytes: bytes.saturating_sub(self.offsets_bytes) }
+            self.decide_size(bytes)
         }
     }
 
@@ -255,8 +322,42 @@ impl ConsumerGroup {
                 return Outcome::OffsetsDeleted(kept);
             }
             Action::Delete => self.delete(index, self.offsets.keys().copied().collect(), by_offset),
+            Action::CommitPending { member, transaction, offsets } => {
+                let pending = self.pending.0.entry(transaction).or_default();
+                let (outside_hour, committer) = ((member.generation < 0).then_some(hour), None);
+                for (key, value) in offsets {
+                    self.offsets_bytes += value.0.counted_bytes();
+                    let stored = StoredOffset {
+                        value,
+                        written_index: index,
+                        used_hour: hour,
+                        outside_hour,
+                        committer,
+                    };
+                    self.offsets_bytes -=
+                        pending.insert(key, stored).map_or(0, |old| old.value.0.counted_bytes());
+                }
+            }
         }
         Outcome::Done
+    }
+
+    /// Stores or discards the pending offsets of a transaction. As in Kafka, an offset that was written later stays.
+    pub(super) fn end_transaction(
+        &mut self,
+        transaction: TransactionNumber,
+        is_committed: bool,
+        by_offset: &mut OffsetIndex,
+    ) {
+        for (key, pending) in self.pending.0.remove(&transaction).unwrap_or_default() {
+            self.offsets_bytes -= pending.value.0.counted_bytes();
+            if is_committed
+                && self.offsets.get(&key).is_none_or(|old| old.written_index < pending.written_index)
+            {
+                self.remove(key, by_offset);
+                self.insert(key, pending, by_offset);
+            }
+        }
     }
 
     /// Renews the offsets in subscribed topics at the start of `hour`, and deletes those that have expired (KIP-211).
@@ -277,7 +378,10 @@ impl ConsumerGroup {
 
     /// Returns whether the consumer group has no members, no offsets, and no change in `hour` or the previous one.
     pub(super) fn is_abandoned(&self, hour: u64) -> bool {
-        !self.has_members() && self.offsets.is_empty() && hour.saturating_sub(self.written_hour) > 1
+        !self.has_members()
+            && self.offsets.is_empty()
+            && self.pending.0.is_empty()
+            && hour.saturating_sub(self.written_hour) > 1
     }
 
     pub(super) fn remove_topic(&mut self, index: u64, topic: TopicId, by_offset: &mut OffsetIndex) {

@@ -4,10 +4,12 @@ use trunkline_api::v1::{
     MemberProtocol, Membership,
 };
 use trunkline_types::limits::{MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
+use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{FencingToken, NodeId, TopicName};
 
 use super::*;
 use crate::limits::{OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS};
+use crate::position::usage::{BYTES_MAX, BYTES_PER_PRINCIPAL_MAX, NO_OWNER};
 use crate::position::{ApplyResult, Entry, PopNode, Positions};
 
 /// The topic `a`, to which the test's member subscribes.
@@ -258,7 +260,7 @@ fn full_owner_can_only_replace_bytes_and_leaves_room_for_others() {
     let mut log = Log::with(membership(Empty));
     log.run(commit(A, 1));
     let mut groups = log.positions.consumer_groups;
-    groups.usage.add(1, CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX - groups.counted_bytes());
+    groups.usage.add(1, BYTES_PER_PRINCIPAL_MAX - groups.counted_bytes());
     let is_full = |groups: &ConsumerGroups, text: &str, owner: u64, action: Action| {
         let change = Change { name: name(text), owner, index_seen: u64::MAX, action };
         groups.decide(&change) == Decision::Answer(Outcome::Full)
@@ -273,9 +275,9 @@ fn full_owner_can_only_replace_bytes_and_leaves_room_for_others() {
     ] {
         assert_eq!(is_full(&groups, text, owner, action.clone()), expected, "{text} {action:?}");
     }
-    groups.usage.add(NO_OWNER, CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX);
+    groups.usage.add(NO_OWNER, BYTES_PER_PRINCIPAL_MAX);
     assert!(!is_full(&groups, "new", NO_OWNER, commit(A, 1)));
-    groups.usage.add(NO_OWNER, CONSUMER_GROUPS_BYTES_MAX - groups.counted_bytes());
+    groups.usage.add(NO_OWNER, BYTES_MAX - groups.counted_bytes());
     assert!(is_full(&groups, "new", NO_OWNER, commit(A, 1)) && is_full(&groups, "new", 2, commit(A, 1)));
 }
 
@@ -352,4 +354,73 @@ fn offsets_hold_messages_until_their_topic_is_deleted_also_after_a_snapshot() {
     log.append(Entry::TopicDeleted(A));
     assert_eq!(Vec::from_iter(log.positions.topics(TopicId(0))), [B]);
     assert!(log.groups().counted_bytes() < bytes);
+}
+
+/// Admits the transaction `key`. With an outcome, it ends that transaction instead.
+fn advance(key: u64, commit: Option<bool>) -> Entry {
+    let numbers = [key, commit.map_or(key, |_| key + 10), if commit == Some(true) { key } else { 0 }];
+    let [key, number, committed] = numbers.map(TransactionNumber);
+    Entry::Advance(Advance { key, number, committed, admits: true, ..Advance::default() })
+}
+
+fn pending(transaction: u64, member: MemberIdentity, offset: i64) -> Action {
+    Action::CommitPending {
+        member,
+        transaction: TransactionNumber(transaction),
+        offsets: offsets(A, offset, ""),
+    }
+}
+
+#[test]
+fn committed_offset_that_was_written_last_wins() {
+    // The offset is 5. Transactions 1 and 2 write their numbers. Then follow the actions, and the ends of the transactions.
+    for (actions, ends, expected) in [
+        (vec![], [(1, true), (2, true)], 2),
+        (vec![], [(2, true), (1, true)], 2),
+        (vec![], [(1, true), (2, false)], 1),
+        (vec![], [(1, false), (2, false)], 5),
+        (vec![pending(1, identity("", -1), 3)], [(1, true), (2, true)], 3),
+        (vec![commit(A, 5)], [(1, true), (2, true)], 5),
+        (vec![Action::Delete, commit(B, 6)], [(1, true), (2, true)], 6),
+    ] {
+        let mut log = Log::new();
+        log.run(commit(A, 5));
+        let bytes = log.groups().counted_bytes();
+        for key in [1, 2] {
+            log.append(advance(key, None));
+            assert_eq!(log.run(pending(key, identity("", -1), key.cast_signed())), Outcome::Done);
+        }
+        log.positions.restore(&log.positions.snapshot()).unwrap();
+        let pending_count = |log: &Log| log.groups().find(&log.name).unwrap().pending_offsets().count();
+        assert_eq!((log.offsets(), pending_count(&log)), (vec![(5, true)], 1));
+        for action in actions {
+            assert_eq!(log.run(action), Outcome::Done);
+        }
+        for (key, commit) in ends {
+            log.append(advance(key, Some(commit)));
+        }
+        assert_eq!((log.offsets(), pending_count(&log)), (vec![(expected, true)], 0), "{ends:?}");
+        assert_eq!(log.groups().counted_bytes(), bytes);
+    }
+}
+
+#[test]
+fn pending_offset_needs_the_current_generation_and_transaction() {
+    let mut log = Log::with(membership(CompletingRebalance));
+    log.append(advance(1, None));
+    let late = log.change(pending(1, identity("m", 3), 4));
+    let late_plain = log.change(Action::Restore(offsets(A, 4, "")));
+    for (member, error) in [
+        (identity("m", 3), None),
+        (identity("", -1), None),
+        (identity("m", 2), Some(GroupError::IllegalGeneration)),
+        (identity("other", 3), Some(GroupError::UnknownMemberId)),
+    ] {
+        assert_eq!(log.run(pending(1, member, 5)), error.map_or(Outcome::Done, Outcome::Rejected));
+    }
+    for change in [late.clone(), late_plain] {
+        assert_eq!(log.send(change), Outcome::Conflict, "it would replace a later offset");
+    }
+    log.append(advance(1, Some(false)));
+    assert_eq!(log.send(late), Outcome::Conflict, "its transaction has ended");
 }

@@ -119,6 +119,16 @@ impl AccessControl {
         Ok(self.authorizer.check_consumer_group(caller, name)?)
     }
 
+    /// Checks that `caller` has the transaction permission on a transactional ID.
+    pub(crate) fn check_transactional_id(&self, caller: &Caller, name: &str) -> Result<(), PopError> {
+        Ok(self.authorizer.check_transactional_id(caller, name)?)
+    }
+
+    /// See [`AccessPolicy::visible_transactional_ids`].
+    pub(crate) fn visible_transactional_ids(&self, caller: &Caller) -> Vec<NamePattern> {
+        self.authorizer.visible(caller, AccessPolicy::visible_transactional_ids)
+    }
+
     /// Returns whether `caller` may read and change offsets in the topic named `topic`.
     pub(crate) fn allows_offsets(&self, caller: &Caller, topic: &str) -> bool {
         [Permission::Consume, Permission::Manage]

@@ -40,7 +40,8 @@ impl OffsetClient {
         Self { peers, indexes: Arc::default() }
     }
 
-    /// Makes one change, and repeats it while its outcome is `CONFLICT`. `owner` is a principal's tag, or 0.
+    /// Makes one change, and repeats it while its outcome is `CONFLICT`, unless it belongs to a transaction.
+    /// `owner` is a principal's tag, or 0.
     ///
     /// A commit fails with `UNAVAILABLE` if one attempt has an unknown outcome and the next does not succeed. The first may be
     /// stored, so a rejection would be untrue, and a repetition could undo a later commit (I12).
@@ -52,7 +53,8 @@ impl OffsetClient {
         deadline: Instant,
     ) -> Result<ChangeConsumerGroupResponse, Status> {
         let group = self.peers.ctx().map().position_group_of(name);
-        let is_commit = matches!(change, Change::Commit(_));
+        let is_pending = matches!(change, Change::CommitPending(_));
+        let is_commit = is_pending || matches!(change, Change::Commit(_));
         let mut request = ChangeConsumerGroupRequest {
             envelope: Some(self.peers.ctx().envelope()),
             consumer_group: name.as_str().to_owned(),
@@ -71,11 +73,20 @@ impl OffsetClient {
             if response.outcome() != ConsumerGroupOutcome::Conflict {
                 return Ok(response);
             }
+            if is_pending {
+                let message = "the transaction has ended, or has newer offsets; retry";
+                return Err(status::unavailable(reason::STALE, message));
+            }
             if highest <= request.index_seen {
                 return Err(PopError::MalformedResponse("index").into());
             }
             request.index_seen = highest;
         }
+    }
+
+    /// Returns the highest Raft index that the position group of `name` has returned.
+    pub(crate) fn index_seen(&self, name: &ConsumerGroupName) -> u64 {
+        self.observe(self.peers.ctx().map().position_group_of(name), 0)
     }
 
     /// Looks up a consumer group. Sets the envelope and the name in `query`.

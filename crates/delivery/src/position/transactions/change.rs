@@ -1,0 +1,132 @@
+//! The Raft commands for transactional IDs, and their outcomes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use trunkline_api::v1::{AddMode, TransactionError};
+use trunkline_types::transactions::TransactionNumber;
+use trunkline_types::{GroupId, Partition, ProducerOwner, TopicName};
+
+use crate::position::format::enumeration;
+
+/// Kafka's producer ID and epoch.
+pub type Epoch = (i64, i16);
+
+/// A Raft command that changes one transactional ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The name that the application has chosen.
+    pub transactional_id: String,
+    /// The position group that applies the command.
+    pub coordinator: GroupId,
+    /// The number in the [`Decision::Write`] that the request got when it arrived. The command has no effect unless it gets the
+    /// same decision again (I16).
+    pub stamp: TransactionNumber,
+    /// The epoch that the client has named. `None` matches every epoch.
+    pub epoch: Option<Epoch>,
+    /// The client's principal. `None` without authentication.
+    pub owner: Option<ProducerOwner>,
+    /// A random producer ID, for a transactional ID that is new or has used up its epochs.
+    pub unused_producer_id: i64,
+    /// The proposer's clock, in Unix milliseconds. No outcome of a transaction depends on it.
+    pub now_ms: u64,
+    /// The change to make.
+    pub action: Action,
+}
+
+/// The kinds of [`Change`]. New variants must be added at the end, because the encoding stores a variant's index.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// Aborts the open transaction, and starts an epoch for [`Change::owner`]. Creates the transactional ID if necessary.
+    Init {
+        /// The time after which an open transaction is aborted.
+        timeout_ms: u32,
+        /// The name of the owner.
+        principal: String,
+        /// The number of transactional IDs that the owner may have in this position group.
+        ids_max: u64,
+    },
+    /// Opens a transaction if necessary, and adds targets to it.
+    Add {
+        /// Decides which targets must be added.
+        #[serde(with = "enumeration")]
+        mode: AddMode,
+        /// The targets of the coming writes.
+        targets: Targets,
+    },
+    /// Ends the transaction for its producer.
+    End {
+        /// `false` aborts it.
+        commit: bool,
+        /// Whether to start a new epoch (KIP-890).
+        bump_epoch: bool,
+    },
+    /// Aborts the open transaction, and ends its epoch. The producer could otherwise commit the rest of its writes.
+    Abort,
+    /// Makes the participants of an idle transactional ID remove their slots.
+    Release,
+    /// Records that they all have.
+    Released,
+}
+
+/// The places to which a transaction writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Targets {
+    /// The partitions. Under protocol version 2, a transaction records only those of its first write to a topic.
+    pub topics: BTreeMap<TopicName, BTreeSet<Partition>>,
+    /// The ordering groups of the topics, and the position groups of the consumer groups.
+    pub groups: BTreeSet<GroupId>,
+}
+
+impl Targets {
+    pub(super) fn partition_count(&self) -> usize {
+        self.topics.values().map(BTreeSet::len).sum()
+    }
+
+    /// Returns an estimate of the memory.
+    pub(super) fn counted_bytes(&self) -> usize {
+        self.topics.iter().map(|(name, partitions)| 128 + name.as_str().len() + 8 * partitions.len()).sum()
+    }
+
+    pub(super) fn difference(&self, other: &Self) -> Self {
+        let topics = self.topics.iter().filter_map(|(name, own)| {
+            let rest = other.topics.get(name).map_or_else(|| own.clone(), |others| own - others);
+            (!rest.is_empty()).then(|| (name.clone(), rest))
+        });
+        Self { topics: topics.collect(), groups: &self.groups - &other.groups }
+    }
+
+    pub(super) fn extend(&mut self, other: Self) {
+        self.groups.extend(other.groups);
+        for (name, partitions) in other.topics {
+            self.topics.entry(name).or_default().extend(partitions);
+        }
+    }
+}
+
+/// The effect that a [`Change`] would have, whatever its stamp is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// It changes the state, if it has this stamp.
+    Write(TransactionNumber),
+    /// This open transaction already has the targets. A voter that lags may report that, because the participants reject the
+    /// writes of a transaction that has ended.
+    Added(TransactionNumber),
+    /// It leaves the state as it is. Only a linearizable read may report the outcome.
+    Answer(Outcome),
+}
+
+/// The result of a [`Change`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The change was made, or the state was already as requested. Holds the current epoch.
+    Done(Epoch),
+    /// The protocol forbids the change.
+    Rejected(#[serde(with = "enumeration")] TransactionError),
+    /// The stamp is outdated.
+    Conflict,
+    /// The change would exceed a limit of the owner or of the position group.
+    Full,
+    /// The transaction would have too many partitions.
+    TooManyPartitions,
+}

@@ -1,0 +1,207 @@
+//! Proposes the changes of transactional IDs, and propagates their results to the participants (ADR 46).
+//!
+//! Propagation is idempotent, so any voter may do it at any time. It must have succeeded:
+//!
+//! - before a commit is proposed, because the state names only the latest committed transaction (I14);
+//! - before a client learns of an outcome, so that every later linearizable read has it;
+//! - before a transaction writes to a participant, which would otherwise have no slot for it.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_delivery::position::transactions::{Action, Change, Decision, Outcome, Step, Timers};
+use trunkline_delivery::position::{ApplyResult, Entry};
+use trunkline_rpc::declaration::target;
+use trunkline_rpc::{Authentication, Caller};
+use trunkline_types::transactions::{Advance, TransactionNumber};
+use trunkline_types::{GroupId, GroupKind, MutexExt as _, Role};
+use trunkline_wire::internal::AdvanceTransactionRequest;
+use trunkline_wire::internal::order_service::ADVANCE_TRANSACTION;
+use trunkline_wire::internal::transaction_coordinator_service::ADVANCE_OFFSETS;
+
+use crate::error::PositionError;
+use crate::groups::{GroupMember, PositionGroups};
+
+/// The number of times that one propagation reads the state, if participants report it as outdated.
+const READS_MAX: usize = 3;
+/// The action in the audit record of a timeout.
+const AUDIT_ACTION: &str = "TransactionService/AbortTransaction (timeout)";
+
+/// This node's voter of one transaction coordinator.
+#[derive(Clone)]
+pub(super) struct Coordinator {
+    peers: PeerSelector,
+    groups: Arc<PositionGroups>,
+    member: GroupMember,
+}
+
+impl Coordinator {
+    pub(super) fn new(peers: &PeerSelector, groups: &Arc<PositionGroups>, member: &GroupMember) -> Self {
+        Self { peers: peers.clone(), groups: groups.clone(), member: member.clone() }
+    }
+
+    /// Returns a change that names no epoch and no owner.
+    pub(super) fn change(
+        &self,
+        transactional_id: String,
+        stamp: TransactionNumber,
+        action: Action,
+    ) -> Change {
+        let process = &self.peers.ctx().process;
+        Change {
+            transactional_id,
+            coordinator: self.member.group.id(),
+            stamp,
+            epoch: None,
+            owner: None,
+            unused_producer_id: (process.random() >> 1).cast_signed(),
+            now_ms: process.wall_clock_ms(),
+            action,
+        }
+    }
+
+    /// Decides on a request that has just arrived, and completes it unless the result is [`Decision::Write`].
+    ///
+    /// Only the first read can give a stamp. After a wait for a quorum, the state may belong to a later transaction (I16).
+    pub(super) async fn stamp(&self, change: &Change, until: Instant) -> Result<Decision, PositionError> {
+        if !self.member.group.is_current() {
+            // Its stamps would be safe, but all outdated.
+            return Err(PositionError::Lagging(self.member.group.id()));
+        }
+        let decide = || self.member.state.read().transactions().decide(change);
+        let mut decision = decide();
+        if matches!(decision, Decision::Answer(_)) {
+            self.member.group.confirm(until).await?;
+            decision = match decide() {
+                answer @ Decision::Answer(_) => answer,
+                _ => Decision::Answer(Outcome::Conflict),
+            };
+        }
+        if matches!(decision, Decision::Added(_) | Decision::Answer(Outcome::Done(_))) {
+            self.propagate(&change.transactional_id, targets(change), until).await?;
+        }
+        Ok(decision)
+    }
+
+    /// Makes a change that has its stamp.
+    pub(super) async fn write(&self, change: &Change, until: Instant) -> Result<Outcome, PositionError> {
+        if matches!(change.action, Action::End { commit: true, .. }) {
+            self.member.wait_for(change.stamp.index(), until).await?;
+            self.propagate(&change.transactional_id, None, until).await?;
+        }
+        let outcome = self.propose(change, until).await?;
+        if matches!(outcome, Outcome::Done(_)) {
+            self.propagate(&change.transactional_id, targets(change), until).await?;
+        }
+        Ok(outcome)
+    }
+
+    async fn propose(&self, change: &Change, until: Instant) -> Result<Outcome, PositionError> {
+        let (call, entry) = (call_label(&change.action), Entry::Transaction(Box::new(change.clone())));
+        let outcome = match self.groups.propose_and_apply(&self.member, call, &entry, until).await? {
+            ApplyResult::Transaction(outcome) => outcome,
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        let label = match outcome {
+            Outcome::Done(_) => "applied",
+            Outcome::Conflict => "conflict",
+            _ => "rejected",
+        };
+        self.groups.metrics.record_proposal(call, label);
+        Ok(outcome)
+    }
+
+    /// Returns when the participants in `only`, or all, have applied this voter's state of a transactional ID.
+    async fn propagate(
+        &self,
+        name: &str,
+        only: Option<&BTreeSet<GroupId>>,
+        until: Instant,
+    ) -> Result<(), PositionError> {
+        for _ in 0..READS_MAX {
+            let mut calls = Vec::new();
+            {
+                let positions = self.member.state.read();
+                let transactions = positions.transactions();
+                let Some(producer) = transactions.find(name) else { return Ok(()) };
+                for &group in producer.participants().intersection(only.unwrap_or(producer.participants())) {
+                    calls.push(self.advance(group, producer.advance(transactions.last_index()), until));
+                }
+            }
+            // A group without a quorum must not cancel the calls to the others.
+            let results = join_all(calls).await;
+            if !results.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&false) {
+                return Ok(());
+            }
+            self.member.group.confirm(until).await?;
+        }
+        Err(PositionError::Unfinished(self.member.group.id()))
+    }
+
+    /// Returns `false` if `advance` is outdated.
+    async fn advance(&self, group: GroupId, advance: Advance, until: Instant) -> Result<bool, PositionError> {
+        let method = if group.kind == GroupKind::Position { ADVANCE_OFFSETS } else { ADVANCE_TRANSACTION };
+        let (envelope, advance) = (Some(self.peers.ctx().envelope()), Some(advance.into()));
+        let request = AdvanceTransactionRequest { envelope, group: group.to_u32(), advance };
+        let response = self.peers.call_voters(group, method, &request, until).await;
+        Ok(!response.map_err(|error| PositionError::Participant(group, error))?.outdated)
+    }
+
+    /// Takes the steps of [`Timers`] while this voter leads. Never returns.
+    pub(super) async fn run_timers(self) {
+        let timers = Arc::new(Mutex::new(Timers::default()));
+        loop {
+            sleep(Timers::TICK).await;
+            let is_leader = self.member.group.leadership().borrow().is_leader;
+            let steps = timers.locked().tick(self.member.state.read().transactions().active(), is_leader);
+            for step in steps {
+                self.peers
+                    .ctx()
+                    .process
+                    .spawn("transaction-step", self.clone().take_step(step, timers.clone()));
+            }
+        }
+    }
+
+    /// The timers repeat a step that fails.
+    async fn take_step(self, Step { transactional_id, number, action }: Step, timers: Arc<Mutex<Timers>>) {
+        let until = Instant::now() + Timers::STEP_TIMEOUT;
+        let Some(action) = action else {
+            if self.propagate(&transactional_id, None, until).await.is_ok() {
+                timers.locked().record_propagated(number);
+            }
+            return;
+        };
+        let change = self.change(transactional_id, number, action);
+        if matches!(self.propose(&change, until).await, Ok(Outcome::Done(_)))
+            && change.action == Action::Abort
+        {
+            let node = Caller::new(Authentication::Node(Role::SubscriptionPosition.as_str().into()));
+            node.audit(AUDIT_ACTION, &target("transactional_id", &change.transactional_id), Ok(()));
+            // Readers are waiting, so this does not wait for the next step.
+            let _ = self.propagate(&change.transactional_id, None, until).await;
+        }
+    }
+}
+
+/// Returns the participants that `change` concerns, or `None` for all.
+fn targets(change: &Change) -> Option<&BTreeSet<GroupId>> {
+    match &change.action {
+        Action::Add { targets, .. } => Some(&targets.groups),
+        _ => None,
+    }
+}
+
+/// Returns the label `call` of the proposals counter.
+fn call_label(action: &Action) -> &'static str {
+    match action {
+        Action::Init { .. } => "init_producer",
+        Action::Add { .. } => "add_to_transaction",
+        Action::End { commit: true, .. } => "commit_transaction",
+        Action::End { commit: false, .. } | Action::Abort => "abort_transaction",
+        Action::Release | Action::Released => "release_producer",
+    }
+}
