@@ -118,6 +118,21 @@ def consumer_group_requests(name, topic):
     return {f"ConsumerGroupService/{method}": request for method, request in requests.items()}
 
 
+def transaction_requests(name, topic):
+    """A request for each method of TransactionService, by name."""
+    named = {"transactional_id": name}
+    producer = named | {"producer": {"id": 1}}
+    requests = {
+        "InitProducer": named | {"timeout_ms": 60_000},
+        "AddToTransaction": producer | {"topics": [{"topic": topic, "partitions": [0]}]},
+        "CommitInTransaction": producer | {"commit": {"consumer_group": name}},
+        "EndTransaction": producer,
+        **dict.fromkeys(["AbortTransaction", "ListTransactions"], named),
+        "ListHeldPartitions": {"topic": topic},
+    }
+    return {f"TransactionService/{method}": request for method, request in requests.items()}
+
+
 def log_requests(topic):
     """A request for each method of LogService, by name."""
     return {
@@ -148,6 +163,8 @@ PERMISSIONS = {
     "LogService/ReadBatches": {"consume"},
     **{f"LogService/{name}": {"push", "consume", "manage"} for name in ("FindIds", "ListSlowProducers")},
     **dict.fromkeys(consumer_group_requests("any", "any"), {"group"}),
+    **dict.fromkeys(transaction_requests("any", "any"), {"transaction"}),
+    "TransactionService/ListHeldPartitions": {"push", "consume", "manage"},
     **dict.fromkeys(BACKUP_CALLS[:5], {"backup"}),
     **dict.fromkeys(BACKUP_CALLS[5:], {"admin"}),
 }
@@ -237,6 +254,7 @@ class Target:
             "TopicService/TrimPartition": topic | {"below": 1},
             **log_requests(self.topic),
             **consumer_group_requests(self.topic, self.topic),
+            **transaction_requests(self.topic, self.topic),
         }
 
     def requests(self, position_address):
@@ -292,6 +310,7 @@ class Target:
             "OrderService/TrimPartition": {"topic_id": self.topic_id, "below": 1},
             "OffsetService/ChangeConsumerGroup": {"consumer_group": self.topic, "index_seen": 1 << 40, "delete": {}},
             "OffsetService/FindConsumerGroup": {"consumer_group": self.topic, "with_offsets": True},
+            "TransactionCoordinatorService/ChangeTransaction": {"transactional_id": self.topic, "stamp": 0, "init": {"transactional_ids_max": 1000}},
             "MembershipService/ForwardMemberCall": {"join": public["ConsumerGroupService/JoinConsumerGroup"], "timeout_ms": 9000},
             "PositionService/CreateSubscription": key
             | {"topic": self.topic, "consumer": "new", "options": stored.options, "partitions": [{"start_id": 1}]},
@@ -328,7 +347,7 @@ class Target:
         return json.loads(self.status().map)
 
     def topic_state(self):
-        """The topics, the number of messages, the subscriptions with their deliveries, and the offsets."""
+        """The topics, the number of messages, the subscriptions with their deliveries, the offsets and the transactions."""
         topics = list(self.client.ListTopics(prefix=self.topic).topics)
         if self.topic not in [topic.name for topic in topics]:
             return {"topics": topics}
@@ -338,6 +357,7 @@ class Target:
             "messages": self.client.GetTopic().watermark,
             "subscriptions": list(listed.subscriptions),
             "offsets": list(BY_NAME["ConsumerGroupService/GetOffsets"].call(self.client.channel, {"consumer_group": self.topic}).offsets),
+            "transactions": BY_NAME["TransactionService/ListTransactions"].call(self.client.channel, {"transactional_id": self.topic}),
             "outstanding": [status.outstanding for status in listed.statuses],
         }
 

@@ -19,6 +19,7 @@ from client import MIB, TIMEOUT, ApiError, Client, fails, messages, outcome, pay
 from cluster import Processes
 from credentials import HOUR
 from rpcs import BACKUP_CALLS, BY_NAME, PER_PARTITION, PUBLIC_METHODS, commit_offset, consumer_group_requests, google_methods, log_requests
+from rpcs import transaction_requests
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from web import Web
 
@@ -102,6 +103,7 @@ def requests(name, token=b"", receipt=""):
         "TopicService/DeleteTopic": {"topic": f"{name}.new"},
         "TopicService/TrimPartition": topic | {"below": 1},
         **log_requests(f"{name}.jobs"),
+        **transaction_requests(f"{name}.readers", f"{name}.jobs"),
         **consumer_group_requests(f"{name}.readers", f"{name}.jobs"),
         "ConsumerGroupService/DeleteConsumerGroup": {"consumer_group": f"{name}.spare"},
         "Publisher/CreateTopic": {"name": f"{topics}.other"} | long_labels,
@@ -466,7 +468,7 @@ def test_every_method_counts_its_own_bytes(secured):
     resources, credentials = Resources(secured), {}
     with secured.admin().channel(secured.admins["nyc"]) as channel:
         for name in METHODS.keys() - BACKUP_CALLS:
-            principal, permissions = unique("hostile"), ["PERMISSION_PUSH", "PERMISSION_CONSUME", "PERMISSION_MANAGE", "PERMISSION_GROUP"]
+            principal, permissions = unique("hostile"), [f"PERMISSION_{one}" for one in ("PUSH", "CONSUME", "MANAGE", "GROUP", "TRANSACTION")]
             BY_NAME["AccessService/Grant"].call(channel, {"principal": principal, "permissions": permissions, "prefix": resources.name})
             credentials[name] = secured.principal(principal)
     secured.change_policy()

@@ -54,6 +54,7 @@ INTERNAL = {
         ("LowestPositions", {ID}),
     ),
     **rows("OffsetService", {POSITION}, ("ChangeConsumerGroup FindConsumerGroup ScanConsumerGroups", {POP})),
+    **rows("TransactionCoordinatorService", {POSITION}, ("ChangeTransaction ScanTransactions", {POP}), ("AdvanceOffsets", {POSITION})),
     **rows("MembershipService", {POP}, ("ForwardMemberCall", {POP})),
     **rows("BrokerService", {ID}, ("ExchangeGateways", {POP})),
     **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch FindStalls SubscriptionChanged Ping", {POP})),
@@ -236,13 +237,14 @@ MONITOR = {
     *LISTS,
     *(f"AdminService/{name}" for name in ("Status", "GetSlos", "GetChange")),
     *(f"ConsumerGroupService/{name}" for name in ("GetOffsets", "GetConsumerGroup", "ListConsumerGroups")),
+    *(f"TransactionService/{name}" for name in ("ListTransactions", "ListHeldPartitions")),
     *"TopicService/GetTopic PopService/GetSubscription PopService/GetHistory LogService/FindIds LogService/ListSlowProducers".split(),
 }
 # All that each permission allows, beyond the calls of every principal.
 CLUSTER_WIDE = {
     "monitor": MONITOR,
     "backup": {*MONITOR, *BACKUP_CALLS[:5], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
-    "operate": {*MONITOR, *(name for name in ADMIN if name.startswith("AdminService/"))},
+    "operate": {*MONITOR, "TransactionService/AbortTransaction", *(name for name in ADMIN if name.startswith("AdminService/"))},
 }
 
 
@@ -331,6 +333,8 @@ CHANGES = {
     "PopService": "Subscribe Pop Ack Nack Release Seek UpdateSubscription DeleteSubscription",
     "TopicService": "CreateTopic UpdateTopic DeleteTopic",
     "ConsumerGroupService": "CommitOffsets ResetOffsets DeleteOffsets DeleteConsumerGroup",
+    "TransactionService": "InitProducer",
+    "TransactionCoordinatorService": "ChangeTransaction",
     "OffsetService": "ChangeConsumerGroup",
     "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota AddRevocation",
     "MapService": "ChangePolicy",

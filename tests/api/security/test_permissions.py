@@ -13,12 +13,13 @@ DENIED = "PERMISSION_DENIED", "PERMISSION_DENIED"
 @pytest.fixture(scope="module")
 def holders(secured_cluster):
     """For each permission, a client that has only this one, on the prefix `table.`."""
-    permissions = ("push", "consume", "manage", "group")
+    permissions = ("push", "consume", "manage", "group", "transaction")
     secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
     secured_cluster.change_policy(*(f"acl grant only-{one} consume --prefix {DEAD_LETTER_TOPIC}" for one in permissions))
     redrive_grants = ("manage,push --prefix table.", f"consume --prefix {DEAD_LETTER_TOPIC}")
     secured_cluster.change_policy(*(f"acl grant manage-and-push {grant}" for grant in redrive_grants))
     secured_cluster.change_policy(*(f"acl grant group-and-consume {one} --prefix table." for one in ("group", "consume")))
+    secured_cluster.change_policy(*(f"acl grant group-and-transaction {one} --prefix table." for one in ("group", "transaction")))
     secured_cluster.client(topic=DEAD_LETTER_TOPIC).CreateTopic()
     return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
 
@@ -44,6 +45,10 @@ def test_call_needs_its_permission(secured, holders, method):
     if method.name == "ConsumerGroupService/ResetOffsets":
         assert result(holders["group"]) == "PERMISSION_DENIED"
         assert result(secured.client(credential=secured.principal("group-and-consume"))) == "OK"
+        return
+    if method.name == "TransactionService/CommitInTransaction":
+        assert result(holders["transaction"]) == "PERMISSION_DENIED"
+        assert result(secured.client(credential=secured.principal("group-and-transaction"))) == "OK"
         return
     if method.name == "PopService/GetKey":
         target.client.update_topic(cleanup_policy="CLEANUP_POLICY_COMPACT")
@@ -84,6 +89,21 @@ def test_grant_covers_only_names_with_its_prefix(tenant):
         with fails(*DENIED, not_stored=True) as raised:
             user.Push(topic=topic, messages=messages(b"x"))
         assert all(word in raised.value.message for word in (user.name, "push", topic))
+
+
+def test_transactional_ids_are_limited_and_listed_per_principal(secured, tenant):
+    def init(client, name, timeout_ms=2_000):
+        return BY_NAME["TransactionService/InitProducer"].call(client.channel, {"transactional_id": name, "timeout_ms": timeout_ms})
+
+    name = tenant.name
+    secured.change_policy(f"acl grant {name} transaction --prefix {name}.", f"quota set --principal {name} --transactional-ids 1 --transaction-timeout 2s")
+    user = tenant.client(name)
+    assert [init(user, f"{name}.a", timeout_ms).HasField("producer") for timeout_ms in (0, 2_001, 2_000)] == [False, False, True]
+    with fails("RESOURCE_EXHAUSTED", "QUOTA_EXCEEDED"):
+        init(user, f"{name}.b")
+    init(tenant.admin, f"{name}-other")
+    listed = BY_NAME["TransactionService/ListTransactions"].call(user.channel, {}).transactions
+    assert [(one.transactional_id, one.principal) for one in listed] == [(f"{name}.a", name)]
 
 
 def test_exact_grant_covers_no_longer_name(secured, tenant):

@@ -54,6 +54,7 @@ pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> 
     use_partitions(near, far).await?;
     kafka::use_log(near).await?;
     kafka::use_consumer_groups(near, far).await?;
+    kafka::use_transactions(near).await?;
     compaction::use_compaction(near, far).await?;
     back_up(near).await?;
     administer(near, far).await

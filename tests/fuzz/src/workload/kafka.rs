@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use trunkline_api::Status;
-use trunkline_api::v1::{self, IdQueryKind, consumer_group_service as groups, log_service, topic_service};
+use trunkline_api::v1::{
+    self, IdQueryKind, consumer_group_service as groups, log_service, topic_service,
+    transaction_service as transactions,
+};
 use trunkline_testkit::Client;
 
 use super::{SCRATCH, TOPIC};
@@ -70,4 +73,35 @@ pub(super) async fn use_consumer_groups(near: &Client, far: &Client) -> Result<(
     near.call(groups::DELETE_OFFSETS, &delete).await?;
     let delete = message!(DeleteConsumerGroupRequest { consumer_group: SCRATCH });
     near.call(groups::DELETE_CONSUMER_GROUP, &delete).await.map(drop)
+}
+
+/// Commits one transaction, aborts one, and leaves one open. Each has a partition and an offset.
+pub(super) async fn use_transactions(near: &Client) -> Result<(), Status> {
+    for name in ["committed", "aborted", "open"] {
+        let init = message!(InitProducerRequest { transactional_id: name, timeout_ms: 600_000_i32 });
+        let producer = near.call(transactions::INIT_PRODUCER, &init).await?.producer;
+        let topics = [message!(TopicPartitions { topic: TOPIC, partitions: [0_u32] })];
+        let add =
+            message!(AddToTransactionRequest { transactional_id: name, producer: producer, topics: topics });
+        near.call(transactions::ADD_TO_TRANSACTION, &add).await?;
+        let offsets = [message!(CommittedOffset { topic: TOPIC, offset: 1_i64 })];
+        let commit = message!(CommitInTransactionRequest {
+            transactional_id: name,
+            producer: producer,
+            mode: v1::AddMode::Implicit,
+            commit: message!(CommitOffsetsRequest { consumer_group: "readers", offsets: offsets })
+        });
+        near.call(transactions::COMMIT_IN_TRANSACTION, &commit).await?;
+        if name == "committed" {
+            let end =
+                message!(EndTransactionRequest { transactional_id: name, producer: producer, commit: true });
+            near.call(transactions::END_TRANSACTION, &end).await?;
+        }
+    }
+    let abort = message!(AbortTransactionRequest { transactional_id: "aborted" });
+    near.call(transactions::ABORT_TRANSACTION, &abort).await?;
+    near.call(transactions::LIST_TRANSACTIONS, &message!(ListTransactionsRequest { open_only: true }))
+        .await?;
+    let held = message!(ListHeldPartitionsRequest { topic: TOPIC });
+    near.call(transactions::LIST_HELD_PARTITIONS, &held).await.map(drop)
 }
