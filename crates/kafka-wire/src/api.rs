@@ -131,7 +131,7 @@ apis! {
     AddOffsetsToTxn = 25, 0..=4, flexible 3, AddOffsetsToTxnRequest => AddOffsetsToTxnResponse;
     EndTxn = 26, 0..=5, flexible 3, EndTxnRequest => EndTxnResponse;
     WriteTxnMarkers = 27, 1..=2, flexible 1, WriteTxnMarkersRequest => WriteTxnMarkersResponse;
-    TxnOffsetCommit = 28, 0..=5, flexible 3, TxnOffsetCommitRequest => TxnOffsetCommitResponse;
+    TxnOffsetCommit = 28, 0..=6, flexible 3, TxnOffsetCommitRequest => TxnOffsetCommitResponse;
     DescribeConfigs = 32, 1..=4, flexible 4, DescribeConfigsRequest => DescribeConfigsResponse;
     AlterConfigs = 33, 0..=2, flexible 2, AlterConfigsRequest => AlterConfigsResponse;
     DescribeLogDirs = 35, 1..=5, flexible 2, DescribeLogDirsRequest => DescribeLogDirsResponse;
@@ -164,6 +164,7 @@ impl ApiKey {
         match self {
             Self::Produce | Self::Fetch => 12,
             Self::OffsetCommit | Self::OffsetFetch => 9,
+            Self::TxnOffsetCommit => 5,
             _ => *self.versions().end(),
         }
     }

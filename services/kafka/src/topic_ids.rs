@@ -127,6 +127,9 @@ impl IdResolver {
             AnyRequest::OffsetCommit(request) if ApiKey::OffsetCommit.has_topic_ids(call.version) => {
                 set_names(call, &mut request.topics, |one| one.index, Operation::Group, deadline).await
             }
+            AnyRequest::TxnOffsetCommit(request) if ApiKey::TxnOffsetCommit.has_topic_ids(call.version) => {
+                set_names(call, &mut request.topics, |one| one.index, Operation::Group, deadline).await
+            }
             _ => Vec::new(),
         }
     }
@@ -173,6 +176,9 @@ pub(crate) fn add_rejected(mut response: AnyResponse, rejected: Rejected) -> Any
                 all.topics.push(topic.map(|_, index| FetchResult { index, error_code, ..Default::default() }))
             }
             AnyResponse::OffsetCommit(all) => {
+                all.topics.push(topic.map(|_, index| PartitionResult { index, error_code }))
+            }
+            AnyResponse::TxnOffsetCommit(all) => {
                 all.topics.push(topic.map(|_, index| PartitionResult { index, error_code }))
             }
             _ => unreachable!("no topics are removed from other requests"),

@@ -22,7 +22,7 @@ VERSIONS = {
     **dict(OffsetCommit=(2, 10), OffsetFetch=(1, 10), OffsetDelete=(0, 0), ListGroups=(0, 5), DescribeGroups=(0, 6), DeleteGroups=(0, 3)),
     **dict(CreateTopics=(2, 7), DeleteTopics=(1, 6), CreatePartitions=(0, 3), DeleteRecords=(0, 2), DescribeLogDirs=(1, 5)),
     **dict(DescribeConfigs=(1, 4), AlterConfigs=(0, 2), IncrementalAlterConfigs=(0, 1)),
-    **dict(AddPartitionsToTxn=(0, 3), AddOffsetsToTxn=(0, 4), TxnOffsetCommit=(0, 5), EndTxn=(0, 5)),
+    **dict(AddPartitionsToTxn=(0, 3), AddOffsetsToTxn=(0, 4), TxnOffsetCommit=(0, 6), EndTxn=(0, 5)),
     **dict(ListTransactions=(0, 1), DescribeTransactions=(0, 0), DescribeProducers=(0, 0), WriteTxnMarkers=(1, 2)),
     **dict(ApiVersions=(0, 5), SaslHandshake=(0, 1), SaslAuthenticate=(0, 2)),
 }
