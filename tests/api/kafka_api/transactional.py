@@ -52,7 +52,12 @@ class Transactional:
         """Returns the error of the first partition."""
         fields = {"transactional_id": self.name, "topics": [{"name": topic, "partitions": list(partitions)}]} | self.producer
         fields = {f"v3_and_below_{name}": value for name, value in fields.items()}
-        return self.send(lambda one: one.AddPartitionsToTxn(**fields).results_by_topic_v3_and_below[0].results_by_partition[0]).partition_error_code
+
+        def request(connection):
+            results = connection.AddPartitionsToTxn(**fields).results_by_topic_v3_and_below[0].results_by_partition
+            return next(one for one in results if one.partition_index == partitions[0])
+
+        return self.send(request).partition_error_code
 
     def produce(self, topic, *records, partition=0):
         key = topic, partition, self.epoch

@@ -45,7 +45,9 @@ TIMEOUT_MS = int(TIMEOUT * 1000)
 
 # To write one, leave the fields from `offset` on unset. Without a timestamp, it gets the current time.
 Record = collections.namedtuple(
-    "Record", "value key headers timestamp offset partition codec has_append_time is_marker", defaults=(None, (), *[None] * 4, False, False)
+    "Record",
+    "value key headers timestamp offset partition codec has_append_time is_marker transactional_producer",
+    defaults=(None, (), *[None] * 4, False, False, None),
 )
 
 
@@ -68,6 +70,7 @@ def decode_records(encoded):
     for one in MemoryRecords(bytes(encoded)):
         assert one.validate_crc()
         common = {"codec": CODECS[one.compression_type], "has_append_time": bool(one.timestamp_type), "is_marker": one.is_control_batch}
+        common["transactional_producer"] = one.producer_id if one.is_transactional else None
         records += [Record(record.value, record.key, tuple(record.headers), record.timestamp, record.offset, **common) for record in one]
     return records
 

@@ -44,7 +44,6 @@ ALLOWED = {
     "old epoch": Difference("Produce", "old epoch"),
     "regrouped retry": Difference("Produce", "more records"),
     "large record": Difference("Produce", "limit a batch"),
-    "transactions": Difference("FindCoordinator", "transaction"),
     "fetch sessions": Difference("Fetch", "session"),
     "start in a batch": Difference("Fetch", "exactly at the offset", ("*/records",), starts_at_the_offset),
     "epoch of an offset": Difference("ListOffsets", "epoch", ("*/leader_epoch",), ours_is(-1)),

@@ -1,3 +1,5 @@
+import os
+import random
 import subprocess
 
 import pytest
@@ -8,7 +10,7 @@ from pair import Pair
 
 KAFKA = ROOT / "tests/kafka-clients/apache-kafka"
 # With one partition for offsets, one loaded consumer group means that all are. Empty consumer groups must not expire during a test.
-SETTINGS = ["offsets.topic.num.partitions=1", "offsets.retention.check.interval.ms=86400000"]
+SETTINGS = ["offsets.topic.num.partitions=1", "offsets.retention.check.interval.ms=86400000", "transaction.state.log.num.partitions=1"]
 
 
 @pytest.fixture(scope="session")
@@ -21,6 +23,7 @@ def reference_broker(tmp_path_factory):
             subprocess.run([KAFKA, "start", directory, str(port), "1", *SETTINGS], check=True)
             with Connection(address := f"127.0.0.1:{port}") as kafka:
                 wait_until(lambda: kafka.FindCoordinator(key="g").error_code == kafka.group("g", version=5).error_code == "NONE")
+                wait_until(lambda: kafka.FindCoordinator(key="t", key_type=1).error_code == "NONE")
             yield address
         finally:
             subprocess.run([KAFKA, "stop", directory], check=True)
@@ -30,6 +33,13 @@ def reference_broker(tmp_path_factory):
 def pair(reference_broker, shared, topic):
     with connect(shared), Pair(reference_broker, shared.kafka(), topic) as both:
         yield both
+
+
+@pytest.fixture(params=range(1 if "TRUNKLINE_SEED" in os.environ else int(os.environ.get("TRUNKLINE_SEEDS", 8))))
+def seed():
+    chosen = int(os.environ.get("TRUNKLINE_SEED", random.randrange(1 << 32)))
+    print(f"TRUNKLINE_SEED={chosen}")
+    return chosen
 
 
 @pytest.hookimpl(wrapper=True)

@@ -4,11 +4,9 @@ TRUNKLINE_SEEDS sets the number of random seeds, and TRUNKLINE_SEED repeats one.
 """
 
 import collections
-import os
 import random
 import time
 
-import pytest
 from kafka_api.wire import CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, SET, Record, batch, versions
 from members import Members
 
@@ -183,10 +181,7 @@ class Sequence:
             self.members.delete_offset(*self.partition()[:2])
 
 
-@pytest.mark.parametrize("run", range(1 if "TRUNKLINE_SEED" in os.environ else int(os.environ.get("TRUNKLINE_SEEDS", 8))))
-def test_random_sequence(pair, run):
-    seed = int(os.environ.get("TRUNKLINE_SEED", random.randrange(1 << 32)))
-    print(f"TRUNKLINE_SEED={seed}")
+def test_random_sequence(pair, seed):
     sequence = Sequence(pair, seed)
     for topic in sequence.topics:
         pair.create(topic, 2, LAG)

@@ -208,8 +208,6 @@ def test_idempotent_producer(pair, topic):
     pair.reconnect()
     assert send(10, epoch=2, differs="sequence gap").base_offset == 9
     assert send(6, epoch=1, differs="old epoch").base_offset == 11
-    refused = pair.FindCoordinator(key=topic, key_type=1, differs="transactions")
-    assert refused.error_code == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
 
 
 def test_offsets_by_time_and_deleted_records(pair, topic):
