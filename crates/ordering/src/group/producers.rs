@@ -219,12 +219,7 @@ impl ProducerTable {
         retention_ms: u64,
         age_ms: u64,
     ) -> bool {
-        let is_crowded = || {
-            let in_topic = self.topics.get(&topic).map_or(0, |table| table.counts.of_owner(&producer.id));
-            in_topic > PRODUCERS_PER_TOPIC_CROWDED
-                || self.counts.of_owner(&producer.id) > PRODUCERS_PER_GROUP_CROWDED
-        };
-        let kept = if producer.id.is_kafka() && is_crowded() {
+        let kept = if producer.id.is_kafka() && self.is_crowded(topic, &producer.id) {
             KAFKA_PRODUCER_KEPT_MIN
         } else if producer.id.is_generated() {
             GENERATED_PRODUCER_KEPT_MIN
@@ -232,6 +227,12 @@ impl ProducerTable {
             Duration::from_millis(age_ms).clamp(PRODUCER_KEPT_MIN, RETENTION_AGE_MAX)
         };
         Duration::from_millis(retention_ms.saturating_sub(producer.last.retention_ms)) >= kept
+    }
+
+    /// Returns whether the principal of `id` has many producers in `topic` or in the group.
+    pub(super) fn is_crowded(&self, topic: TopicId, id: &ProducerId) -> bool {
+        let in_topic = self.topics.get(&topic).map_or(0, |table| table.counts.of_owner(id));
+        in_topic > PRODUCERS_PER_TOPIC_CROWDED || self.counts.of_owner(id) > PRODUCERS_PER_GROUP_CROWDED
     }
 
     /// Removes a producer and returns its ID, if it has expired and its last push was at `index`.

@@ -34,13 +34,14 @@ pub struct OpenRecords<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Writes {
     partitions: BTreeMap<TopicId, PartitionWrites>,
+    /// Where this epoch has deduplication state, also from earlier transactions. What does not fit expires by its age.
+    producers: BTreeMap<TopicId, ProducerId>,
     /// A limit has discarded a batch. All later ones are discarded too, because they would overtake its retry.
     is_full: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PartitionWrites {
-    producer: ProducerId,
     since_ms: u64,
     first: MessageId,
     ids: Vec<Range<MessageId>>,
@@ -97,7 +98,7 @@ impl TransactionTable {
         let Some(slot) = self.slots.get_mut(number).filter(|slot| slot.producer.owner == owner) else {
             return false;
         };
-        let Writes { partitions, is_full } = &mut slot.writes;
+        let Writes { partitions, is_full, .. } = &mut slot.writes;
         *is_full |= partitions.len() >= TRANSACTION_PARTITIONS_MAX && !partitions.contains_key(&topic);
         *is_full |= self.ranges.get(&owner).is_some_and(|ranges| *ranges >= RANGES_PER_OWNER_MAX);
         !*is_full && !topic.is_hidden()
@@ -117,7 +118,10 @@ impl TransactionTable {
         let (slot, first) = (self.slots.get_mut(number).expect("the records were admitted"), ids.start);
         let writes = slot.writes.partitions.entry(topic).or_insert_with(|| {
             self.open.insert((topic, first));
-            PartitionWrites { producer, since_ms: now_ms, first, ids: Vec::new() }
+            if slot.writes.producers.len() < TRANSACTION_PARTITIONS_MAX {
+                slot.writes.producers.insert(topic, producer);
+            }
+            PartitionWrites { since_ms: now_ms, first, ids: Vec::new() }
         });
         match writes.ids.last_mut() {
             Some(last) if last.end == first => last.end = ids.end,
@@ -131,6 +135,9 @@ impl TransactionTable {
 
     /// Ends a transaction, and admits the next. If that has another epoch, no record of the old one can follow, so its
     /// deduplication state is dropped. Under KIP-890, each transaction has its own epoch.
+    ///
+    /// The state of an idle producer is dropped with its slot only if room is short, as when Flink takes a transactional ID
+    /// for each checkpoint. Otherwise it still rejects the copies of batches that were delayed before they got a stamp.
     pub(super) fn advance(
         &mut self,
         advance: &Advance,
@@ -138,12 +145,20 @@ impl TransactionTable {
         events: &mut Vec<OrderEvent>,
     ) -> Result<(), Outdated> {
         if let Some(ended) = self.slots.advance(advance)? {
+            let (mut kept, has_new_epoch) = (ended.writes.producers, ended.producer != advance.producer);
+            kept.retain(|&topic, &mut id| {
+                let is_dropped = has_new_epoch || (!advance.admits && producers.is_crowded(topic, &id));
+                if is_dropped && producers.remove(topic, id).is_some() {
+                    events.push(OrderEvent::ProducersForgotten { topic, producers: vec![id] });
+                }
+                !is_dropped
+            });
+            if let Some(slot) = self.slots.get_mut(advance.number) {
+                slot.writes.producers = kept;
+            }
             let mut ranges = self.ranges.remove(&ended.producer.owner).unwrap_or(0);
             for (topic, writes) in ended.writes.partitions {
                 ranges = ranges.saturating_sub(writes.ids.len());
-                if ended.producer != advance.producer && producers.remove(topic, writes.producer).is_some() {
-                    events.push(OrderEvent::ProducersForgotten { topic, producers: vec![writes.producer] });
-                }
                 if ended.is_committed {
                     events.extend(self.close(topic, writes.first));
                 } else {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use tokio::time::Instant;
+use trunkline_api::Message as _;
 use trunkline_ordering::group::{ApplyResult, Entry};
-use trunkline_types::limits::{TRANSACTION_LONG_MS, TRANSACTION_PARTITIONS_MAX};
+use trunkline_types::limits::{FRAME_BYTES_MAX, TRANSACTION_LONG_MS};
 use trunkline_types::transactions::Advance;
 use trunkline_wire::internal::{
     AdvanceTransactionRequest, AdvanceTransactionResponse, ListOpenTransactionsRequest,
@@ -75,7 +76,7 @@ fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTrans
                     || request.transactional_id == records.producer.transactional_id)
         }));
         found.sort_by_key(|records| (records.since_ms, records.first));
-        let listed = found.iter().take(TRANSACTION_PARTITIONS_MAX).map(|records| OpenTransaction {
+        let listed = found.iter().map(|records| OpenTransaction {
             topic_id: records.topic.0,
             topic: state.topics().get(records.topic).map(|topic| topic.name.to_string()).unwrap_or_default(),
             first_id: records.first.0,
@@ -85,6 +86,11 @@ fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTrans
             producer_epoch: records.producer.epoch.into(),
             age_ms: now_ms.saturating_sub(records.since_ms),
         });
-        listed.collect()
+        let mut bytes = 0;
+        let page = listed.take_while(|one| {
+            bytes += one.encoded_len();
+            bytes <= FRAME_BYTES_MAX / 4
+        });
+        page.collect()
     })
 }

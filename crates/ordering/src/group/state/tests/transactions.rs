@@ -5,6 +5,7 @@ use trunkline_types::transactions::{Advance, TransactionNumber, TransactionalPro
 
 use super::*;
 use crate::group::ProducerReference;
+use crate::limits::PRODUCERS_PER_TOPIC_CROWDED;
 
 const TOPIC: TopicId = TopicId(1 << 16);
 
@@ -88,6 +89,22 @@ fn deduplication_lasts_as_long_as_the_epoch() {
         OrderEvent::ProducersForgotten { topic: TOPIC, producers: vec![ProducerId::of_transactional(1, 0)] };
     assert_eq!(advance(&mut group, 12, 11, 1), [forgotten, open_from(None)]);
     assert!(group.state.producers().topics().all(|(_, table)| *table == TopicProducers::default()));
+}
+
+#[test]
+fn idle_producer_is_forgotten_with_its_slot_only_if_room_is_short() {
+    for (others, is_kept) in [(0, true), (PRODUCERS_PER_TOPIC_CROWDED, false)] {
+        let mut group = Group::new();
+        advance(&mut group, 10, 0, 0);
+        write(&mut group, 10, 1);
+        let producers = (0..).map(|id| (ProducerId::of_kafka(id, 0), vec![(1, 2)])).take(others).collect();
+        group.apply(&Entry::RestoreProducers { topic: TOPIC, producers });
+        assert_eq!(advance(&mut group, 11, 10, 0), [open_from(None)]);
+        let [key, number] = [1, 12].map(TransactionNumber);
+        group.apply(&Entry::AdvanceTransaction(Advance { key, number, admits: false, ..Advance::default() }));
+        let found = group.state.producers().number(TOPIC, &ProducerId::of_transactional(1, 0));
+        assert_eq!(found.is_some(), is_kept);
+    }
 }
 
 #[test]
