@@ -19,6 +19,7 @@
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
 //! - `partitions`: bugs in topics with several partitions.
 //! - `kafka`: bugs in serving Kafka's clients and consumer groups.
+//! - `transactions`: bugs in Kafka's transactions.
 //! - `upgrade`: bugs in finalizing an upgrade.
 //! - `compaction`: bugs in compacted topics.
 //! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
@@ -47,6 +48,7 @@ mod storage_bug;
 mod streams;
 pub mod tamper;
 mod time;
+mod transactions;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -331,6 +333,24 @@ crate::named_enum! {
         LateHeartbeatsIgnored = "overload: ignore late heartbeats",
         /// A store that is cut off reports its backlog as pressure.
         CutReportedAsPressure = "overload: take a cut for a slow WAN",
+        /// The ordering groups abort the records of a committed transaction.
+        CommitMissesRecords = "transactions: commit only the offsets",
+        /// The position groups drop the offsets of a committed transaction.
+        CommitMissesOffsets = "transactions: commit only the records",
+        /// A stranded record becomes part of its producer's current transaction.
+        StrandedRecordJoins = "transactions: add a stranded record to the next",
+        /// A late EndTxn ends its producer's current transaction.
+        LateEndStampedAgain = "transactions: apply a late EndTxn to the next",
+        /// The transaction coordinator accepts the requests of an earlier epoch.
+        ProducerEpochIgnored = "transactions: ignore the epoch",
+        /// Stores do not stop their readers at an open transaction.
+        OpenRecordsRead = "transactions: read open ones",
+        /// Stores do not skip aborted records.
+        AbortedRecordsRead = "transactions: read aborted ones",
+        /// An index copy leaves out where the oldest open transaction begins.
+        CopyLacksOpenTransactions = "transactions: copy an index without open ones",
+        /// An index copy leaves out the aborted IDs.
+        CopyLacksAborts = "transactions: copy an index without aborted ones",
     }
 }
 
@@ -427,6 +447,7 @@ impl MutantHooks {
             _ => leases::edits_requests(mutant)
                 .or_else(|| partitions::tamper(mutant))
                 .or_else(|| kafka::tamper(mutant))
+                .or_else(|| transactions::tamper(mutant))
                 .or_else(|| upgrade::tamper(mutant))
                 .or_else(|| compaction::tamper(mutant))
                 .or_else(|| early_commit::tamper(mutant)),
@@ -501,6 +522,7 @@ impl PortHooks for MutantHooks {
             Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,
             Mutant::ReleaseTimeUnchecked => OrderingBug::TrustsDueTimes,
             Mutant::StaleRoundAccepted => OrderingBug::AcceptsStaleRounds,
+            Mutant::StrandedRecordJoins => OrderingBug::RenewsStamps,
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);

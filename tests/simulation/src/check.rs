@@ -14,6 +14,9 @@ mod i10_explicit_deletion;
 mod i11_consecutive_ids;
 mod i12_committed_offsets;
 mod i13_conditional_writes;
+mod i14_atomic_transactions;
+mod i15_committed_reads;
+mod i16_producer_fencing;
 mod i1_durability;
 mod i2_datacenter_redundancy;
 mod i3_total_order;
@@ -98,7 +101,7 @@ pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = guarantee("G24", "dele
 /// no work, and is normal within 10 s.
 pub(crate) const OVERLOAD_IS_SHED: Invariant = guarantee("G25", "overload is shed");
 
-const CHECKS: [(Invariant, Check); 20] = [
+const CHECKS: [(Invariant, Check); 23] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -113,6 +116,9 @@ const CHECKS: [(Invariant, Check); 20] = [
     (invariants::CONSECUTIVE_IDS, i11_consecutive_ids::check),
     (invariants::COMMITTED_OFFSETS, i12_committed_offsets::check),
     (invariants::CONDITIONAL_WRITES, i13_conditional_writes::check),
+    (invariants::ATOMIC_TRANSACTIONS, i14_atomic_transactions::check),
+    (invariants::COMMITTED_READS, i15_committed_reads::check),
+    (invariants::PRODUCER_FENCING, i16_producer_fencing::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),
@@ -123,7 +129,17 @@ const CHECKS: [(Invariant, Check); 20] = [
 
 /// Runs all checkers on `record`. Returns their violations, and those that the feature workloads have found.
 pub fn all(record: &RunRecord) -> Vec<Violation> {
-    let found = CHECKS.iter().flat_map(|(invariant, check)| {
+    selected(record, |_| true)
+}
+
+/// Like [`all`], for a run that has only transactions.
+pub(crate) fn transactions(record: &RunRecord) -> Vec<Violation> {
+    let wanted = [invariants::ATOMIC_TRANSACTIONS, invariants::COMMITTED_READS, invariants::PRODUCER_FENCING];
+    selected(record, |invariant| wanted.contains(invariant))
+}
+
+fn selected(record: &RunRecord, is_wanted: impl Fn(&Invariant) -> bool) -> Vec<Violation> {
+    let found = CHECKS.iter().filter(|(invariant, _)| is_wanted(invariant)).flat_map(|(invariant, check)| {
         check(record).into_iter().map(|description| Violation { invariant: *invariant, description })
     });
     found.chain(record.violations.iter().cloned()).collect()

@@ -13,15 +13,17 @@ mod consumer_groups;
 mod delays;
 mod job_queue;
 mod kafka;
+mod kafka_client;
 mod leases;
 mod partitions;
 mod redrive;
 mod restored_jobs;
 mod skips;
+pub(crate) mod transactions;
 
 use std::time::Duration;
 
-use futures::future::{FutureExt as _, LocalBoxFuture, join_all};
+use futures::future::{FutureExt as _, LocalBoxFuture, join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 pub use self::backup::Backup;
@@ -36,6 +38,7 @@ use self::partitions::Partitions;
 use self::redrive::Redrives;
 use self::restored_jobs::RestoredJobs;
 use self::skips::Skips;
+use self::transactions::Ledger;
 use crate::services::Options;
 
 const DELAYED_PUSH_INTERVAL: Duration = Duration::from_millis(1_500);
@@ -57,11 +60,20 @@ pub fn start<'a>(clients: &'a Clients, options: &'a Options) -> LocalBoxFuture<'
         workload(Partitions::start(clients), Partitions::run),
         workload(Redrives::start(clients), Redrives::run),
         workload(Skips::start(clients), Skips::run),
-        workload(Kafka::start(clients), Kafka::run),
+        start_kafka(clients.clone()).boxed_local(),
         workload(ConsumerGroup::start(clients), ConsumerGroup::run),
         workload(Compaction::start(clients), Compaction::run),
     ]);
     starts.map(|all| FuturesUnordered::from_iter(all).collect::<()>().boxed_local()).boxed_local()
+}
+
+/// Starts the workloads that share the gateways.
+async fn start_kafka(clients: Clients) -> Running {
+    let (kafka, ledger) = join(Kafka::start(&clients), Ledger::create(&clients, None)).await;
+    async move {
+        clients.with_gateways(join(kafka.run(), transactions::run(&ledger).boxed_local())).await;
+    }
+    .boxed_local()
 }
 
 /// Erases the type of a workload, given its two steps.

@@ -12,7 +12,7 @@
 //! - [`faults`]: fault injection, and the operator that resizes the cluster.
 //! - [`load`]: the clients of the basic load.
 //! - [`features`]: the workloads of filters, TTLs, delays, redrives, job queues, leases, partitions, backups,
-//!   Kafka's clients, consumer groups and compaction, with their checks.
+//!   Kafka's clients, consumer groups, transactions and compaction, with their checks.
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.
 //! - [`rare`]: counts how often hard-to-reach states occur.

@@ -10,6 +10,7 @@ mod histories;
 mod placements;
 mod record;
 mod results;
+mod transactions;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,6 +35,9 @@ pub use record::{
     Subscription, TimeRead, TopicMessageId, VoterRestore,
 };
 pub use results::{Feature, Violation};
+pub use transactions::{
+    StableOffsetRead, TRANSACTION_RECORDS, Transaction, TransactionCommit, TransactionHistory,
+};
 
 use crate::simulation::World;
 

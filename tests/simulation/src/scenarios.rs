@@ -16,6 +16,7 @@ mod revoked_owner;
 mod setup;
 mod slow_clients;
 pub mod stranded_writes;
+pub mod transactions;
 mod upgrade;
 mod webhooks;
 mod wrong_clocks;
@@ -43,6 +44,8 @@ pub enum Scenario {
     Overload(overload::Script),
     /// Needs keys that are not written again.
     StrandedWrites(stranded_writes::Stranded),
+    /// Needs a fault at an exact point of a transaction.
+    Transactions(transactions::Script),
     /// Needs messages that are never read.
     BitRot,
     /// Needs a dispatcher that stays.
@@ -81,6 +84,7 @@ impl Scenario {
             Self::EarlyCommits(script) => early_commits::run(setup, script).boxed_local(),
             Self::Overload(script) => overload::run(setup, script).boxed_local(),
             Self::StrandedWrites(place) => stranded_writes::run(setup, place).boxed_local(),
+            Self::Transactions(script) => transactions::run(setup, script).boxed_local(),
 
             Self::BitRot => checks(check::CORRUPTION_IS_REPAIRED, bit_rot::run(setup)),
             Self::BufferingClients => checks(check::BUFFERING_IS_SAFE, buffering_clients::run(setup)),

@@ -15,7 +15,7 @@ use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogPa
 use trunkline_ports::{
     Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
 };
-use trunkline_types::{DatacenterName, GroupId, NodeId};
+use trunkline_types::{DatacenterName, GroupId, MessageId, NodeId};
 
 use super::delay::renumber_round;
 use super::duplicates::Dedupe;
@@ -50,6 +50,8 @@ pub(super) enum OrderingBug {
     TrustsDueTimes,
     /// A round takes effect even if it does not have the next number.
     AcceptsStaleRounds,
+    /// Every record counts as part of the latest transaction that has written one.
+    RenewsStamps,
     /// Duplicates are detected incorrectly.
     Duplicates(Dedupe),
 }
@@ -101,6 +103,7 @@ impl Consensus for BrokenConsensus {
             bug,
             layout,
             state: GroupState::new(layout),
+            latest_stamp: MessageId(0),
             history: history.clone(),
         };
         let starting = self.inner.start(group, Box::new(machine));
@@ -145,6 +148,7 @@ struct BrokenMachine {
     layout: GroupLayout,
     /// A copy of the group's state, used to look up how far each log is ordered.
     state: GroupState,
+    latest_stamp: MessageId,
     history: Arc<VoterHistory>,
 }
 
@@ -167,7 +171,7 @@ impl BrokenMachine {
 impl StateMachine for BrokenMachine {
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         self.history.applied.store(index, Ordering::Relaxed);
-        let Ok(written) = Entry::decode(entry) else { return self.inner.apply(index, entry) };
+        let Ok(mut written) = Entry::decode(entry) else { return self.inner.apply(index, entry) };
         if let OrderingBug::Duplicates(dedupe) = self.bug {
             let changed = dedupe.rewrite_entry(index, written, &self.state);
             self.state.apply(index, &changed);
@@ -177,6 +181,13 @@ impl StateMachine for BrokenMachine {
             let changed = renumber_round(written, &self.state);
             self.state.apply(index, &changed);
             return self.inner.apply(index, &changed.encode());
+        }
+        if let (OrderingBug::RenewsStamps, Entry::Assign(assignment)) = (self.bug, &mut written) {
+            for run in assignment.logs.iter_mut().flat_map(|part| &mut part.runs) {
+                self.latest_stamp = self.latest_stamp.max(run.seen_below);
+                run.seen_below = self.latest_stamp;
+            }
+            return self.inner.apply(index, &written.encode());
         }
         if self.bug != OrderingBug::AppliesAsWritten {
             return self.inner.apply(index, entry);

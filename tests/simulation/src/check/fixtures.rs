@@ -6,7 +6,7 @@ use trunkline_api::v1::AckLevel;
 
 use crate::oracle::{
     Acked, Copies, Deployment, MessageNumber, Period, PushAttempt, PushOutcome, RunRecord, Sighting,
-    Subscription, TopicMessageId,
+    Subscription, TopicMessageId, Transaction, TransactionCommit,
 };
 
 pub(super) fn ms(millis: u64) -> Duration {
@@ -66,4 +66,15 @@ pub(super) fn subscription(record: &mut RunRecord) -> &mut Subscription {
     let subscription = record.subscriptions.entry((0, "alone".to_owned())).or_default();
     subscription.began = Some((ms(0), 0));
     subscription
+}
+
+/// Returns a record with one transaction, whose first record was read under each of `ids` at 10 ms.
+pub(super) fn with_transaction(commit: TransactionCommit, ids: &[u64]) -> RunRecord {
+    let (mut record, mut transaction) = (record(), Transaction { commit, ..Transaction::default() });
+    for id in ids {
+        transaction.observe("a reader", ms(10));
+        transaction.ids.entry(0).or_default().insert(*id);
+    }
+    record.transactions.all.push(transaction);
+    record
 }

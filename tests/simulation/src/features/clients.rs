@@ -88,6 +88,16 @@ impl Clients {
         self.oracle.with(|record| assert!(record.violations.is_empty(), "{:#?}", record.violations));
     }
 
+    /// Runs the Kafka gateways until `work` ends. Calls must not overlap.
+    pub async fn with_gateways<T>(&self, work: impl Future<Output = T>) -> T {
+        let names = Vec::from_iter(self.all.iter().map(Client::name));
+        tokio::select! {
+            biased;
+            () = self.gateways.run(&names) => unreachable!("the gateways keep running"),
+            output = Box::pin(work) => output,
+        }
+    }
+
     /// Signals that all faults have ended. The workloads then stop adding work, and make their last checks.
     pub(crate) fn recover(&self) {
         self.recovered.send_replace(Some(Instant::now()));
@@ -150,7 +160,7 @@ impl Clients {
         sleep(mean / 2 + Duration::from_millis(self.random.below(ms(mean)))).await;
     }
 
-    pub(super) fn report(&self, invariant: Invariant, description: String) {
+    pub(crate) fn report(&self, invariant: Invariant, description: String) {
         self.oracle.with(|record| record.violations.push(Violation { invariant, description }));
     }
 

@@ -8,22 +8,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
-use trunkline_api::batch::RecordBatch;
-use trunkline_api::v1::Message;
+use tokio::time::sleep;
 use trunkline_kafka_wire::messages::{
     FetchPartition, FetchRequest, ListOffsetsPartition, ListOffsetsRequest, ProducePartition, ProduceRequest,
 };
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_testkit::eventually;
-use trunkline_transport::Socket;
 
 use super::clients::{Clients, PAUSE};
+use super::kafka_client::{BatchHeader, Connection, PRODUCE_TIMEOUT_MS, Record, connect, decode, in_time};
 use crate::check::KAFKA_RECORDS_HOLD;
 use crate::oracle::Feature;
-use crate::plan::index;
 
 const TOPIC: &str = "kafka";
 const BATCH_RECORDS: u32 = 3;
@@ -32,13 +29,6 @@ const SEQUENCE_PERIOD: u32 = 1 << 31;
 /// The number of records before the wrap.
 const BEFORE_WRAP: u32 = 7;
 const INTERVAL: Duration = Duration::from_secs(2);
-const PRODUCE_TIMEOUT_MS: i32 = 5_000;
-/// A client closes its connection if a step takes longer.
-const STEP_TIMEOUT: Duration = Duration::from_secs(7);
-
-type Connection = trunkline_kafka_wire::Client<Box<dyn Socket>>;
-/// The index of a producer, and the number of one of its records, from 0.
-type Record = (u32, u32);
 
 #[derive(Debug, Default)]
 struct Producer {
@@ -79,18 +69,17 @@ impl Kafka {
         }
     }
 
-    /// Runs the clients and the checks.
+    /// Runs the clients and the checks, within [`Clients::with_gateways`].
     pub async fn run(&self) {
-        let names = Vec::from_iter(self.clients.all().iter().map(|client| client.name()));
+        let homes = self.clients.all().len();
         let read =
             |home: usize| self.repeat(home, async move |to: &mut Connection| self.read(to, home).await);
         let load = async {
             tokio::join!(
                 biased;
-                self.clients.gateways.run(&names),
                 self.repeat(0, async |to: &mut Connection| self.produce(to, 0).await),
-                self.repeat(names.len() - 1, async |to: &mut Connection| self.produce(to, 1).await),
-                join_all((0..names.len()).map(read)),
+                self.repeat(homes - 1, async |to: &mut Connection| self.produce(to, 1).await),
+                join_all((0..homes).map(read)),
             )
         };
         let settled = self.clients.settle(KAFKA_RECORDS_HOLD, async || Ok(self.unfinished()));
@@ -114,12 +103,8 @@ impl Kafka {
 
     /// Repeats `step` forever, on a connection to the leader of `home`. Bootstraps from any broker after an error.
     async fn repeat(&self, home: usize, step: impl AsyncFn(&mut Connection) -> io::Result<()>) {
-        let id = |position: usize| u16::try_from(position).expect("there are few datacenters");
-        let all = self.clients.all();
         loop {
-            let broker = index(&self.clients.random, all.len());
-            let connecting = self.clients.gateways.connect(all[broker].name(), id(broker), id(home));
-            let error = match in_time(connecting).await {
+            let error = match connect(&self.clients, home).await {
                 Ok(mut connection) => loop {
                     match in_time(step(&mut connection)).await {
                         Ok(()) => self.clients.pause(INTERVAL).await,
@@ -180,7 +165,7 @@ impl Kafka {
             self.report(format!("offset {} is out of range, although its predecessor was read", next.get()));
         }
         succeeded(fetched.error_code)?;
-        for (offset, record) in decode(fetched.records.0.concat().into()) {
+        for (offset, record) in decode(fetched.records.0.concat().into()).0 {
             let (expected, first) =
                 (next.replace(offset + 1), *self.log.borrow_mut().entry(offset).or_insert(record));
             if (offset, record) != (expected, first) {
@@ -240,10 +225,6 @@ impl Kafka {
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(STEP_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
 fn request<P>(partition: P) -> Vec<Topic<P>> {
     vec![Topic::new(TOPIC, vec![partition])]
 }
@@ -257,39 +238,10 @@ fn succeeded(code: ErrorCode) -> io::Result<()> {
     if code == ErrorCode::NONE { Ok(()) } else { Err(io::Error::other(format!("{code:?}"))) }
 }
 
-/// Encodes a producer's batch with the given number. The byte offsets are those of the table in [`trunkline_api::batch`].
+/// Encodes a producer's batch with the given number.
 fn encode(producer: u32, batch: u32) -> Bytes {
     let first = batch * BATCH_RECORDS;
-    let messages = Vec::from_iter((first..first + BATCH_RECORDS).map(|position| Message {
-        payload: format!("{producer} {position}").into(),
-        // No clock is behind 1970, so no server rejects this.
-        timestamp: Some(Default::default()),
-        ..Message::default()
-    }));
-    let mut bytes = RecordBatch::encode(&messages, 0).into_bytes().to_vec();
-    let mut fields = &mut bytes[43..57];
-    fields.put_u64(producer.into());
-    fields.put_u16(0);
-    fields.put_u32((SEQUENCE_PERIOD - BEFORE_WRAP + first) % SEQUENCE_PERIOD);
-    let crc = crc_fast::crc32_iscsi(&bytes[21..]);
-    bytes[17..21].copy_from_slice(&crc.to_be_bytes());
-    bytes.into()
-}
-
-/// Returns the records of fetched batches, with their offsets.
-fn decode(mut batches: Bytes) -> Vec<(i64, Record)> {
-    let mut records = Vec::new();
-    while !batches.is_empty() {
-        let mut header = batches.slice(..12);
-        let (base, length) = (header.get_i64(), header.get_u32());
-        let batch = RecordBatch::parse(batches.split_to(12 + length as usize));
-        let opened = batch.and_then(|batch| batch.open()).expect("the gateway sends valid batches");
-        for position in 0..opened.count() {
-            let text = String::from_utf8_lossy(&opened.message(position).payload).into_owned();
-            let record =
-                text.split_once(' ').and_then(|(a, b)| a.parse::<u32>().ok().zip(b.parse::<u32>().ok()));
-            records.push((base + i64::from(position), record.expect("a producer has written the record")));
-        }
-    }
-    records
+    let sequence = (SEQUENCE_PERIOD - BEFORE_WRAP + first) % SEQUENCE_PERIOD;
+    let header = BatchHeader { producer_id: producer.into(), epoch: 0, sequence, is_transactional: false };
+    header.encode((first..first + BATCH_RECORDS).map(|position| (producer, position)))
 }

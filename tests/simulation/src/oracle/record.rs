@@ -399,6 +399,8 @@ pub struct RunRecord {
     pub consumer_group: super::ConsumerGroupHistory,
     /// The writes to the compacted topic.
     pub key_writes: Vec<super::KeyWrite>,
+    /// Kafka's transactions.
+    pub transactions: super::TransactionHistory,
     /// The voters that were restored from a copy of their directory.
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.

@@ -54,5 +54,9 @@ trunkline_testkit::named_enum! {
         FencedCommit = "commit of an old generation rejected",
         /// A compaction removed a message.
         Compaction = "message compacted",
+        /// A transaction committed before the recovery.
+        Transaction = "transaction committed",
+        /// A fenced producer tried to continue its transaction.
+        FencedProducer = "producer fenced",
     }
 }

@@ -121,7 +121,7 @@ mod slow {
                 kafka.wait_for_new_record(Duration::from_secs(15 + 6)).await;
                 cluster.heal();
             };
-            clients.run_during(kafka.run(), faults).await;
+            clients.run_during(clients.with_gateways(kafka.run()), faults).await;
         });
     }
 }

@@ -8,7 +8,7 @@ use trunkline_simulation::run::explore;
 use trunkline_simulation::scenarios::overload::Bottleneck::{Cpu, Disk, Wan};
 use trunkline_simulation::scenarios::overload::Script;
 use trunkline_simulation::scenarios::stranded_writes::Stranded;
-use trunkline_simulation::scenarios::{Scenario, early_commits};
+use trunkline_simulation::scenarios::{Scenario, early_commits, transactions};
 use trunkline_simulation::services::NoHooks;
 
 fn check(seeds: u64, scenario: Scenario) {
@@ -103,8 +103,43 @@ fn excess_is_shed_if_the_cpu_is_short() {
     check(2, Scenario::Overload(Script::Excess(Cpu, 10)));
 }
 
+#[test]
+fn stranded_record_joins_no_transaction() {
+    check(6, Scenario::Transactions(transactions::Script::StrandedRecord));
+}
+
+#[test]
+fn compaction_keeps_the_values_of_committed_transactions() {
+    check(6, Scenario::Transactions(transactions::Script::Compaction));
+}
+
+#[test]
+fn trim_inside_a_transaction_uncovers_no_record() {
+    check(6, Scenario::Transactions(transactions::Script::Trims));
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn request_in_a_paused_gateway_leaves_the_next_transaction_alone() {
+        check(6, Scenario::Transactions(transactions::Script::PausedGateway));
+    }
+
+    #[test]
+    fn late_requests_between_nodes_change_no_transaction() {
+        check(6, Scenario::Transactions(transactions::Script::LateRequests));
+    }
+
+    #[test]
+    fn fenced_producer_cannot_continue_its_transaction() {
+        check(6, Scenario::Transactions(transactions::Script::Fencing));
+    }
+
+    #[test]
+    fn transaction_stays_open_through_index_copies_and_restarts() {
+        check(6, Scenario::Transactions(transactions::Script::Resizing));
+    }
 
     #[test]
     fn backlog_of_a_cut_rejects_no_push() {

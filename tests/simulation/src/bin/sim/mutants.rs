@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
-use trunkline_simulation::scenarios::Scenario;
 use trunkline_simulation::scenarios::early_commits::Script;
 use trunkline_simulation::scenarios::overload::{self, Bottleneck};
 use trunkline_simulation::scenarios::stranded_writes::Stranded;
+use trunkline_simulation::scenarios::{Scenario, transactions};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{Simulation, check};
 use trunkline_testkit::{Mutant, MutantHooks};
@@ -99,6 +99,8 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         | Mutant::KeptMessageOmitted
         | Mutant::TombstonesRemovedAtOnce
         | Mutant::KeyIndexStale
+        | Mutant::CommitMissesRecords
+        | Mutant::CommitMissesOffsets
         | Mutant::WaitingMessagesTrimmed => Scenario::Faults(Profile::Mixed),
         Mutant::LocalVoterHidesCut | Mutant::ElectionTakenForCut => Scenario::CutOff,
         Mutant::RevokedCredentialsReadOnce | Mutant::PrunedCredentialsAccepted => {
@@ -135,10 +137,27 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         | Mutant::TwoDatacentersNeedOne
         | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
         Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
-        _ => overload_script(mutant)
-            .map(Scenario::Overload)
-            .or(early_commit_script(mutant).map(Scenario::EarlyCommits))
-            .unwrap_or(Scenario::Faults(Profile::Basic)),
+        _ => scripted_scenario(mutant).unwrap_or(Scenario::Faults(Profile::Basic)),
+    }
+}
+
+fn scripted_scenario(mutant: Mutant) -> Option<Scenario> {
+    overload_script(mutant)
+        .map(Scenario::Overload)
+        .or(early_commit_script(mutant).map(Scenario::EarlyCommits))
+        .or(transaction_script(mutant).map(Scenario::Transactions))
+}
+
+fn transaction_script(mutant: Mutant) -> Option<transactions::Script> {
+    use transactions::Script::{Compaction, Fencing, LateRequests, Resizing, StrandedRecord, Trims};
+    match mutant {
+        Mutant::StrandedRecordJoins => Some(StrandedRecord),
+        Mutant::LateEndStampedAgain => Some(LateRequests),
+        Mutant::ProducerEpochIgnored => Some(Fencing),
+        Mutant::OpenRecordsRead => Some(Trims),
+        Mutant::AbortedRecordsRead => Some(Compaction),
+        Mutant::CopyLacksOpenTransactions | Mutant::CopyLacksAborts => Some(Resizing),
+        _ => None,
     }
 }
 
