@@ -59,19 +59,6 @@ pub struct LogTable {
     ended: BTreeMap<NodeId, (u32, u64)>,
 }
 
-/// The reason why a part of an assignment has no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PartRejection {
-    /// The log is closed.
-    Closed,
-    /// No open log has this number. The log is closed, or the number was never assigned.
-    UnknownNumber,
-    /// The predecessor is inconsistent with the log's ordinal.
-    Malformed,
-    /// The group cannot open any more logs.
-    TooManyLogs,
-}
-
 impl LogTable {
     /// Returns how far message IDs are assigned in the [origin log](crate#logs) to which the group gave this number.
     /// Returns `None` if there is no such log, or if it is closed (finished and fully ordered).
@@ -164,26 +151,27 @@ impl LogTable {
 
     /// Returns the number of the referenced log, and opens the log if necessary. `opened` is called for each
     /// log that is opened or whose dependency becomes known.
+    ///
+    /// Returns `None` if the log is closed, its number or predecessor is invalid, or too many logs are open.
     pub(super) fn resolve(
         &mut self,
         index: u64,
         log: &LogReference,
         opened: &mut impl FnMut(u32, &OpenLog),
-    ) -> Result<u32, PartRejection> {
+    ) -> Option<u32> {
         let (log_id, predecessor) = match log {
-            LogReference::Number(number) if self.open.contains_key(number) => return Ok(*number),
-            LogReference::Number(_) => return Err(PartRejection::UnknownNumber),
+            LogReference::Number(number) => return self.open.contains_key(number).then_some(*number),
             LogReference::Id { log_id, predecessor } => (*log_id, *predecessor),
         };
         if self.is_closed(&log_id) {
-            return Err(PartRejection::Closed);
+            return None;
         }
-        let dependency = dependency_of(&log_id, predecessor).ok_or(PartRejection::Malformed)?;
+        let dependency = dependency_of(&log_id, predecessor)?;
         let number = match self.number(&log_id) {
             Some(number) => {
                 let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
                 if open.dependency != LogDependency::Unknown {
-                    return Ok(number);
+                    return Some(number);
                 }
                 open.dependency = dependency;
                 number
@@ -193,7 +181,7 @@ impl LogTable {
         opened(number, &self.open[&number]);
         self.note_predecessor(index, &log_id, dependency, opened);
         self.note_successor(index, number);
-        Ok(number)
+        Some(number)
     }
 
     /// Records the end that the successor declared, for a log that is opened after its successor.
@@ -233,7 +221,7 @@ impl LogTable {
             None => {
                 let initial =
                     if predecessor.ordinal == 1 { LogDependency::First } else { LogDependency::Unknown };
-                let Ok(number) = self.open(earlier, initial) else { return };
+                let Some(number) = self.open(earlier, initial) else { return };
                 opened(number, &self.open[&number]);
                 number
             }
@@ -242,9 +230,9 @@ impl LogTable {
         open.declared_end.get_or_insert((predecessor.end, index));
     }
 
-    fn open(&mut self, log_id: LogId, dependency: LogDependency) -> Result<u32, PartRejection> {
+    fn open(&mut self, log_id: LogId, dependency: LogDependency) -> Option<u32> {
         if self.open.len() >= OPEN_LOGS_PER_GROUP_MAX || self.last_number == u32::MAX {
-            return Err(PartRejection::TooManyLogs);
+            return None;
         }
         self.last_number += 1;
         self.numbers.insert(log_id, self.last_number);
@@ -252,7 +240,7 @@ impl LogTable {
             self.last_number,
             OpenLog { log_id, first_unordered: Sequence::FIRST, dependency, declared_end: None, last: None },
         );
-        Ok(self.last_number)
+        Some(self.last_number)
     }
 
     pub(super) fn get_mut(&mut self, number: u32) -> Option<&mut OpenLog> {

@@ -436,7 +436,7 @@ impl GroupState {
         }
         let resolved =
             self.logs.resolve(index, &part.log, &mut |number, log| events.push(log_opened(number, log)));
-        let Ok(number) = resolved else { return 0 };
+        let Some(number) = resolved else { return 0 };
         let Some(&log) = self.logs.get(number) else { return 0 };
         if part.from > log.first_unordered || !self.logs.may_order(&log.log_id, log.dependency) {
             return 0;
