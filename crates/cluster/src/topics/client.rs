@@ -34,7 +34,7 @@ use trunkline_wire::update_mask::{differing_option, merge_topic, named};
 use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
 use crate::metadata::{ChangeLog, Watcher};
-use crate::peers::{PeerSelector, local};
+use crate::peers::{Answer, PeerSelector, local};
 
 /// The delay before an update or a deletion is repeated after a concurrent change.
 const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
@@ -44,6 +44,13 @@ fn timed_out(name: &TopicName) -> Status {
         reason::NO_QUORUM,
         format!("topic {name} was not created or changed before the deadline"),
     )
+}
+
+/// A repeated attempt finds the topic that an earlier one has created. If the topic `was_absent` before, it therefore counts as
+/// created, although a concurrent call with the same options may have come first.
+fn creation_result(answer: Answer<OrderCreateTopicResponse>, was_absent: bool) -> OrderCreateTopicResponse {
+    let created = answer.response.created || (was_absent && !answer.is_only_attempt);
+    OrderCreateTopicResponse { created, ..answer.response }
 }
 
 /// Selects whether a topic lookup may call voters in other datacenters.
@@ -420,8 +427,11 @@ impl TopicClient {
         let response = if !limits.is_empty() {
             Box::pin(self.create_within(&limits, name, request, deadline)).await?
         } else {
-            let result = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await;
-            match result {
+            let lookup = || Box::pin(self.find(name, Reach::Cluster, deadline));
+            let was_absent = !automatic && !lookup().await.map_err(|error| status::not_stored(&error))?.found;
+            let result =
+                self.peers.propose_to_voters(self.group(name), CREATE_TOPIC, &request, deadline).await;
+            match result.map(|answer| creation_result(answer, was_absent)) {
                 // The voters also compare the options that are not set.
                 Err(error) if error.code() == Code::AlreadyExists => {
                     let requested = request.options.unwrap_or_default();
@@ -484,7 +494,8 @@ impl TopicClient {
         request.options = Some(limited);
         let locks = self.reserve(limits, name, partitions, deadline).await?;
         let committed_at = |response: &OrderCreateTopicResponse| response.index;
-        self.call_locked(locks, name, CREATE_TOPIC, request, committed_at, deadline).await
+        let answer = self.call_locked(locks, name, CREATE_TOPIC, request, committed_at, deadline).await?;
+        Ok(creation_result(answer, true))
     }
 
     /// Locks each prefix that limits the number of topics, and checks that it has room for all `partitions` of the topic
@@ -531,13 +542,15 @@ impl TopicClient {
         request: Q,
         committed_at: fn(&A) -> u64,
         deadline: Instant,
-    ) -> Result<A, Status> {
+    ) -> Result<Answer<A>, Status> {
         let (peers, last_written, group) = (self.peers.clone(), self.last_written.clone(), self.group(name));
         let (result_tx, result) = oneshot::channel();
         let task = async move {
             let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
-            let result = peers.call_voters(group, method, &request, until).await;
-            result.iter().for_each(|response| last_written.record(group.to_u32(), committed_at(response)));
+            let result = peers.propose_to_voters(group, method, &request, until).await;
+            result
+                .iter()
+                .for_each(|answer| last_written.record(group.to_u32(), committed_at(&answer.response)));
             drop(locks);
             // The caller may be gone.
             let _ = result_tx.send(result);
@@ -645,7 +658,8 @@ impl TopicClient {
             if let Some(partitions) = limits.apply_to_update(&current, options, &mut request.update_mask)? {
                 let locks = Box::pin(self.reserve(&limits, name, partitions, deadline)).await?;
                 let committed_at = |response: &OrderUpdateTopicResponse| response.index;
-                return self.call_locked(locks, name, UPDATE_TOPIC, request, committed_at, deadline).await;
+                let update = self.call_locked(locks, name, UPDATE_TOPIC, request, committed_at, deadline);
+                return Ok(update.await?.response);
             }
         }
         let response = self.peers.call_voters(self.group(name), UPDATE_TOPIC, &request, deadline).await?;

@@ -1,8 +1,10 @@
 //! Tests of `TopicService` and the topic cache.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use trunkline_api::cause::Cause;
+use trunkline_api::status::unavailable;
 use trunkline_api::v1::{CreateTopicRequest, GetTopicRequest, TopicRestore};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::PeerSelector;
@@ -10,6 +12,7 @@ use trunkline_cluster::storage_quotas::{NewMessage, StorageFull, StorageQuotas};
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_types::{GroupId, PartitionCount, TopicName};
 use trunkline_wire::internal::metadata_service::WATCH_CHANGES;
+use trunkline_wire::internal::order_service::CREATE_TOPIC;
 
 use super::*;
 
@@ -40,6 +43,25 @@ async fn cut_off_creation_fails_before_deadline() {
     assert!(message.starts_with("no voter of ") && message.ends_with(" answers"), "{message}");
     let push = cluster.push("new", AckLevel::Local, Duration::from_secs(10)).await.expect_err("no topic");
     assert!(push.code() == Code::Unavailable && is_not_stored(&push), "{push:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_attempt_reports_only_a_new_topic_as_created() {
+    let (cluster, loses_result) = (Cluster::start().await, Arc::new(AtomicBool::new(false)));
+    for voter in cluster.voters() {
+        let loses_result = loses_result.clone();
+        voter.edit_results(CREATE_TOPIC, move |_, result| {
+            let is_lost = loses_result.swap(false, Ordering::Relaxed);
+            if is_lost { Err(unavailable(reason::NO_QUORUM, "the outcome is unknown")) } else { result }
+        });
+    }
+    let request = CreateTopicRequest { topic: "new".to_owned(), options: None };
+    for is_new in [true, false] {
+        loses_result.store(true, Ordering::Relaxed);
+        let response =
+            cluster.call(topic_service::CREATE_TOPIC, &request).await.expect("the second voter answers");
+        assert_eq!(response.created, is_new);
+    }
 }
 
 #[tokio::test(start_paused = true)]
