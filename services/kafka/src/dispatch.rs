@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A};
+use trunkline_kafka_wire::messages::{EndTxnResponse, ProduceRequest};
+use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A, ErrorCode};
 
 use crate::call::Call;
 use crate::connection::Handlers;
@@ -20,6 +21,8 @@ pub(crate) struct ConnectionHandlers {
     ids: IdResolver,
     producer: Producer,
     commits: CommitQueue,
+    /// Has a further reference for each write of a transaction that is in flight.
+    writes: Arc<()>,
     fallback: Fallback,
     stray: StrayRequests,
 }
@@ -31,6 +34,7 @@ impl ConnectionHandlers {
             ids: IdResolver::default(),
             producer: Producer::new(slow_producers),
             commits: CommitQueue::default(),
+            writes: Arc::default(),
             fallback: Fallback::default(),
             stray: StrayRequests::default(),
         }
@@ -38,6 +42,11 @@ impl ConnectionHandlers {
 
     async fn dispatch(&self, call: &Call, request: Q) -> A {
         let topics = &*self.topics;
+        let is_write = matches!(
+            request,
+            Q::Produce(ProduceRequest { transactional_id: Some(_), .. }) | Q::TxnOffsetCommit(_)
+        );
+        let _write = is_write.then(|| self.writes.clone());
         if follows_commits(&request) {
             self.commits.wait_for_earlier().await;
         }
@@ -90,6 +99,11 @@ impl ConnectionHandlers {
             Q::TxnOffsetCommit(request) => {
                 A::TxnOffsetCommit(transactions::commit_offsets(call, request).await)
             }
+            // A commit must not overtake those writes. It cannot wait either, or it could end a later transaction.
+            Q::EndTxn(request) if request.committed && Arc::strong_count(&self.writes) > 1 => {
+                let error_code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
+                A::EndTxn(EndTxnResponse { error_code, ..Default::default() })
+            }
             Q::EndTxn(request) => A::EndTxn(transactions::end(call, request).await),
             Q::ListTransactions(request) => {
                 A::ListTransactions(transactions::list_transactions(call, request).await)
@@ -138,5 +152,34 @@ impl Handlers for ConnectionHandlers {
 
     fn produce_ready(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.producer.ready())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures::future::join_all;
+    use trunkline_api::v1::transaction_service as service;
+    use trunkline_kafka_wire::messages::EndTxnRequest;
+    use trunkline_rpc::Router;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_abort_overtakes_a_write() {
+        for (committed, expected) in
+            [(true, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS), (false, ErrorCode::NONE)]
+        {
+            let router = Router::new()
+                .unary(service::COMMIT_IN_TRANSACTION, |_, _| pending())
+                .unary(service::END_TRANSACTION, |_, _| ready(Ok(Default::default())));
+            let call = Call::for_test(router, 3);
+            let handlers = ConnectionHandlers::new(Arc::new(Topics::new(1, false)), Arc::default());
+            let end = EndTxnRequest { committed, ..Default::default() };
+            let requests = [Q::TxnOffsetCommit(Default::default()), Q::EndTxn(end)];
+            let responses = join_all(requests.map(|request| handlers.handle(&call, request))).await;
+            assert!(matches!(&responses[1], A::EndTxn(end) if end.error_code == expected), "{responses:?}");
+        }
     }
 }

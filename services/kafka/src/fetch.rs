@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::batch::{BatchError, RecordBatch, Summary, control_batch, header_timestamp_ms};
+use trunkline_api::batch::{
+    BatchError, RecordBatch, Summary, control_batch, empty_batch, header_timestamp_ms,
+};
 use trunkline_api::v1::{self, log_service, pop_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
@@ -165,10 +167,15 @@ impl Reader<'_> {
         }
         let mut chunks = Vec::with_capacity(2 * read.batches.len());
         let from = entry.fetch_offset.cast_unsigned().saturating_add(1);
-        // The client must get past aborted or lost offsets. An empty batch would not move librdkafka's position.
+        // The client must get past aborted or lost offsets. Only a marker moves librdkafka's position, but kafka-go, which does
+        // not use `read_committed` by default, would deliver it.
         if read.batches.is_empty() && read.next > from {
-            let marker = control_batch();
-            chunks.extend([prefix(read.next - 1, &marker), marker.slice(PREFIX_BYTES..)]);
+            let (id, gap) = if self.request.isolation_level == READ_COMMITTED {
+                (read.next - 1, control_batch())
+            } else {
+                (from, empty_batch((read.next - from - 1).try_into().unwrap_or(i32::MAX)))
+            };
+            chunks.extend([prefix(id, &gap), gap.slice(PREFIX_BYTES..)]);
         }
         for batch in read.batches {
             let (id, mut records) = (batch.first_id, batch.records);

@@ -77,11 +77,11 @@ async fn batch_gets_its_offset_and_is_not_copied() {
 }
 
 #[tokio::test]
-async fn gap_without_a_later_record_ends_with_a_marker() {
+async fn lost_offsets_without_a_later_record_are_an_empty_batch() {
     let gap = results(&call(11, vec![Vec::new()]), &[4]).await[0].records.0.concat();
-    assert_eq!((&gap[..8], gap[22]), (&6_i64.to_be_bytes()[..], 0x30));
-    // The attributes are checked after the length and the CRC.
-    assert!(matches!(RecordBatch::parse(gap.into()), Err(BatchError::Unsupported(_))));
+    assert_eq!((&gap[..8], &gap[23..27]), (&4_i64.to_be_bytes()[..], &2_i32.to_be_bytes()[..]));
+    // The count is checked after the length and the CRC.
+    assert_eq!(RecordBatch::parse(gap.into()), Err(BatchError::Count(0)));
 }
 
 #[tokio::test]
