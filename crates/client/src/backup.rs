@@ -11,8 +11,8 @@ use trunkline_rpc::TrafficClass;
 use trunkline_types::checksum;
 use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_CHUNK_BYTES};
 
-use crate::client::{CallParams, Client, IDEMPOTENT};
-use crate::retry::retry_decision;
+use crate::client::{CallParams, Client};
+use crate::retry::{RetrySafety, retry_decision};
 
 /// The time that an attempt may take beyond that of an ordinary call. These calls transfer megabytes, or need several
 /// round trips between datacenters.
@@ -48,7 +48,8 @@ impl Backup {
     ) -> Result<A, Status> {
         // The deadline leaves time for an attempt in a second datacenter.
         let (wait, deadline) = (EXTRA_TIME, self.client.deadline(2 * EXTRA_TIME));
-        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        let params =
+            CallParams { class: TrafficClass::Records, kind: RetrySafety::Idempotent, deadline, wait };
         self.client.call(method, request, params).await
     }
 
@@ -89,7 +90,7 @@ impl Backup {
             attempts[endpoint] += 1;
             // An upload can take any time, so the deadline starts at the first failure.
             let deadline = *retry_until.get_or_insert_with(|| self.client.deadline(DEADLINE_MAX));
-            let decision = retry_decision(IDEMPOTENT, &error);
+            let decision = retry_decision(RetrySafety::Idempotent, &error);
             if !self.client.wait_for_retry(decision, endpoint, &attempts, deadline).await {
                 return Err(error);
             }

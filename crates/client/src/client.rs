@@ -275,7 +275,7 @@ impl Client {
 
     /// Returns the parameters of an idempotent call for which the server may wait up to `wait`.
     pub(crate) fn idempotent(&self, class: TrafficClass, wait: Duration) -> CallParams {
-        CallParams { class, kind: IDEMPOTENT, deadline: self.deadline(wait), wait }
+        CallParams { class, kind: RetrySafety::Idempotent, deadline: self.deadline(wait), wait }
     }
 
     /// Opens a stream to `endpoint`. `deadline` limits only the opening.
@@ -477,9 +477,6 @@ fn most_informative_error(server_error: Option<Status>, last: Status, kind: Retr
         _ => last,
     }
 }
-
-/// The retry safety of calls that can be repeated without further effect.
-pub(crate) const IDEMPOTENT: RetrySafety = RetrySafety::Idempotent;
 
 /// Awaits `work`, or waits forever if it is `None`.
 pub(crate) async fn await_or_forever<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {

@@ -9,8 +9,8 @@ use trunkline_api::v1::{FetchRequest, FetchResponse, LargePayload, pop_service};
 use trunkline_rpc::{Receiver, TrafficClass};
 use trunkline_types::{Checksum, Partition, checksum};
 
-use crate::client::{Client, IDEMPOTENT};
-use crate::retry::{RetryDecision, retry_decision};
+use crate::client::Client;
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 
 /// The time without a response after which the download moves to another endpoint.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -109,7 +109,7 @@ impl Fetch {
             };
             self.source = None;
             self.attempts[endpoint] += 1;
-            let decision = match retry_decision(IDEMPOTENT, &error) {
+            let decision = match retry_decision(RetrySafety::Idempotent, &error) {
                 // Another replica may have an intact copy.
                 RetryDecision::Final if error.code() == trunkline_api::Code::DataLoss => {
                     RetryDecision::FailOver { suspect: false }

@@ -15,6 +15,9 @@ use trunkline_slo::{Indicator, LagTrend, Measurement, Outcome, PushStatus, Sched
 /// Histogram bounds in seconds. They include the targets: 0.5 for operations and 1 for freshness.
 const BUCKETS: [f64; 13] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 1.0, 2.0, 5.0, 30.0];
 
+/// The name and the value of a metric's only label.
+type Label = [(&'static str, &'static str); 1];
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct OperationLabels {
     at: String,
@@ -48,21 +51,6 @@ struct PairOutcomeLabels {
     outcome: &'static str,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct KindLabel {
-    kind: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OutcomeLabel {
-    outcome: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct TrendLabel {
-    trend: &'static str,
-}
-
 /// The result of one check of the Kafka broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KafkaOutcome {
@@ -74,13 +62,13 @@ pub(crate) enum KafkaOutcome {
 }
 
 impl KafkaOutcome {
-    fn label(self) -> OutcomeLabel {
+    fn label(self) -> Label {
         let outcome = match self {
             Self::Good(_) => "good",
             Self::Redirected => "redirected",
             Self::Failed => "failed",
         };
-        OutcomeLabel { outcome }
+        [("outcome", outcome)]
     }
 }
 
@@ -92,12 +80,12 @@ pub(crate) struct Metrics {
     failures: Family<FailureLabels, Counter>,
     messages: Family<PairOutcomeLabels, Counter>,
     message_seconds: Family<PairLabels, Histogram>,
-    pushes: Family<KindLabel, Counter>,
-    violations: Family<KindLabel, Counter>,
-    large: Family<OutcomeLabel, Counter>,
+    pushes: Family<Label, Counter>,
+    violations: Family<Label, Counter>,
+    large: Family<Label, Counter>,
     overdue: Gauge,
-    subscriptions: Family<TrendLabel, Gauge>,
-    kafka_checks: Family<OutcomeLabel, Counter>,
+    subscriptions: Family<Label, Gauge>,
+    kafka_checks: Family<Label, Counter>,
     kafka_seconds: Histogram,
 }
 
@@ -193,7 +181,7 @@ impl Metrics {
         let pairs = || datacenters.iter().flat_map(|from| datacenters.iter().map(move |to| (from, to)));
         let outcomes = [Outcome::Good, Outcome::Late, Outcome::Failed, Outcome::NotMeasured];
         for outcome in outcomes.map(Outcome::as_str) {
-            self.large.get_or_create(&OutcomeLabel { outcome }).inc_by(0);
+            self.large.get_or_create(&[("outcome", outcome)]).inc_by(0);
             for &client in &schedule.timed_clients {
                 for operation in trunkline_slo::Operation::ALL.map(trunkline_slo::Operation::as_str) {
                     let at = clients[client].clone();
@@ -217,11 +205,11 @@ impl Metrics {
             drop(self.message_seconds.get_or_create(&PairLabels { from: from.clone(), to: to.clone() }));
         }
         for kind in Violation::ALL.map(Violation::as_str) {
-            self.violations.get_or_create(&KindLabel { kind }).inc_by(0);
+            self.violations.get_or_create(&[("kind", kind)]).inc_by(0);
         }
         LagTrend::ALL.into_iter().for_each(|trend| self.subscriptions(trend, 0));
         for kind in ["stored", "rejected", "unknown"] {
-            self.pushes.get_or_create(&KindLabel { kind }).inc_by(0);
+            self.pushes.get_or_create(&[("kind", kind)]).inc_by(0);
         }
     }
 
@@ -258,11 +246,11 @@ impl Metrics {
             PushStatus::Rejected => "rejected",
             PushStatus::Unknown => "unknown",
         };
-        self.pushes.get_or_create(&KindLabel { kind }).inc();
+        self.pushes.get_or_create(&[("kind", kind)]).inc();
     }
 
     pub(crate) fn large(&self, outcome: Outcome) {
-        self.large.get_or_create(&OutcomeLabel { outcome: outcome.as_str() }).inc();
+        self.large.get_or_create(&[("outcome", outcome.as_str())]).inc();
     }
 
     pub(crate) fn kafka_check(&self, outcome: KafkaOutcome) {
@@ -273,11 +261,11 @@ impl Metrics {
     }
 
     pub(crate) fn record_violation(&self, violation: Violation) {
-        self.violations.get_or_create(&KindLabel { kind: violation.as_str() }).inc();
+        self.violations.get_or_create(&[("kind", violation.as_str())]).inc();
     }
 
     pub(crate) fn subscriptions(&self, trend: LagTrend, count: usize) {
-        let gauge = self.subscriptions.get_or_create(&TrendLabel { trend: trend.as_str() });
+        let gauge = self.subscriptions.get_or_create(&[("trend", trend.as_str())]);
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 

@@ -15,9 +15,9 @@ use trunkline_rpc::{Receiver, Sender, StreamClosed, TrafficClass};
 use super::outstanding::Outstanding;
 use super::shared::Shared;
 use crate::batch;
-use crate::client::{Client, IDEMPOTENT, await_or_forever, sleep_until_or_forever};
+use crate::client::{Client, await_or_forever, sleep_until_or_forever};
 use crate::options::ConsumeOptions;
-use crate::retry::{RetryDecision, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 
 /// The time to complete pending acks, nacks and releases, once the application has dropped the consumer and
 /// settled all deliveries. A stream that lives longer than this also resets the backoff.
@@ -253,7 +253,7 @@ impl Credit {
 /// Records that a stream at `endpoint` has failed with `status`. Returns the delay that the server has asked for, or
 /// `None` if the error is final.
 fn retry_delay(client: &Client, status: &Status, endpoint: usize, attempts: &mut [u32]) -> Option<Duration> {
-    let decision = retry_decision(IDEMPOTENT, status);
+    let decision = retry_decision(RetrySafety::Idempotent, status);
     match decision {
         RetryDecision::Final => return None,
         RetryDecision::FailOver { suspect: true } if client.inner.has_no_server() => return None,

@@ -17,8 +17,8 @@ use trunkline_api::{Code, Status};
 use trunkline_types::{Partition, PartitionCount};
 
 use super::Shared;
-use crate::client::{Client, IDEMPOTENT};
-use crate::retry::{RetryDecision, retry_decision};
+use crate::client::Client;
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 use crate::topics::retained_ids;
 
 /// The maximum number of concurrent reads. With more partitions, one is read only after `GetTopic` has shown a new message.
@@ -187,7 +187,7 @@ impl Follower {
     async fn pause_or_fail(&self, error: Status) -> Result<(), Status> {
         // A datacenter that is behind may not know a new partition yet.
         let is_behind = matches!(Cause::of(&error), Cause::WrongPartition(_));
-        if !is_behind && retry_decision(IDEMPOTENT, &error) == RetryDecision::Final {
+        if !is_behind && retry_decision(RetrySafety::Idempotent, &error) == RetryDecision::Final {
             return Err(error);
         }
         tracing::warn!(topic = self.topic.as_str(), %error, "a table view is retrying");

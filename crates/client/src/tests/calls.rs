@@ -238,12 +238,17 @@ async fn calls_stay_away_from_a_datacenter_that_is_cut_off() {
     pinned.pop(1, Duration::ZERO).await.expect_err("a pinned client returns the error");
 }
 
-#[tokio::test(start_paused = true)]
-async fn subscriber_resends_unconfirmed_tokens() {
+async fn after_first_pop() -> (Fixture, crate::Subscriber) {
     let fixture = Fixture::new();
     let mut subscriber = fixture.client.subscriber("t", "c");
     sleep_ms(100).await;
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    (fixture, subscriber)
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_resends_unconfirmed_tokens() {
+    let (fixture, mut subscriber) = after_first_pop().await;
     fixture.server("nyc").fail_calls([unavailable(reason::NO_QUORUM, "lost")]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped elsewhere");
     assert_eq!(fixture.server("nyc").pop_tokens(), [vec![], vec![bytes::Bytes::from(vec![1])]]);
@@ -258,10 +263,7 @@ async fn subscriber_resends_unconfirmed_tokens() {
 
 #[tokio::test(start_paused = true)]
 async fn subscriber_repeats_a_replaced_pop() {
-    let fixture = Fixture::new();
-    let mut subscriber = fixture.client.subscriber("t", "c");
-    sleep_ms(100).await;
-    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    let (fixture, mut subscriber) = after_first_pop().await;
     fixture.server("nyc").fail_calls([failed_precondition(reason::REPLACED, "by a late attempt")]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     let token_counts: Vec<usize> = fixture.server("nyc").pop_tokens().iter().map(Vec::len).collect();
@@ -270,10 +272,7 @@ async fn subscriber_repeats_a_replaced_pop() {
 
 #[tokio::test(start_paused = true)]
 async fn subscriber_drops_tokens_of_deleted_topic() {
-    let fixture = Fixture::new();
-    let mut subscriber = fixture.client.subscriber("t", "c");
-    sleep_ms(100).await;
-    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    let (fixture, mut subscriber) = after_first_pop().await;
     let expired = failed_precondition(reason::DELIVERY_EXPIRED, "of a topic that was deleted");
     fixture.server("nyc").fail_calls([expired]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
@@ -304,10 +303,7 @@ async fn seek_retries_share_one_id() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_ack_is_not_retried() {
-    let fixture = Fixture::new();
-    let mut subscriber = fixture.client.subscriber("t", "c");
-    sleep_ms(100).await;
-    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    let (fixture, mut subscriber) = after_first_pop().await;
     let expired = failed_precondition(reason::DELIVERY_EXPIRED, "another client has it now");
     fixture.server("nyc").fail_calls([expired]);
     let rejected = subscriber.ack().await.expect_err("too late");

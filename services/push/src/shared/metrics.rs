@@ -20,32 +20,25 @@ use crate::stores::progress::MessageResult;
 /// Histogram buckets in seconds, from well below a local fsync to the longest deadline.
 const BUCKETS: [f64; 14] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 10.0, 60.0];
 
+/// The name and the value of a metric's only label.
+type Label = [(&'static str, &'static str); 1];
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PushLabels {
     level: &'static str,
     outcome: &'static str,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct LevelLabels {
-    level: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct BottleneckLabels {
-    bottleneck: &'static str,
-}
-
 /// Handles to the push server's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     messages: Family<PushLabels, Counter>,
-    seconds: Family<LevelLabels, Histogram>,
+    seconds: Family<Label, Histogram>,
     bytes: Counter,
     streams: Gauge,
     quota_rejections: Counter,
     quota_pauses: Counter,
-    throttled: Family<BottleneckLabels, Counter>,
+    throttled: Family<Label, Counter>,
     write_conflicts: Counter,
     remote_appends: Counter,
 }
@@ -66,13 +59,13 @@ impl Metrics {
         // Create the series, so that Prometheus can detect their first event.
         for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
             let level = level_name(level);
-            drop(metrics.seconds.get_or_create(&LevelLabels { level }));
+            drop(metrics.seconds.get_or_create(&[("level", level)]));
             for outcome in ["ok", "not_stored", "level_not_reached", "unknown"] {
                 metrics.messages.get_or_create(&PushLabels { level, outcome }).inc_by(0);
             }
         }
         for resource in Resource::ALL {
-            metrics.throttled.get_or_create(&BottleneckLabels { bottleneck: resource.as_str() }).inc_by(0);
+            metrics.throttled.get_or_create(&[("bottleneck", resource.as_str())]).inc_by(0);
         }
         let help =
             "Times that overload has made a Push fail or a PushStream pause, by the resource that was short";
@@ -141,7 +134,7 @@ impl Metrics {
         self.messages.get_or_create(&PushLabels { level, outcome: outcome(result) }).inc_by(count as u64);
         if result.error.is_none() {
             let (histogram, seconds) =
-                (self.seconds.get_or_create(&LevelLabels { level }), since.elapsed().as_secs_f64());
+                (self.seconds.get_or_create(&[("level", level)]), since.elapsed().as_secs_f64());
             (0..count).for_each(|_| histogram.observe(seconds));
         }
     }
@@ -166,7 +159,7 @@ impl Metrics {
 
     /// Counts a rejected push, or a pause of a stream, that a shortage of `bottleneck` has caused.
     pub(crate) fn record_throttled(&self, bottleneck: Resource) {
-        self.throttled.get_or_create(&BottleneckLabels { bottleneck: bottleneck.as_str() }).inc();
+        self.throttled.get_or_create(&[("bottleneck", bottleneck.as_str())]).inc();
     }
 
     /// Counts a batch that a write conflict has discarded.
