@@ -16,7 +16,7 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, Partition
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
     AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CreateSubscriptionRequest,
-    CreateSubscriptionResponse, DeleteSubscriptionRequest, DeleteSubscriptionResponse, Envelope,
+    CreateSubscriptionResponse, DeleteSubscriptionRequest, DeleteSubscriptionResponse,
     FindSubscriptionRequest, FindSubscriptionResponse, LowestPosition, LowestPositionsRequest,
     LowestPositionsResponse, PositionListRequest, PositionListResponse, RecordRedrivesRequest,
     RecordRedrivesResponse, SeekSubscriptionRequest, SeekSubscriptionResponse, UpdateSubscriptionRequest,
@@ -45,7 +45,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: CreateSubscriptionRequest,
     ) -> Result<CreateSubscriptionResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let consumer = convert::consumer(request.consumer)?;
         let topic_id = TopicId(request.topic_id);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
@@ -93,7 +93,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: FindSubscriptionRequest,
     ) -> Result<FindSubscriptionResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic, &consumer)?;
         member.catch_up(request.min_index).await?;
@@ -115,7 +115,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: AcquireRequest,
     ) -> Result<AcquireResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let token_seen = FencingToken(request.fencing_token_seen);
@@ -136,7 +136,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: CommitAllRequest,
     ) -> Result<CommitAllResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         at_most("commits", request.commits.len(), COMMITS_PER_CALL_MAX)?;
         Ok(CommitAllResponse { outcomes: commit_all(&self.ctx, &self.groups, request.commits, until).await? })
     }
@@ -146,7 +146,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: SeekSubscriptionRequest,
     ) -> Result<SeekSubscriptionResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         if request.seek_id == 0 {
             return Err(Malformed("seek_id").into());
@@ -183,7 +183,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: UpdateSubscriptionRequest,
     ) -> Result<UpdateSubscriptionResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let entry = Entry::Update(Update {
@@ -219,7 +219,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: DeleteSubscriptionRequest,
     ) -> Result<DeleteSubscriptionResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let entry = Entry::Delete(Delete { topic_id, consumer, instance: request.instance });
@@ -241,7 +241,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: RecordRedrivesRequest,
     ) -> Result<RecordRedrivesResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let entry = Entry::RecordRedrives(RecordRedrives {
@@ -264,7 +264,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: LowestPositionsRequest,
     ) -> Result<LowestPositionsResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         at_most("topic_ids", request.topic_ids.len(), POSITION_QUERIES_MAX)?;
         let member = self.groups.get(GroupId::from_u32(request.group).ok_or(Malformed("group"))?)?;
         member.group.confirm(until).await?;
@@ -286,7 +286,7 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: PositionListRequest,
     ) -> Result<PositionListResponse, PositionError> {
-        let until = self.admit(&context, request.envelope.as_ref())?;
+        let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
         let id = GroupId::from_u32(request.group).ok_or(Malformed("group"))?;
         let member = self.groups.get(id)?;
         member.catch_up(request.min_index).await?;
@@ -330,10 +330,6 @@ impl PositionService for PositionServer {
 impl PositionServer {
     pub(crate) fn new(ctx: NodeContext, groups: Arc<PositionGroups>) -> Self {
         Self { pauses: ctx.process.pauses(), ctx, groups }
-    }
-
-    fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
-        admit(&self.ctx, context, envelope)
     }
 
     /// Frees the global name `consumer` if the topic `holder` is deleted, because the sweep can take minutes to remove

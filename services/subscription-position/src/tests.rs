@@ -63,6 +63,14 @@ impl Cluster {
         cluster
     }
 
+    /// Also creates and acquires the subscription `c`, which starts at ID 5. Returns its instance.
+    async fn with_dispatcher() -> (Self, u64) {
+        let cluster = Self::start_all().await;
+        cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
+        let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();
+        (cluster, acquired.subscription.unwrap().instance)
+    }
+
     fn nodes(&self) -> Vec<Node> {
         self.map.nodes_of(Role::SubscriptionPosition).cloned().collect()
     }
@@ -244,10 +252,7 @@ async fn any_voter_creates_acquires_and_commits() {
 
 #[tokio::test(start_paused = true)]
 async fn any_voter_seeks_updates_and_deletes() {
-    let cluster = Cluster::start_all().await;
-    cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
-    let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
-    let instance = acquired.instance;
+    let (cluster, instance) = Cluster::with_dispatcher().await;
     cluster.commit_one(cluster.commit(instance, 1, 5, 9)).await.unwrap();
 
     let seek = cluster.call(2, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
@@ -338,10 +343,7 @@ async fn malformed_and_foreign_requests_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn commit_all_reports_outcomes_individually() {
-    let cluster = Cluster::start_all().await;
-    cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
-    let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
-    let instance = acquired.instance;
+    let (cluster, instance) = Cluster::with_dispatcher().await;
     let commit = |token, from, to| cluster.commit(instance, token, from, to);
     let gone = CommitRequest { consumer: "gone".to_owned(), ..commit(1, 5, 9) };
     let commits = vec![commit(1, 5, 9), commit(0, 9, 10), commit(1, 9, 5), gone];
@@ -383,13 +385,10 @@ async fn commit_all_reports_outcomes_individually() {
 
 #[tokio::test(start_paused = true)]
 async fn list_paginates_and_returns_only_positions() {
-    let cluster = Cluster::start_all().await;
-    for consumer in ["a", "b", "c", "d", "e"] {
+    let (cluster, instance) = Cluster::with_dispatcher().await;
+    for consumer in ["a", "b", "d", "e"] {
         cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create(consumer, latest(), 5)).await.unwrap();
     }
-    cluster.call(0, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();
-    let instance =
-        cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap().subscription.unwrap().instance;
     cluster.commit_one(cluster.commit(instance, 1, 5, 7)).await.unwrap();
     cluster.commit_one(cluster.commit(instance, 1, 9, 11)).await.unwrap();
     let mut names = Vec::new();

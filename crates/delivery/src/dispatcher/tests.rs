@@ -371,6 +371,12 @@ impl Harness {
         self.pops
     }
 
+    fn ack_and_commit(&mut self, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
+        let ack = self.ack(tokens);
+        self.commit_all();
+        self.acked(ack).expect("the commits have succeeded")
+    }
+
     fn nack(&mut self, tokens: &[(DeliveryToken, Option<u64>)]) -> Result<(), AckRejection> {
         self.pops += 1;
         let tokens = tokens.iter().map(|&(token, delay_ms)| Nack::new(token, delay_ms)).collect();

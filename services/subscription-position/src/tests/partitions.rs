@@ -22,10 +22,7 @@ fn packed(partition: u32, id: u64) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn packed_ids_reach_their_partitions() {
-    let cluster = Cluster::start_all().await;
-    cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
-    let instance =
-        cluster.call(0, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap().instance;
+    let (cluster, instance) = Cluster::with_dispatcher().await;
     let commit = CommitRequest {
         released: vec![Range { from: packed(2, 7), to: packed(2, 8) }],
         expired_ends: vec![packed(2, 3)],

@@ -50,8 +50,6 @@ fn redelivery_expires_own_token_on_request() {
         let first = tokens(&harness.pop(named("a"), &[], 1));
         harness.advance(30_000);
         assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 2)]);
-        let ack = harness.ack(&first);
-        harness.commit_all();
-        assert_eq!(harness.acked(ack).unwrap().is_err(), latest_token_only);
+        assert_eq!(harness.ack_and_commit(&first).is_err(), latest_token_only);
     }
 }

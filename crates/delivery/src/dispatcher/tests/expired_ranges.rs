@@ -106,9 +106,7 @@ fn expiry_removes_messages_that_wait() {
     let held = tokens(&harness.pop(named("b"), &[], 9));
     harness.step(Event::Trimmed { earliest: MessageId(4) });
     assert_eq!(pop_one(&mut harness, "a"), (vec![], vec![1, 2]));
-    let ack = harness.ack(&held);
-    harness.commit_all();
-    assert_eq!(harness.acked(ack), Some(Ok(())), "a client can finish message 3");
+    assert_eq!(harness.ack_and_commit(&held), Ok(()), "a client can finish message 3");
 }
 
 #[test]

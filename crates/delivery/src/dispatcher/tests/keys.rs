@@ -70,9 +70,7 @@ fn client_keeps_later_messages_after_nack() {
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(4, 1)], "another key goes on");
     harness.advance(10_000);
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "a works on 3 until its own deadline");
-    let ack = harness.ack(&a[2..]);
-    harness.commit_all();
-    assert_eq!(harness.acked(ack), Some(Ok(())), "and so can acknowledge it");
+    assert_eq!(harness.ack_and_commit(&a[2..]), Ok(()), "and so can acknowledge it");
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(1, 2), (5, 1)]);
 }
 
@@ -205,32 +203,26 @@ fn with_ordered_acks() -> (Harness, Vec<DeliveryToken>) {
     (harness, batch)
 }
 
-fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
-    let ack = harness.ack(tokens);
-    harness.commit_all();
-    harness.acked(ack).expect("the commits have succeeded")
-}
-
 #[test]
 fn ordered_ack_waits_for_the_earlier_ones() {
     let (mut harness, batch) = with_ordered_acks();
-    assert_eq!(ack(&mut harness, &batch[1..]), Err(AckRejection::OutOfOrder));
+    assert_eq!(harness.ack_and_commit(&batch[1..]), Err(AckRejection::OutOfOrder));
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
-    assert_eq!(ack(&mut harness, &batch[..1]), Ok(()));
+    assert_eq!(harness.ack_and_commit(&batch[..1]), Ok(()));
     assert_eq!(harness.dispatcher.position().0, 3);
-    assert_eq!(ack(&mut harness, &batch[1..]), Ok(()), "the retry succeeds");
+    assert_eq!(harness.ack_and_commit(&batch[1..]), Ok(()), "the retry succeeds");
 }
 
 #[test]
 fn redelivery_repeats_the_later_messages_despite_ordered_acks() {
     let (mut harness, batch) = with_ordered_acks();
-    assert_eq!(ack(&mut harness, &batch[2..]), Err(AckRejection::OutOfOrder));
+    assert_eq!(harness.ack_and_commit(&batch[2..]), Err(AckRejection::OutOfOrder));
     harness.nack(&[(batch[0], Some(0))]).unwrap();
-    assert!(matches!(ack(&mut harness, &batch[1..2]), Err(AckRejection::Expired(_))));
+    assert!(matches!(harness.ack_and_commit(&batch[1..2]), Err(AckRejection::Expired(_))));
     let again = harness.pop(named("b"), &[], 9);
     assert_eq!(ids(&again), [(1, 2), (2, 2), (3, 2)]);
     assert_eq!(Vec::from_iter(again.iter().map(|delivery| delivery.attempt)), [2, 1, 1]);
-    assert_eq!(ack(&mut harness, &tokens(&again)[..2]), Ok(()));
+    assert_eq!(harness.ack_and_commit(&tokens(&again)[..2]), Ok(()));
     assert_eq!(harness.dispatcher.position().0, 2, "the first ack of 3 is forgotten");
 }
 

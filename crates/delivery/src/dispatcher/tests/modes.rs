@@ -104,9 +104,7 @@ fn extensions_end_at_the_processing_time_limit() {
     assert_eq!(harness.extend(&held, 30_000), Err(rejection));
     harness.advance(19_999);
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
-    let ack = harness.ack(&held[..1]);
-    harness.commit_all();
-    assert_eq!(harness.acked(ack), Some(Ok(())), "the token is valid until the limit");
+    assert_eq!(harness.ack_and_commit(&held[..1]), Ok(()), "the token is valid until the limit");
     harness.advance(1);
     assert!(harness.extend(&held[1..2], 1_000).is_err(), "the message cannot be reclaimed");
     let again = harness.pop(named("b"), &[], 9);
@@ -123,9 +121,7 @@ fn only_one_client_can_acknowledge() {
     let b = harness.pop(named("b"), &[], 1);
     assert_eq!(ids(&b), [(1, 2)]);
     let b = tokens(&b);
-    let of_b = harness.ack(&b);
-    harness.commit_all();
-    assert_eq!(harness.acked(of_b), Some(Ok(())));
+    assert_eq!(harness.ack_and_commit(&b), Ok(()));
     for (token, outcome) in [(&a, expired(&[0], 1)), (&b, Ok(()))] {
         let again = harness.ack(token);
         assert_eq!(harness.acked(again), Some(outcome));
@@ -134,9 +130,7 @@ fn only_one_client_can_acknowledge() {
     harness.advance(30_000);
     let b = tokens(&harness.pop(named("b"), &[], 1));
     harness.advance(30_000);
-    let late = harness.ack(&a);
-    harness.commit_all();
-    assert_eq!(harness.acked(late), Some(Ok(())), "no client holds it, and a acknowledged first");
+    assert_eq!(harness.ack_and_commit(&a), Ok(()), "no client holds it, and a acknowledged first");
     for (token, outcome) in [(&a, Ok(())), (&b, expired(&[0], 2))] {
         let again = harness.ack(token);
         assert_eq!(harness.acked(again), Some(outcome));

@@ -82,11 +82,7 @@ fn copy_is_delivered_if_the_ttl_of_its_original_ends_later() {
     let mut harness = replay(&[], Some(500));
     harness.dispatcher.set_commit_time(Some(499));
     let first = harness.pop(named("a"), &[], 9);
-    harness.step(Event::Nack {
-        ack: 0,
-        tokens: vec![Nack::new(first[0].token, Some(0))],
-        commit_by_ms: None,
-    });
+    harness.nack(&[(first[0].token, Some(0))]).unwrap();
     harness.dispatcher.set_commit_time(Some(500));
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 1)]);
 }

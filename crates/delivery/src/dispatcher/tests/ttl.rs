@@ -31,12 +31,6 @@ fn nack(harness: &mut Harness, token: DeliveryToken, delay_ms: u64) {
     harness.step(Event::Nack { ack: 0, tokens: vec![Nack::new(token, Some(delay_ms))], commit_by_ms: None });
 }
 
-fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
-    let ack = harness.ack(tokens);
-    harness.commit_all();
-    harness.acked(ack).expect("the commits have succeeded")
-}
-
 /// Returns the ID of each dead letter so far, and whether its cause is the TTL.
 fn dead_letters(harness: &mut Harness) -> Vec<(u64, bool)> {
     harness.commit_all();
@@ -98,7 +92,7 @@ fn held_message_can_be_acknowledged() {
     harness.dispatcher.set_commit_time(Some(END));
     harness.advance(5_000);
     assert_eq!(ids(&harness.pop(named("b"), &[], 1)), []);
-    assert_eq!((ack(&mut harness, &held), expired(&harness)), (Ok(()), 0));
+    assert_eq!((harness.ack_and_commit(&held), expired(&harness)), (Ok(()), 0));
 }
 
 #[test]
@@ -110,7 +104,7 @@ fn expired_message_is_not_redelivered_and_late_ack_succeeds() {
         harness.advance(pause_ms);
         assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
         assert_eq!((harness.dispatcher.position(), expired(&harness)), (MessageId(1), 1));
-        assert_eq!(ack(&mut harness, &held), Ok(()));
+        assert_eq!(harness.ack_and_commit(&held), Ok(()));
     }
 }
 
@@ -150,7 +144,7 @@ fn successor_completes_a_dead_letter_without_a_commit_time() {
     let mut harness =
         harness(Ownership { fencing_token, dead_lettering, ..with_dead_letters(true) }, 1, &[1]);
     harness.dispatcher.set_commit_time(None);
-    assert!(ack(&mut harness, &held).is_err(), "it may be in the dead-letter topic");
+    assert!(harness.ack_and_commit(&held).is_err(), "it may be in the dead-letter topic");
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
     assert_eq!(dead_letters(&mut harness), [(1, true)]);
 }
