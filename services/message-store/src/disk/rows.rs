@@ -32,6 +32,27 @@ pub(crate) struct OrderedRuns {
     pub(crate) kept_until: BTreeMap<Sequence, MessageId>,
 }
 
+/// Decodes a row of `orders` into its first sequence and its run.
+pub(crate) fn decode_order((key, value): &Row) -> Result<(Sequence, OrderedRun), StorageError> {
+    let first = keys::decode_record_key(key).map(|(_, first)| first);
+    first.zip(keys::decode_ordered_run(value)).ok_or_else(|| corrupt("orders"))
+}
+
+/// Reads the last ordered run of a log that starts at or before `seq`, with its first sequence.
+pub(crate) async fn order_at(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: Sequence,
+) -> Result<Option<(Sequence, OrderedRun)>, StorageError> {
+    let (from, to) = (keys::log_start_key(log), keys::record_key(log, seq.saturating_add(1)));
+    storage
+        .scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1))
+        .await?
+        .first()
+        .map(decode_order)
+        .transpose()
+}
+
 /// Reads one page of a log's ordered runs, starting with the run that contains `from`.
 pub(crate) async fn orders(
     storage: &dyn Storage,
@@ -42,11 +63,7 @@ pub(crate) async fn orders(
     let after = keys::record_key(log, from.saturating_add(1));
     let mut rows = storage.scan_reverse(keys::ORDERS, begin, after.clone(), ScanLimit::rows(1)).await?;
     rows.extend(storage.scan(keys::ORDERS, after, end, ScanLimit::rows(ROWS_MAX)).await?);
-    let run = |(key, value): &(Bytes, Bytes)| {
-        Some((keys::decode_record_key(key)?.1, keys::decode_ordered_run(value)?))
-    };
-    let runs: Option<Vec<(Sequence, OrderedRun)>> = rows.iter().map(run).collect();
-    let runs = runs.ok_or_else(|| corrupt("orders"))?;
+    let runs = rows.iter().map(decode_order).collect::<Result<Vec<_>, _>>()?;
     let kept = runs.iter().zip(&rows);
     let kept_until =
         kept.filter_map(|((seq, _), (_, value))| Some((*seq, keys::decode_kept_until(value)?))).collect();

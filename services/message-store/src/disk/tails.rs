@@ -57,9 +57,8 @@ pub(crate) async fn of_record(
         if page.is_empty() {
             return Ok(Tail::Unknown);
         }
-        for (key, value) in page {
-            let row = keys::decode_record_key(&key).zip(keys::decode_ordered_run(&value));
-            let ((_, start), run) = row.ok_or_else(|| rows::corrupt("orders"))?;
+        for row in &page {
+            let (start, run) = rows::decode_order(row)?;
             if start + run.count < end {
                 return Ok(Tail::Unknown);
             }

@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::Bytes;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{IndexRun, LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
@@ -304,11 +303,7 @@ async fn read_ordered_run(
     log: LogNo,
     seq: Sequence,
 ) -> Result<Option<OrderedRun>, StorageError> {
-    let (from, to): (Bytes, Bytes) = (keys::log_start_key(log), keys::record_key(log, seq + 1));
-    let rows = storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await?;
-    let Some((key, value)) = rows.first() else { return Ok(None) };
-    let (_, first) = keys::decode_record_key(key).ok_or_else(|| rows::corrupt("orders"))?;
-    let run = keys::decode_ordered_run(value).ok_or_else(|| rows::corrupt("orders"))?;
+    let Some((first, run)) = rows::order_at(storage, log, seq).await? else { return Ok(None) };
     let nth = seq - first;
     Ok((nth < run.count).then(|| run.without_first(nth)))
 }

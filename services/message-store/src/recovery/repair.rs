@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
+use trunkline_ports::{Batch, ColumnFamily, NodeContext, Storage};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{LogId, MessageId, MutexExt as _, Sequence, TopicId};
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
@@ -367,13 +367,10 @@ impl Inner {
     /// Reads the last ordered run that starts at or before a record. Returns `None` if there is none or it is
     /// unreadable, and the record then counts as retained.
     async fn order(&self, (log, seq): (LogNo, Sequence)) -> Option<Box<RunOnDisk>> {
-        let (from, to) = (keys::log_start_key(log), keys::record_key(log, seq.saturating_add(1)));
-        let (key, value) =
-            self.storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await.ok()?.pop()?;
-        let (first, run) = (keys::decode_record_key(&key)?.1, keys::decode_ordered_run(&value)?);
+        let (first, run) = rows::order_at(&*self.storage, log, seq).await.ok()??;
         let mut order = RunOnDisk { first, run, discarded: None, tail_of: None };
         if run.is_discarded() && seq < first + run.count {
-            let marker = self.storage.get(keys::DISCARDED, key).await.ok()?;
+            let marker = self.storage.get(keys::DISCARDED, keys::record_key(log, first)).await.ok()?;
             order.discarded = marker.and_then(|value| keys::decode_discarded(&value));
             order.tail_of = match tails::of_record(&*self.storage, log, seq, None).await.ok()? {
                 Tail::None => None,

@@ -122,7 +122,7 @@ pub(crate) async fn serve(
         incremental: request.cursors.is_some(),
         ..CopyIndexResponse::default()
     };
-    send(&responses, first).await?;
+    responses.send(&first).await?;
     for bucket in buckets {
         let is_in_snapshot = |log| log < next_log && !in_memory.contains(&log);
         logs.extend(closed_logs(storage, bucket, &cursors, is_in_snapshot).await?);
@@ -137,10 +137,10 @@ pub(crate) async fn serve(
         .map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id), MessageId(topic.aborted_below)))
         .collect();
     for topics in pages(topics, PAGE_BYTES_MAX) {
-        send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
+        responses.send(&CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
     }
     for logs in pages(logs, PAGE_BYTES_MAX) {
-        send(&responses, CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
+        responses.send(&CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
     }
     for (topic, next_id, aborted_below) in ends {
         let cursor = cursors.topic(topic);
@@ -152,13 +152,13 @@ pub(crate) async fn serve(
         send_orders(&responses, storage, log, range).await?;
     }
     for producers in pages(producers, PAGE_BYTES_MAX) {
-        send(&responses, CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
+        responses.send(&CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
     }
     // The rows of a dropped bucket may have been deleted during the copy.
     if guard.has_changed().unwrap_or(true) {
         return Err(StoreError::NotReplica);
     }
-    send(&responses, CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await
+    Ok(responses.send(&CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await?)
 }
 
 /// Reads the closed and complete logs of `bucket` that the receiver lacks. Such logs are kept only on disk.
@@ -230,13 +230,13 @@ async fn send_times(
         times.push(CopiedTime { topic_id: topic.0, id: id.0, commit_time_ms });
         if times.len() == ROWS_MAX {
             let times = std::mem::take(&mut times);
-            send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?;
+            responses.send(&CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?;
         }
     }
     if times.is_empty() {
         return Ok(());
     }
-    send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await
+    Ok(responses.send(&CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?)
 }
 
 /// Sends the ranges of aborted IDs that overlap `ids`.
@@ -253,7 +253,7 @@ async fn send_aborted(
         ids.start = page.last().map_or(ids.end, |last| last.end);
         let ranges = page.iter().flat_map(|range| [range.start.0, range.end.0]).collect();
         let aborted = vec![CopiedAborts { topic_id: topic.0, ranges }];
-        send(responses, CopyIndexResponse { aborted, ..CopyIndexResponse::default() }).await?;
+        responses.send(&CopyIndexResponse { aborted, ..CopyIndexResponse::default() }).await?;
     }
     Ok(())
 }
@@ -284,7 +284,7 @@ async fn send_orders(
             return Err(StoreError::IndexGap);
         }
         let ordered = vec![RecordsOrdered { number: log.0, from: from.0, runs }];
-        send(responses, CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
+        responses.send(&CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
         from = next;
     }
     Ok(())
@@ -309,14 +309,10 @@ async fn send_sequences(
         // An empty page in the middle is sent too, so that the receiver does not time out.
         if !page.is_empty() || next.is_some() {
             let sequences = page.into_iter().map(copied).collect();
-            send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await?;
+            responses.send(&CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await?;
         }
     }
     Ok(())
-}
-
-async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse) -> Result<(), StoreError> {
-    Ok(responses.send(&frame).await?)
 }
 
 #[cfg(test)]
