@@ -225,80 +225,50 @@ mod tests {
 
     use super::*;
 
-    async fn first_at(
-        storage: &dyn Storage,
-        topic: TopicId,
-        at_ms: u64,
-        ids: Range<MessageId>,
-    ) -> Result<MessageId, StorageError> {
-        CommitTimes::new(storage, topic, MessageId(0)).first_at(at_ms, ids).await
+    const TOPIC: TopicId = TopicId(2 << 16);
+
+    /// Returns a disk with these first IDs and commit times, and with other rows for the neighboring topics.
+    async fn disk_with(rows: impl IntoIterator<Item = (u64, u64)>) -> MemoryStorage {
+        let (storage, mut batch) = (MemoryStorage::new(), Batch::new());
+        for (id, ms) in rows {
+            batch.put(keys::TIMES, keys::id_key(TOPIC, MessageId(id)), keys::time_value(ms));
+            for other in [TOPIC.0 - 1, TOPIC.0 + 1].map(TopicId) {
+                batch.put(keys::TIMES, keys::id_key(other, MessageId(id - 1)), keys::time_value(ms + 1));
+            }
+        }
+        storage.write(batch).await.unwrap();
+        storage
+    }
+
+    async fn first_at(storage: &dyn Storage, topic: TopicId, at_ms: u64, ids: Range<u64>) -> u64 {
+        CommitTimes::new(storage, topic, MessageId(0)).first_at(at_ms, MessageId::range(ids)).await.unwrap().0
     }
 
     #[tokio::test(start_paused = true)]
     async fn search_ignores_rows_from_wrong_clocks() {
-        let (storage, topic) = (MemoryStorage::new(), TopicId::new(2, Bucket(0)));
-        let mut batch = Batch::new();
-        for (id, ms) in (1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700]) {
-            batch.put(keys::TIMES, keys::id_key(topic, MessageId(id)), keys::time_value(ms));
-        }
-        storage.write(batch).await.unwrap();
+        let storage = disk_with((1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700])).await;
         for (at_ms, expected) in [(100, 1), (150, 2), (600, 2), (601, 7), (701, 8)] {
-            assert_eq!(
-                first_at(&storage, topic, at_ms, MessageId(1)..MessageId(8)).await,
-                Ok(MessageId(expected)),
-                "{at_ms}"
-            );
+            assert_eq!(first_at(&storage, TOPIC, at_ms, 1..8).await, expected, "{at_ms}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn first_at_handles_row_boundaries() {
-        let storage = MemoryStorage::new();
-        let (topic, neighbors) = (TopicId::new(2, Bucket(0)), [1, 3].map(|n| TopicId::new(n, Bucket(0))));
-        let mut batch = Batch::new();
         // IDs 1 to 3 have no row. IDs 4 to 9 were committed at 500, 10 to 99 at 700, and the rest at 900.
-        for (id, ms) in [(4, 500), (10, 700), (100, 900)] {
-            batch.put(keys::TIMES, keys::id_key(topic, MessageId(id)), keys::time_value(ms));
-            for other in neighbors {
-                batch.put(keys::TIMES, keys::id_key(other, MessageId(id - 1)), keys::time_value(ms + 1));
-            }
-        }
-        storage.write(batch).await.unwrap();
+        let storage = disk_with([(4, 500), (10, 700), (100, 900)]).await;
         let cases = [(1, 4), (499, 4), (500, 4), (501, 10), (700, 10), (701, 100), (900, 100), (901, 120)];
         for (at_ms, expected) in cases {
-            assert_eq!(
-                first_at(&storage, topic, at_ms, MessageId(1)..MessageId(120)).await,
-                Ok(MessageId(expected)),
-                "{at_ms}"
-            );
+            assert_eq!(first_at(&storage, TOPIC, at_ms, 1..120).await, expected, "{at_ms}");
         }
-        assert_eq!(
-            first_at(&storage, topic, 900, MessageId(1)..MessageId(50)).await,
-            Ok(MessageId(50)),
-            "beyond the requested range"
-        );
-        assert_eq!(
-            first_at(&storage, topic, 1, MessageId(20)..MessageId(120)).await,
-            Ok(MessageId(20)),
-            "earlier IDs are trimmed"
-        );
-        assert_eq!(
-            first_at(&storage, TopicId::new(9, Bucket(0)), 1, MessageId(1)..MessageId(7)).await,
-            Ok(MessageId(7)),
-            "without any row"
-        );
-        assert_eq!(
-            first_at(&storage, TopicId::new(9, Bucket(0)), 1, MessageId(1)..MessageId(1)).await,
-            Ok(MessageId(1)),
-            "without any message"
-        );
+        assert_eq!(first_at(&storage, TOPIC, 900, 1..50).await, 50, "beyond the requested range");
+        assert_eq!(first_at(&storage, TOPIC, 1, 20..120).await, 20, "earlier IDs are trimmed");
+        let other = TopicId::new(9, Bucket(0));
+        assert_eq!(first_at(&storage, other, 1, 1..7).await, 7, "without any row");
+        assert_eq!(first_at(&storage, other, 1, 1..1).await, 1, "without any message");
         for (id, expected) in [(3, None), (4, Some((4, 500))), (99, Some((10, 700))), (100, Some((100, 900)))]
         {
-            assert_eq!(
-                rows::commit_time(&storage, topic, MessageId(id)).await,
-                Ok(expected.map(|(first, ms)| (MessageId(first), ms))),
-                "{id}"
-            );
+            let row = rows::commit_time(&storage, TOPIC, MessageId(id)).await.unwrap();
+            assert_eq!(row.map(|(first, ms)| (first.0, ms)), expected, "{id}");
         }
     }
 }

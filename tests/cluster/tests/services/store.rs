@@ -61,6 +61,10 @@ const SEA: &str = "sea-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
 
+fn family(name: &str) -> ColumnFamily {
+    *COLUMN_FAMILIES.iter().find(|family| family.name == name).expect("a column family of stores")
+}
+
 fn one_datacenter() -> MapBuilder {
     MapBuilder::with_datacenters(&["nyc"])
 }

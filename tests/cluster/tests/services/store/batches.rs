@@ -6,8 +6,8 @@ use trunkline_placement::replicas_in;
 use trunkline_wire::internal::Duplicate;
 
 use super::reader::tagged_read;
-use super::repair::{DAMAGES, damage_records, records};
-use super::retention::{restart, three_stores, wait_for_rows, wait_for_size};
+use super::repair::{DAMAGES, damage_records};
+use super::retention::{three_stores, wait_for_rows, wait_for_size};
 use super::scrub::{counts, scrub};
 use super::*;
 
@@ -48,7 +48,7 @@ async fn read_and_trim_can_start_inside_a_batch() {
     // From the cache, and from disk.
     for _ in 0..2 {
         assert_eq!(bodies_of(&read_one(&cluster, SEA, topic, 4).await), bodies("a", 3..10));
-        restart(&mut cluster, &[SEA]).await;
+        cluster.restart(&[SEA]).await;
     }
     cluster.groups.trim(topic, 15);
     wait_for_rows(&cluster, SEA, "records", 1).await;
@@ -88,8 +88,8 @@ async fn batch_outlasts_its_duplicates() {
     for (family, count) in [("tails", 1), ("voids", 0), ("records", 4)] {
         wait_for_rows(&cluster, NYC, family, count).await;
     }
-    restart(&mut cluster, &[NYC]).await;
-    assert_eq!(cluster.disk(NYC).damage(records(), b"new-", Damage::Unreadable), 1);
+    cluster.restart(&[NYC]).await;
+    assert_eq!(cluster.disk(NYC).damage(family("records"), b"new-", Damage::Unreadable), 1);
     assert_eq!(counts(scrub(&cluster, NYC).await), (1, 1, 0), "the batch has retained messages");
     assert_eq!(bodies_of(&read_one(&cluster, NYC, topic, 4).await), ["new-1", "new-2", "new-4", "new-5"]);
 
@@ -130,11 +130,11 @@ async fn follower_resumes_inside_a_batch_after_a_skip() {
         for store in [NYC, MCI] {
             wait_for_rows(&cluster, store, "records", 1).await;
         }
-        restart(&mut cluster, &[NYC, MCI]).await;
+        cluster.restart(&[NYC, MCI]).await;
         cluster.start(SEA).await;
         assert_eq!(bodies_of(&read_one(&cluster, SEA, topic, 15).await), bodies("a", 14..20));
         assert_eq!(cluster.stat(SEA, "records_skipped"), skipped);
-        restart(&mut cluster, &[SEA]).await;
+        cluster.restart(&[SEA]).await;
         assert_eq!(bodies_of(&read_one(&cluster, SEA, topic, 20).await), ["a-19"]);
         assert_eq!(cluster.stat(SEA, "records_replicated"), 0.0, "the store knows the end of its log");
     }

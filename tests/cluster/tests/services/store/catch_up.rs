@@ -120,8 +120,7 @@ async fn closed_logs_survive_restart() {
         if round == 0 {
             cluster.start(NYC).await;
         } else {
-            cluster.crash(NYC);
-            cluster.start(NYC).await;
+            cluster.restart(&[NYC]).await;
         }
         assert_eq!(cluster.read_all(NYC, topic, 100).await, bodies("a", 0..100));
     }

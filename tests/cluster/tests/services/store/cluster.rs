@@ -187,6 +187,14 @@ impl Cluster {
         self.nodes.remove(name).unwrap().process.crash();
     }
 
+    /// Crashes all `stores`, and then starts them. This also empties their caches.
+    pub(crate) async fn restart(&mut self, stores: &[&str]) {
+        stores.iter().for_each(|store| self.crash(store));
+        for store in stores {
+            self.start(store).await;
+        }
+    }
+
     pub(crate) fn is_alive(&self, name: &str) -> bool {
         self.nodes.get(name).is_some_and(|running| running.process.is_alive())
     }

@@ -3,7 +3,6 @@
 use trunkline_types::MessageId;
 use trunkline_wire::convert::KeptId;
 
-use super::repair::records;
 use super::*;
 use crate::harness::topics::Topics;
 
@@ -64,8 +63,7 @@ async fn reads_skip_gaps_after_a_restart_and_an_index_copy() {
     cluster.groups.drop_events();
     cluster.start(SEA).await;
     read(&cluster, SEA, topic, 1).await;
-    cluster.crash(NYC);
-    cluster.start(NYC).await;
+    cluster.restart(&[NYC]).await;
     for store in [NYC, SEA] {
         for from in (1..19).rev() {
             assert_eq!(read_compacted(&cluster, store, topic, from).await, kept_from(from), "{store} {from}");
@@ -107,7 +105,10 @@ async fn lost_batch_is_not_a_gap() {
         let damaged: &[&str] = if store == NYC { &["kept-08", "kept-13"] } else { &["kept-08"] };
         cluster.crash(&store);
         for body in damaged {
-            assert_eq!(cluster.disk(&store).damage(records(), body.as_bytes(), Damage::Unreadable), 1);
+            assert_eq!(
+                cluster.disk(&store).damage(family("records"), body.as_bytes(), Damage::Unreadable),
+                1
+            );
         }
     }
     cluster.start_roles(&[Role::MessageStore]).await;

@@ -12,10 +12,6 @@ const TURNS: Duration = Duration::from_secs(120);
 /// Keys and values, of which the empty one is a tombstone.
 const WRITES: [(&str, &str); 5] = [("a", "a1"), ("b", "b1"), ("a", "a2"), ("b", ""), ("c", "c1")];
 
-fn family(name: &str) -> ColumnFamily {
-    *COLUMN_FAMILIES.iter().find(|family| family.name == name).unwrap()
-}
-
 fn options(retention_bytes: u64) -> TopicOptions {
     let cleanup_policy = CleanupPolicy::CompactAndDelete.into();
     let tombstone_retention = Duration::from_millis(1).try_into().ok();
@@ -100,8 +96,7 @@ async fn copies_of_an_interrupted_compaction_are_never_read() {
     })
     .await;
     for store in cluster.stores() {
-        cluster.crash(&store);
-        cluster.start(&store).await;
+        cluster.restart(&[store.as_str()]).await;
     }
     assert_eq!(cluster.read_all(NYC, topic, 5).await, WRITES.map(|(_, value)| value));
     push(&cluster, topic, &[("a", "a3")]).await;

@@ -169,8 +169,7 @@ async fn short_absence_copies_only_missed_rows() {
         let rows = cluster.stat(SEA, "index_rows_copied");
         assert!((20.0..=42.0).contains(&rows), "{rows} rows in round {round}");
         for origin in [NYC, MCI] {
-            cluster.crash(origin);
-            cluster.start(origin).await;
+            cluster.restart(&[origin]).await;
         }
         let is_closed = async || (cluster.stat(SEA, "logs_open") < 1.0).then_some(());
         sleep(Duration::from_secs(2)).await; // The gauge is set, and the rows are written.
@@ -430,8 +429,7 @@ async fn copy_includes_closed_logs() {
             let beyond = cluster::Stored { sequence: 21, ..at };
             assert!(cluster.resolve(store, topic, &beyond, "c-0").await.beyond_end);
         }
-        cluster.crash(SEA);
-        cluster.start(SEA).await;
+        cluster.restart(&[SEA]).await;
         assert_eq!(cluster.read_all(SEA, topic, 20).await[10..], bodies("b", 0..10));
     }
 }

@@ -24,8 +24,7 @@ async fn full_store_copies_nothing_and_frees_deleted_topics() {
     pusher.push(deleted, &bodies("b", 0..5)).await;
     pusher.push(kept, &bodies("c", 0..3)).await;
     cluster.read_all("sea-message-store-1", kept, 3).await;
-    cluster.crash(MCI);
-    cluster.start(MCI).await;
+    cluster.restart(&[MCI]).await;
     eventually(LONG, "the index at mci", async || {
         let read = cluster.try_read(MCI, kept, 1, Duration::ZERO).await.ok()?;
         (read.indexed == 3).then_some(())

@@ -72,8 +72,7 @@ async fn assert_copied_directory_rejected(restart_peer: bool) {
     // The copy gets the same incarnation counter as the original.
     cluster.machines.set_starts(TWO, 1);
     if restart_peer {
-        cluster.crash(ONE);
-        cluster.start(ONE).await;
+        cluster.restart(&[ONE]).await;
     }
     cluster.start(TWO).await;
     let reason = cluster.wait_for_exit(TWO).await;
@@ -93,8 +92,7 @@ async fn copied_directory_exits() {
 async fn later_logs_expose_rolled_back_counter() {
     let (mut cluster, topic) = Cluster::with_topic(one_datacenter()).await;
     let old = cluster.disk(TWO).duplicate();
-    cluster.crash(TWO);
-    cluster.start(TWO).await;
+    cluster.restart(&[TWO]).await;
     cluster.pusher(TWO).await.push(topic, &bodies("a", 0..5)).await;
     cluster.read_all(ONE, topic, 5).await;
     // Restart both stores, so that only their disks hold evidence.

@@ -12,10 +12,6 @@ use super::*;
 
 const CHUNK: usize = 100;
 
-fn column_family(name: &str) -> ColumnFamily {
-    *COLUMN_FAMILIES.iter().find(|column_family| column_family.name == name).unwrap()
-}
-
 /// Returns bytes that depend on the payload's `name` and on their offset.
 pub(crate) fn payload(name: u8, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| name.wrapping_mul(31).wrapping_add((at % 251) as u8)).collect()
@@ -132,11 +128,11 @@ async fn wait_for_payload(cluster: &Cluster, store: &str, topic: TopicId, id: u6
 /// Returns the number of chunks on a store's disk.
 fn chunks(cluster: &Cluster, store: &str) -> usize {
     cluster.disk(store).settle();
-    cluster.disk(store).len(column_family("chunks"))
+    cluster.disk(store).len(family("chunks"))
 }
 
 async fn wait_until_deleted(cluster: &Cluster, store: &str) {
-    let begun = |store| cluster.disk(store).len(column_family("payloads"));
+    let begun = |store| cluster.disk(store).len(family("payloads"));
     eventually(LONG, "the payload to be deleted", async || {
         (chunks(cluster, store) == 0 && begun(store) == 0).then_some(())
     })
@@ -183,7 +179,7 @@ async fn missing_payload_blocks_only_its_record() {
     let large = payload(1, 9 * CHUNK);
     let upload = Upload::complete(&cluster, ONE, topic, &large).await;
     // Damage the last chunk of the only copy.
-    assert_eq!(cluster.disk(ONE).damage(column_family("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
+    assert_eq!(cluster.disk(ONE).damage(family("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
     pusher.send_uploaded(topic, properties(&large), upload.number, AckLevel::Local).await;
     pusher.send(topic, &bodies("a", 0..3), AckLevel::Local).await;
     let mut stored: Vec<u64> = pusher.results(3).await.into_iter().map(|(tag, _)| tag).collect();
@@ -270,8 +266,7 @@ async fn restart_deletes_and_refetches_partial_payloads() {
     cluster.crash(TWO);
     let left = chunks(&cluster, TWO);
     assert!(left < 60, "the fetch finished too early");
-    cluster.crash(ONE);
-    cluster.start(ONE).await;
+    cluster.restart(&[ONE]).await;
     assert_eq!(chunks(&cluster, ONE), 60, "the incomplete upload is deleted");
     cluster.start(TWO).await;
     assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
@@ -307,7 +302,7 @@ async fn with_damaged_chunk(damage: Damage) -> (Cluster, TopicId, Vec<u8>) {
     let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
     pusher.results(2).await;
     assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
-    assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", damage), 1);
+    assert_eq!(cluster.disk(TWO).damage(family("chunks"), b"!!!!", damage), 1);
     (cluster, topic, large)
 }
 
@@ -319,7 +314,7 @@ async fn damaged_chunk_is_repaired_if_possible() {
         assert_eq!(chunks(&cluster, TWO), 9);
         for store in [ONE, TWO] {
             assert_eq!(
-                cluster.disk(store).damage(column_family("chunks"), b"!!!!", damage),
+                cluster.disk(store).damage(family("chunks"), b"!!!!", damage),
                 1,
                 "the chunk was repaired"
             );
@@ -355,8 +350,7 @@ async fn dropped_records_lose_their_chunks() {
         let _second = push(&cluster, ONE, &mut pusher, topic, &payload(2, 5 * CHUNK), AckLevel::Local).await;
         pusher.results(1).await;
         if restarted {
-            cluster.crash(TWO);
-            cluster.start(TWO).await;
+            cluster.restart(&[TWO]).await;
         }
         assert_eq!((chunks(&cluster, ONE), chunks(&cluster, TWO)), (8, 8));
         cluster.groups.close_all();

@@ -223,8 +223,7 @@ async fn stale_source_incarnation_is_ignored() {
             cluster.crash(TWO);
         }
         if events_only {
-            cluster.crash(ONE);
-            cluster.start(ONE).await;
+            cluster.restart(&[ONE]).await;
         }
         let mut source = ScriptedSource::listen(&cluster, connecting);
         let stream = source.stream().await;

@@ -67,8 +67,7 @@ async fn duplicate_resolves_to_original_everywhere() {
         }
         assert_eq!(cluster.read_all(SEA, topic, 5).await[2..], ["three", "one", "other"]);
         for store in [NYC, MCI, SEA] {
-            cluster.crash(store);
-            cluster.start(store).await;
+            cluster.restart(&[store]).await;
         }
     }
 }
@@ -122,8 +121,7 @@ async fn stored_result_flags_known_duplicates() {
         assert!(matches!(&result, Kind::Stored(stored) if stored.duplicate == is_duplicate), "{result:?}");
         cluster.read_all(NYC, topic, 1).await;
         // The producer state must survive a restart.
-        cluster.crash(NYC);
-        cluster.start(NYC).await;
+        cluster.restart(&[NYC]).await;
     }
 }
 
@@ -217,8 +215,7 @@ async fn retry_of_trimmed_message_is_an_expired_duplicate() {
     for family in ["sequence-ids", "sequences"] {
         wait_for_rows(&cluster, SEA, family, 1).await;
     }
-    cluster.crash(SEA);
-    cluster.start(SEA).await;
+    cluster.restart(&[SEA]).await;
     for (key, expected) in [(key(1, 9), (0, true)), (key(2, 1), (0, true)), (key(1, 3), (3, false))] {
         let (again, result) = nyc.push_ordered(topic, key, "again").await;
         assert!(matches!(result, Kind::Duplicate(_)), "{result:?}");

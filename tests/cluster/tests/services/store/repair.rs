@@ -7,10 +7,6 @@ use super::*;
 
 pub(crate) const DAMAGES: [Damage; 3] = [Damage::Flipped, Damage::Unreadable, Damage::Lost];
 
-pub(crate) fn records() -> ColumnFamily {
-    *COLUMN_FAMILIES.iter().find(|family| family.name == "records").unwrap()
-}
-
 async fn cluster_with_ten_messages(builder: MapBuilder, stores: &[&str]) -> (Cluster, TopicId) {
     let mut cluster = Cluster::new(builder).await;
     for store in cluster.stores() {
@@ -30,7 +26,7 @@ async fn cluster_with_ten_messages(builder: MapBuilder, stores: &[&str]) -> (Clu
 pub(crate) async fn damage_records(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
     cluster.crash(store);
     for which in which {
-        assert_eq!(cluster.disk(store).damage(records(), which.as_bytes(), damage), 1);
+        assert_eq!(cluster.disk(store).damage(family("records"), which.as_bytes(), damage), 1);
     }
     cluster.start(store).await;
 }
@@ -53,8 +49,7 @@ async fn read_repairs_damaged_record() {
         assert_eq!(cluster.stat(TWO, "records_repaired"), 2.0);
         // The repair is durable, so it needs no other replica after a restart.
         cluster.crash(ONE);
-        cluster.crash(TWO);
-        cluster.start(TWO).await;
+        cluster.restart(&[TWO]).await;
         assert_eq!(cluster.read_all(TWO, topic, 10).await, bodies("a", 0..10), "{damage:?}");
     }
 }
@@ -151,7 +146,7 @@ async fn copy_from_a_damaged_store_repairs_many_records_per_round_trip() {
     cluster.pusher(ONE).await.push(topic, &bodies("damaged", 0..DAMAGED)).await;
     cluster.read_all(MCI, topic, 10 + DAMAGED).await;
     cluster.crash(ONE);
-    assert_eq!(cluster.disk(ONE).damage(records(), b"damaged-", Damage::Flipped) as u64, DAMAGED);
+    assert_eq!(cluster.disk(ONE).damage(family("records"), b"damaged-", Damage::Flipped) as u64, DAMAGED);
     cluster.start(ONE).await;
     // Only the damaged store can supply the new one.
     cluster.network.cut(&Side::node(TWO), &Side::datacenter("mci"));

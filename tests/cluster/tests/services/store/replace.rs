@@ -14,8 +14,7 @@ async fn cluster_with_history(builder: MapBuilder) -> (Cluster, TopicId) {
         cluster.read_all(SEA, topic, (round + 1) * 10).await;
     }
     for store in [NYC, MCI, SEA] {
-        cluster.crash(store);
-        cluster.start(store).await;
+        cluster.restart(&[store]).await;
     }
     let closed = async || (cluster.groups.counts().logs_closed >= 3).then_some(());
     eventually(LONG, "the logs of the first incarnations to be closed", closed).await;
@@ -58,8 +57,7 @@ async fn copy_resumes_after_crash() {
     cluster.network.heal_all();
     cluster.start(NYC).await;
     sleep(Duration::from_millis(400)).await;
-    cluster.crash(NYC);
-    cluster.start(NYC).await;
+    cluster.restart(&[NYC]).await;
     assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
     wait_until_copied(&cluster, NYC).await;
 }

@@ -39,8 +39,7 @@ async fn history(cluster: &mut Cluster) -> TopicId {
     let topic = create_topic(cluster, 0);
     cluster.pusher(MCI).await.push(topic, &bodies("a", 0..10)).await;
     cluster.read_all(TWO, topic, 10).await;
-    cluster.crash(MCI);
-    cluster.start(MCI).await;
+    cluster.restart(&[MCI]).await;
     eventually(LONG, "a closed log", async || (cluster.groups.counts().logs_closed == 1).then_some(())).await;
     let mut pusher = cluster.pusher(TWO).await;
     pusher.push(topic, &bodies("a", 10..20)).await;
@@ -93,8 +92,7 @@ async fn bucket_moves_away_and_back() {
         assert_has_history(&cluster, TWO, topic).await;
         let stored = cluster.pusher(TWO).await.push(topic, &bodies("b", 0..1)).await;
         assert_eq!(stored[0].log.ordinal.0, 2, "the first log was closed when the store left the bucket");
-        cluster.crash(TWO);
-        cluster.start(TWO).await;
+        cluster.restart(&[TWO]).await;
         for store in [TWO, MCI] {
             let read = cluster.read(store, topic, 23, LONG).await;
             assert_eq!(bodies_of(&read)[0], "b-0", "{store} with {groups} groups");
@@ -149,8 +147,7 @@ async fn gain_resumes_after_crashes() {
     cluster.start_change(beside_one(&cluster, [2, 2])).await;
     for millis in (5..400).step_by(15) {
         sleep(Duration::from_millis(millis)).await;
-        cluster.crash(TWO);
-        cluster.start(TWO).await;
+        cluster.restart(&[TWO]).await;
     }
     cluster.finish_change().await;
     assert_has_history(&cluster, TWO, topic).await;

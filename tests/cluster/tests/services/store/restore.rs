@@ -60,8 +60,7 @@ async fn first_id_survives_restart() {
     let topic = restore(&cluster, 500).await;
     // A seek waits until the index rows are durable.
     cluster.find_time(NYC, topic, 1, 0).await;
-    cluster.crash(NYC);
-    cluster.start(NYC).await;
+    cluster.restart(&[NYC]).await;
     cluster.pusher(NYC).await.push(topic, &bodies("new", 0..1)).await;
     wait_for(&cluster, NYC, topic, 504).await;
     assert_eq!(range(&cluster, NYC, topic).await, (500, 500, 504));
@@ -127,7 +126,6 @@ async fn retry_of_restored_message_is_duplicate() {
         })
         .await;
         assert_eq!((resolved.duplicate, resolved.message_id), (true, 0));
-        cluster.crash(NYC);
-        cluster.start(NYC).await;
+        cluster.restart(&[NYC]).await;
     }
 }

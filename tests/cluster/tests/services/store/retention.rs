@@ -8,28 +8,12 @@ use trunkline_ports::storage::Change;
 
 use super::*;
 
-pub(crate) fn rows(cluster: &Cluster, store: &str, family: &'static str) -> usize {
-    let family =
-        COLUMN_FAMILIES.iter().find(|candidate| candidate.name == family).expect("a store column family");
-    cluster.disk(store).reopen().len(*family)
-}
-
-/// Waits until a store's disk has exactly `count` records.
-async fn wait_for_records(cluster: &Cluster, store: &str, count: usize) {
-    let description = format!("{count} records on the disk of {store}");
-    eventually(LONG, &description, async || (rows(cluster, store, "records") == count).then_some(())).await;
+pub(crate) fn rows(cluster: &Cluster, store: &str, name: &str) -> usize {
+    cluster.disk(store).reopen().len(family(name))
 }
 
 pub(crate) async fn three_stores() -> Cluster {
     Cluster::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
-}
-
-/// Restarts stores to empty their caches.
-pub(crate) async fn restart(cluster: &mut Cluster, stores: &[&str]) {
-    stores.iter().for_each(|store| cluster.crash(store));
-    for store in stores {
-        cluster.start(store).await;
-    }
 }
 
 /// Pushes messages, and waits until every running store can read up to the ID `upto`.
@@ -51,14 +35,13 @@ async fn trim_expires_and_purges_messages() {
     assert_eq!((waiting.earliest, waiting.first_id, waiting.count()), (1, 61, 40));
     cluster.groups.trim(topic, 61);
     for store in cluster.stores() {
-        wait_for_records(&cluster, &store, 140).await;
+        wait_for_rows(&cluster, &store, "records", 140).await;
         let read = cluster.read(&store, topic, 5, Duration::ZERO).await;
         assert_eq!((read.earliest, read.first_id, read.count()), (61, 61, 40), "{store}");
         assert_eq!(bodies_of(&read)[0], "a-60", "{store}");
         assert_eq!(cluster.read_all(&store, other, 100).await, bodies("b", 0..100), "{store}");
     }
-    cluster.crash(SEA);
-    cluster.start(SEA).await;
+    cluster.restart(&[SEA]).await;
     for store in [NYC, SEA] {
         let read = cluster.read(store, topic, 1, Duration::from_secs(1)).await;
         assert_eq!((read.earliest, read.watermark), (61, 100), "{store}");
@@ -71,7 +54,7 @@ async fn trim_expires_and_purges_messages() {
     cluster.groups.trim(topic, 101);
     let read = cluster.read(MCI, topic, 100, Duration::from_secs(5)).await;
     assert!(read.earliest >= 100, "reads do not wait for trimmed messages");
-    wait_for_records(&cluster, SEA, 100).await;
+    wait_for_rows(&cluster, SEA, "records", 100).await;
     fill(&cluster, topic, "c", 0..1, 0).await;
     let read = cluster.read(SEA, topic, 101, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.first_id, read.watermark), (101, 101, 101));
@@ -113,11 +96,11 @@ async fn follower_skips_only_trimmed_records() {
         fill(&cluster, other, "c", n..n + 1, 1 + n).await;
     }
     cluster.groups.trim(topic, 41);
-    wait_for_records(&cluster, NYC, 40).await;
-    wait_for_records(&cluster, MCI, 40).await;
-    restart(&mut cluster, &[NYC, MCI]).await;
+    wait_for_rows(&cluster, NYC, "records", 40).await;
+    wait_for_rows(&cluster, MCI, "records", 40).await;
+    cluster.restart(&[NYC, MCI]).await;
     cluster.start(SEA).await;
-    wait_for_records(&cluster, SEA, 40).await;
+    wait_for_rows(&cluster, SEA, "records", 40).await;
     assert_eq!(cluster.read_all(SEA, other, 30).await, bodies("c", 0..30));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.first_id, read.watermark, read.count()), (41, 41, 50, 10));
@@ -125,8 +108,7 @@ async fn follower_skips_only_trimmed_records() {
     eventually(LONG, "20 records to be skipped", skipped).await;
     assert_eq!(cluster.stat(SEA, "records_repaired") + cluster.stat(NYC, "records_repaired"), 0.0);
     // After a restart, the store continues from its true position.
-    cluster.crash(SEA);
-    cluster.start(SEA).await;
+    cluster.restart(&[SEA]).await;
     fill(&cluster, topic, "d", 0..5, 0).await;
     let read = cluster.read(SEA, topic, 55, Duration::from_secs(5)).await;
     assert_eq!(read.count(), 1);
@@ -160,14 +142,14 @@ async fn assert_copy_applies_trims(is_in_memory: bool) {
     cluster.groups.trim(topic, 25);
     cluster.groups.delete_topic(doomed);
     cluster.groups.everywhere(doomed);
-    wait_for_records(&cluster, NYC, 26).await;
-    wait_for_records(&cluster, MCI, 26).await;
+    wait_for_rows(&cluster, NYC, "records", 26).await;
+    wait_for_rows(&cluster, MCI, "records", 26).await;
     cluster.groups.drop_events();
     if !is_in_memory {
-        restart(&mut cluster, &[NYC, MCI]).await;
+        cluster.restart(&[NYC, MCI]).await;
     }
     cluster.start(SEA).await;
-    wait_for_records(&cluster, SEA, 26).await;
+    wait_for_rows(&cluster, SEA, "records", 26).await;
     assert_eq!(cluster.read_all(SEA, other, 20).await, bodies("c", 0..20));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.watermark, read.count()), (25, 30, 6));
@@ -193,15 +175,14 @@ async fn deleted_topic_is_purged_everywhere() {
     cluster.groups.everywhere(first);
     eventually(LONG, "no pending messages", async || pending(0.0).await).await;
     for store in cluster.stores() {
-        wait_for_records(&cluster, &store, 10).await;
+        wait_for_rows(&cluster, &store, "records", 10).await;
         let read = cluster.read(&store, first, 1, Duration::ZERO).await;
         assert!(read.topic_deleted && !read.unknown_topic, "{store}");
         assert_eq!(cluster.read_all(&store, second, 5).await, bodies("c", 0..5), "{store}");
         assert_eq!(rows(&cluster, &store, "marks"), 2, "{store}");
     }
     // Push to the deleted topic, as a push server with a stale cache would.
-    cluster.crash(MCI);
-    cluster.start(MCI).await;
+    cluster.restart(&[MCI]).await;
     let mut pusher = cluster.pusher(MCI).await;
     pusher.send(first, &bodies("late", 0..1), AckLevel::Ordered).await;
     assert!(matches!(pusher.results(1).await[0].1, Kind::Rejected(_)), "the primary rejects a deleted topic");
@@ -218,7 +199,7 @@ async fn discarded_records_are_purged() {
     let mut pusher = cluster.pusher(NYC).await;
     pusher.send(topic, &bodies("late", 0..3), AckLevel::Ordered).await;
     for store in cluster.stores() {
-        wait_for_records(&cluster, &store, 8).await;
+        wait_for_rows(&cluster, &store, "records", 8).await;
     }
     cluster.groups.delete_topic(topic);
     cluster.groups.set_paused(false);
@@ -227,7 +208,7 @@ async fn discarded_records_are_purged() {
     assert_eq!(without.count(), 3);
     cluster.groups.everywhere(topic);
     for store in cluster.stores() {
-        wait_for_records(&cluster, &store, 5).await;
+        wait_for_rows(&cluster, &store, "records", 5).await;
         eventually(LONG, "no discarded runs", async || (rows(&cluster, &store, "voids") == 0).then_some(()))
             .await;
     }
@@ -263,8 +244,7 @@ async fn size_excess_is_reported_across_restarts() {
         let kept = (2_001 - beyond) * stored_size(1_024);
         assert!((1 << 20..(1 << 20) + 34_000).contains(&kept), "{store} would keep {kept} bytes");
     }
-    cluster.crash(SEA);
-    cluster.start(SEA).await;
+    cluster.restart(&[SEA]).await;
     beyond(&cluster, SEA, 900).await;
     cluster.groups.trim(topic, 900);
     eventually(LONG, "the trim at sea", async || {
@@ -285,7 +265,7 @@ async fn trimmed_runs_merge_into_one_row() {
     eventually(LONG, "a row per run", async || (rows(&cluster, NYC, "orders") == 60).then_some(())).await;
     cluster.groups.trim(topic, 51);
     for store in cluster.stores() {
-        wait_for_records(&cluster, &store, 10).await;
+        wait_for_rows(&cluster, &store, "records", 10).await;
         eventually(LONG, "few rows", async || (rows(&cluster, &store, "orders") == 11).then_some(())).await;
         assert_eq!(rows(&cluster, &store, "index"), 10, "{store}");
     }
@@ -339,13 +319,13 @@ async fn small_trims_need_no_range_tombstones_in_the_index() {
 async fn purge_yields_to_congestion() {
     let cluster = three_stores().await;
     let topics = interleave(&cluster, 20, 300).await;
-    wait_for_records(&cluster, MCI, 6_000).await;
+    wait_for_rows(&cluster, MCI, "records", 6_000).await;
     sleep(Duration::from_secs(3)).await;
     cluster.congest(NYC);
     topics.iter().for_each(|&topic| cluster.groups.trim(topic, 301));
-    wait_for_records(&cluster, MCI, 0).await;
+    wait_for_rows(&cluster, MCI, "records", 0).await;
     assert!(rows(&cluster, NYC, "records") > 0);
-    wait_for_records(&cluster, NYC, 0).await;
+    wait_for_rows(&cluster, NYC, "records", 0).await;
     assert_eq!(rows(&cluster, NYC, "index"), 0);
 }
 
@@ -376,7 +356,7 @@ async fn retained_message_does_not_pin_later_rows() {
         wait_for_rows(&cluster, &store, "orders", 12).await;
         wait_for_rows(&cluster, &store, "merges", 0).await;
     }
-    restart(&mut cluster, &[NYC, MCI, SEA]).await;
+    cluster.restart(&[NYC, MCI, SEA]).await;
     fill(&cluster, kept, "k", 1..2, 2).await;
     assert_eq!(cluster.read(SEA, topic, 1, Duration::from_secs(5)).await.count(), 10);
     cluster.assert_no_store_exited();
@@ -417,10 +397,10 @@ async fn size_survives_restarts_and_follows_trims() {
     pusher.push(topic, &vec!["x".repeat(100); 40]).await;
     let total = 10 * stored_size(20_000) + 40 * stored_size(100);
     assert_eq!(wait_for_size(&cluster, topic, 50, total).await, total as f64);
-    restart(&mut cluster, &[NYC]).await;
+    cluster.restart(&[NYC]).await;
     wait_for_size(&cluster, topic, 50, total).await;
     eventually(LONG, "saved sizes", async || (rows(&cluster, NYC, "sizes") == 11).then_some(())).await;
-    restart(&mut cluster, &[NYC]).await;
+    cluster.restart(&[NYC]).await;
     assert_eq!(wait_for_size(&cluster, topic, 50, total).await, 0.0, "old messages are not traffic");
     cluster.groups.trim(topic, 21);
     wait_for_size(&cluster, topic, 30, 30 * stored_size(100)).await;
@@ -445,7 +425,7 @@ async fn uncached_messages_are_sampled_until_a_limit_is_set() {
     cluster.read_all(NYC, topic, 2_064).await;
     // A lookup by time returns when the whole index is on disk.
     cluster.find_time(NYC, topic, 1, 0).await;
-    restart(&mut cluster, &[NYC]).await;
+    cluster.restart(&[NYC]).await;
     // A quarter of the 2,000 small messages is assumed to be large.
     wait_for_size(&cluster, topic, 2_064, 564 * stored_size(1_000) + 1_500 * stored_size(10)).await;
     cluster.groups.configure(topic, &TopicOptions { retention_bytes: 1 << 20, ..Default::default() });

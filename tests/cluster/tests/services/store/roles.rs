@@ -164,8 +164,7 @@ async fn stores_with_different_maps_replicate() {
     let target = cluster.placement("nyc", |_| vec![1, 3]);
     cluster.set_map_except(cluster.map.start(target, 0, 1 << 20).unwrap(), &[TWO, MCI]).await;
     cluster.machines.cut_off("sea");
-    cluster.crash(ONE);
-    cluster.start(ONE).await;
+    cluster.restart(&[ONE]).await;
     cluster.pusher(TWO).await.push(topic, &bodies("a", 0..5)).await;
     for store in [ONE, TWO, MCI] {
         assert_eq!(cluster.read_all(store, topic, 5).await, bodies("a", 0..5), "{store}");

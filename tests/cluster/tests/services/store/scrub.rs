@@ -8,10 +8,6 @@ use super::*;
 /// Longer than the pause between two retries of a failed repair.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 
-fn records() -> ColumnFamily {
-    *COLUMN_FAMILIES.iter().find(|family| family.name == "records").unwrap()
-}
-
 /// Returns two stores that both have `messages`.
 async fn cluster_with(options: Options, messages: &[String]) -> (Cluster, TopicId) {
     let builder = one_datacenter();
@@ -28,11 +24,8 @@ async fn cluster_with(options: Options, messages: &[String]) -> (Cluster, TopicI
 }
 
 async fn start_pass(cluster: &Cluster, store: &str, bytes_per_second: u64) -> u64 {
-    let (ctx, address) = cluster.client_context(store);
-    let request = StartScrubRequest { envelope: Some(ctx.envelope()), bytes_per_second };
-    let (peer, options) =
-        (Peer::new(address, TrafficClass::Calls), CallOptions::until(Instant::now() + LONG));
-    ctx.network.call(&peer, START_SCRUB, &request, options).await.unwrap().pass
+    let request = StartScrubRequest { envelope: Some(cluster.envelope()), bytes_per_second };
+    cluster.call(store, START_SCRUB, &request).await.unwrap().pass
 }
 
 async fn wait_for(cluster: &Cluster, store: &str, condition: impl Fn(&ScrubStatus) -> bool) -> ScrubStatus {
@@ -58,20 +51,18 @@ pub(crate) fn counts(status: ScrubStatus) -> (u64, u64, u64) {
 async fn pass_repairs_many_records_of_a_closed_log() {
     let messages = bodies("a", 0..3_000);
     let (mut cluster, topic) = cluster_with(Options::default(), &messages).await;
-    cluster.crash(ONE);
-    cluster.start(ONE).await;
+    cluster.restart(&[ONE]).await;
     cluster.pusher(ONE).await.push(topic, &bodies("b", 0..1)).await;
     cluster.read_all(TWO, topic, 3_001).await;
     sleep(Duration::from_secs(3)).await;
     assert_eq!(cluster.groups.counts().logs_closed, 1);
-    assert_eq!(cluster.disk(TWO).damage(records(), b"a-", Damage::Unreadable), 3_000);
+    assert_eq!(cluster.disk(TWO).damage(family("records"), b"a-", Damage::Unreadable), 3_000);
     let started = Instant::now();
     assert_eq!(counts(scrub(&cluster, TWO).await), (3_000, 3_000, 0));
     // One fsync per record would take 15 s.
     assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     cluster.crash(ONE);
-    cluster.crash(TWO);
-    cluster.start(TWO).await;
+    cluster.restart(&[TWO]).await;
     assert_eq!(cluster.read_all(TWO, topic, 3_001).await[..3_000], messages);
 }
 
@@ -80,7 +71,7 @@ async fn pass_repairs_record_without_id() {
     let (cluster, topic) = cluster_with(Options::default(), &bodies("a", 0..1)).await;
     cluster.groups.set_paused(true);
     cluster.pusher(ONE).await.push(topic, &bodies("b", 0..1)).await;
-    assert_eq!(cluster.disk(ONE).damage(records(), b"b-0", Damage::Flipped), 1);
+    assert_eq!(cluster.disk(ONE).damage(family("records"), b"b-0", Damage::Flipped), 1);
     assert_eq!(counts(scrub(&cluster, ONE).await), (1, 1, 0));
     assert_eq!(cluster.disk(ONE).damaged_payloads(), 0);
 }
@@ -89,12 +80,11 @@ async fn pass_repairs_record_without_id() {
 async fn failed_repair_is_retried_after_a_restart() {
     let (mut cluster, _) = cluster_with(Options::default(), &bodies("a", 0..10)).await;
     cluster.crash(ONE);
-    cluster.disk(TWO).damage(records(), b"a-4", Damage::Flipped);
+    cluster.disk(TWO).damage(family("records"), b"a-4", Damage::Flipped);
     assert_eq!(counts(scrub(&cluster, TWO).await), (1, 0, 1));
     sleep(Duration::from_secs(1)).await;
     assert_eq!((cluster.stat(TWO, "scrub_unrepaired"), cluster.stat(TWO, "records_lost")), (1.0, 0.0));
-    cluster.crash(TWO);
-    cluster.start(TWO).await;
+    cluster.restart(&[TWO]).await;
     assert_eq!(cluster.scrub_status(TWO).unrepaired, 1);
     cluster.start(ONE).await;
     let status = wait_for(&cluster, TWO, |status| status.unrepaired == 0).await;
@@ -105,7 +95,7 @@ async fn failed_repair_is_retried_after_a_restart() {
 async fn lost_record_is_counted_once_until_it_expires() {
     let (cluster, topic) = cluster_with(Options::default(), &bodies("a", 0..10)).await;
     for store in [ONE, TWO] {
-        cluster.disk(store).damage(records(), b"a-4", Damage::Unreadable);
+        cluster.disk(store).damage(family("records"), b"a-4", Damage::Unreadable);
     }
     for _ in 0..2 {
         assert_eq!(counts(scrub(&cluster, TWO).await), (1, 0, 1));
@@ -127,8 +117,7 @@ async fn background_pass_is_paced_and_survives_restarts() {
     // After a start, the store waits for 2 s. It then has 3 s, which is too short for a whole pass.
     while cluster.scrub_status(TWO).last.is_none_or(|last| last.number < pass) {
         assert!(restarts < 10, "{:?}", cluster.scrub_status(TWO));
-        cluster.crash(TWO);
-        cluster.start(TWO).await;
+        cluster.restart(&[TWO]).await;
         restarts += 1;
         sleep(Duration::from_secs(5)).await;
     }

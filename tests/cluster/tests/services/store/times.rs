@@ -46,8 +46,7 @@ async fn commit_times_survive_restart_and_copy() {
     let expected = [times(&cluster, NYC, topics[0], 20).await, times(&cluster, NYC, topics[1], 20).await];
     cluster.groups.drop_events();
     cluster.start(SEA).await;
-    cluster.crash(NYC);
-    cluster.start(NYC).await;
+    cluster.restart(&[NYC]).await;
     for (topic, expected) in topics.into_iter().zip(&expected) {
         for store in [NYC, SEA] {
             cluster.read_all(store, topic, 20).await;

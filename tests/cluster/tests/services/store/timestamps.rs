@@ -6,7 +6,7 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::FindTimestampRequest;
 use trunkline_wire::internal::store_service::FIND_TIMESTAMP;
 
-use super::retention::{restart, three_stores, wait_for_rows};
+use super::retention::{three_stores, wait_for_rows};
 use super::*;
 
 /// Returns a small batch that counts as half a block.
@@ -24,15 +24,10 @@ async fn find(
     ids: Range<u64>,
     at_least_ms: Option<u64>,
 ) -> u64 {
-    let (ctx, address) = cluster.client_context(store);
-    let (envelope, peer) = (Some(ctx.envelope()), Peer::new(address, TrafficClass::Calls));
+    let envelope = Some(cluster.envelope());
     let request =
         FindTimestampRequest { envelope, topic_id: topic.0, from: ids.start, to: ids.end, at_least_ms };
-    eventually(LONG, "a lookup by timestamp", async || {
-        let options = CallOptions::until(Instant::now() + LONG);
-        ctx.network.call(&peer, FIND_TIMESTAMP, &request, options).await.ok().map(|found| found.id)
-    })
-    .await
+    eventually(LONG, "a lookup", async || cluster.call(store, FIND_TIMESTAMP, &request).await.ok()).await.id
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,7 +49,7 @@ async fn unordered_timestamps_are_found_after_a_trim_and_a_restart() {
 
     cluster.groups.trim(topic, 3);
     wait_for_rows(&cluster, NYC, "timestamps", 3).await;
-    restart(&mut cluster, &[NYC]).await;
+    cluster.restart(&[NYC]).await;
     let cases = [(1..9, Some(21), 4), (1..9, Some(71), 0), (1..9, None, 5), (7..9, None, 8), (1..5, None, 4)];
     for (ids, at_least_ms, id) in cases {
         assert_eq!(find(&cluster, NYC, topic, ids.clone(), at_least_ms).await, id, "{ids:?} {at_least_ms:?}");

@@ -152,8 +152,7 @@ async fn restarts_and_index_copies_keep_open_and_aborted_transactions() {
 
     cluster.replace(MCI).await;
     assert_eq!(committed(&cluster, MCI, topic, 2).await, ["b2"]);
-    cluster.crash(SEA);
-    cluster.start(SEA).await;
+    cluster.restart(&[SEA]).await;
     assert_eq!(committed(&cluster, SEA, topic, 2).await, ["b2"]);
     b.commit(&cluster);
     assert_eq!(committed(&cluster, MCI, topic, 3).await, ["b2", "b3"]);
