@@ -451,6 +451,7 @@ impl Activity {
                 self.clients.record_pop(now_ms, pop, settles);
             }
             Event::Disconnected { client } | Event::Stopped { client } => self.clients.remove(client),
+            Event::Detached { client } => self.clients.record_detached(client),
             Event::Read { first_id, messages, has_more, .. } => {
                 (self.failures.read, self.failures.corrupt_id) = (false, None);
                 let end = first_id.saturating_add(id_count(messages) + u64::from(*has_more));

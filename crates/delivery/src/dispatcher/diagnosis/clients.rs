@@ -85,13 +85,15 @@ pub(super) struct ClientActivity {
     wait_until_ms: u64,
     /// The longest time for which it has made no call.
     longest_gap_ms: u64,
+    /// Whether it is a stream that has ended, and has kept its deliveries.
+    is_detached: bool,
 }
 
 impl ClientActivity {
     /// Returns the time at which `client` no longer counts as connected, unless it waits or holds a message.
     pub(super) fn timeout_ms(&self, client: &Client) -> u64 {
         if matches!(client, Client::Stream(_)) {
-            return self.seen_ms + STREAM_TIMEOUT_MS;
+            return self.seen_ms + if self.is_detached { 0 } else { STREAM_TIMEOUT_MS };
         }
         let gap_ms = POLLING_TIMEOUT_MS.max(2 * self.longest_gap_ms);
         (self.seen_ms + gap_ms).max(self.wait_until_ms.saturating_add(NEXT_POLL_MS))
@@ -166,6 +168,12 @@ impl ClientTable {
     pub(super) fn record_holding_oldest(&mut self, now_ms: u64, client: &Client) {
         if let Some(activity) = self.clients.get_mut(Self::key(client)) {
             activity.silent_since_ms.get_or_insert(now_ms);
+        }
+    }
+
+    pub(super) fn record_detached(&mut self, client: &Client) {
+        if let Some(activity) = self.clients.get_mut(client) {
+            activity.is_detached = true;
         }
     }
 

@@ -115,6 +115,16 @@ fn polling_client_times_out_according_to_its_interval() {
 }
 
 #[test]
+fn detached_stream_is_listed_only_while_it_holds_messages() {
+    let mut harness = harness(1, |_| {});
+    let delivered = harness.pop(stream("a"), &[], 1);
+    harness.step(Event::Detached { client: stream("a") });
+    assert_eq!(harness.diagnosis().clients.len(), 1);
+    harness.ack(&tokens(&delivered));
+    assert!(harness.diagnosis().clients.is_empty());
+}
+
+#[test]
 fn stream_of_a_stopped_server_times_out() {
     let mut harness = harness(5, |_| {});
     harness.pause(&stream("a"), Pause::NoCredit);
