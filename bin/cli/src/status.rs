@@ -13,7 +13,7 @@ use trunkline_health::{
     used_percent,
 };
 use trunkline_json::{to_json, with_fields};
-use trunkline_types::{ByteSize, ClusterMap};
+use trunkline_types::{ByteSize, ClusterMap, Role};
 use trunkline_wire::internal::{NodeState, NodeStatus, StatusResponse};
 
 use crate::admin;
@@ -74,11 +74,26 @@ async fn list_subscriptions(
         Options { fail_without_server: true, ..Options::default() },
     );
     let client = Client::with_network(network, context.process.clone(), &endpoints, options);
+    let client =
+        connected_datacenters(response).iter().find_map(|name| client.only(name).ok()).unwrap_or(client);
     let request = ListSubscriptionsRequest { order_by_severity: true, ..ListSubscriptionsRequest::default() };
     match timeout(SUBSCRIPTIONS_TIMEOUT, client.list_subscriptions(&request)).await {
         Ok(listed) => Ok(listed?),
         Err(_) => Err(Failure::Failed("no pop server has responded in time".to_owned())),
     }
+}
+
+/// If the reporting node cannot reach some nodes, returns the datacenters whose pop servers it reaches, its own first. Any
+/// other one may be cut off, and would report outdated subscriptions.
+fn connected_datacenters(response: &StatusResponse) -> Vec<&str> {
+    if response.nodes.iter().all(|node| node.state() != NodeState::Unreachable) {
+        return Vec::new();
+    }
+    let up = response.nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let pops = up.filter_map(|node| node.status.as_ref()).filter(|status| status.role == Role::Pop.as_str());
+    let mut names = Vec::from_iter(pops.map(|status| status.datacenter.as_str()));
+    names.sort_by_key(|name| *name != response.datacenter);
+    names
 }
 
 /// Returns one line for the cluster, and one for each entry of its lists. The field `kind` distinguishes them.
@@ -181,4 +196,28 @@ fn add_node(node: &NodeStatus, state: &str, nodes: &mut Table, stores: &mut Tabl
         [space.stored, space.live, space.reclaimable].map(|bytes| ByteSize(bytes).to_string())
     });
     stores.add_row([escape(&node.name).into_owned(), stored, live, reclaimable, scrub_state(scrub)]);
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_wire::internal::GetStatusResponse;
+
+    use super::*;
+
+    #[test]
+    fn subscriptions_are_not_listed_by_an_unreachable_datacenter() {
+        let nodes = ["nyc", "mci", "sea"].map(|name| {
+            let status = GetStatusResponse {
+                role: "pop".to_owned(),
+                datacenter: name.to_owned(),
+                ..Default::default()
+            };
+            NodeStatus { status: Some(status), state: NodeState::Up.into(), ..NodeStatus::default() }
+        });
+        let mut response =
+            StatusResponse { datacenter: "sea".to_owned(), nodes: nodes.into(), ..Default::default() };
+        assert!(connected_datacenters(&response).is_empty());
+        response.nodes[0].set_state(NodeState::Unreachable);
+        assert_eq!(connected_datacenters(&response), ["sea", "mci"]);
+    }
 }
