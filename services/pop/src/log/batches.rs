@@ -129,7 +129,10 @@ impl BatchReader<'_> {
                     .push(self.read_store(Wanted { from: MessageId(ID_PAST_END), ..wanted }, Duration::ZERO));
             }
             for (index, result) in join_all(reads).await {
-                response.add_bounds(index, result);
+                match result {
+                    Ok(read) => response.take_bounds(index, &read),
+                    Err(error) => response.fail(index, error.into()),
+                }
             }
         }
     }
@@ -416,14 +419,6 @@ impl Response {
             Err(error) => self.fail(index, error),
         }
         self.fail_if_expired(index);
-    }
-
-    /// Adds the result of a read that has no messages.
-    fn add_bounds(&mut self, index: usize, read: Result<ReadBatch, PopError>) {
-        match read {
-            Ok(read) => self.take_bounds(index, &read),
-            Err(error) => self.fail(index, error.into()),
-        }
     }
 
     /// Adds the result of the partition's [`Wanted`] read.

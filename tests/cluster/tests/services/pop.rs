@@ -110,3 +110,10 @@ fn read_request() -> v1::ReadRequest {
 fn pop_request() -> v1::PopRequest {
     v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() }
 }
+
+/// Returns a request that resets the option `path`.
+fn update_request(path: &str) -> v1::UpdateSubscriptionRequest {
+    let update_mask = Some(prost_types::FieldMask { paths: vec![path.to_owned()] });
+    let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+    v1::UpdateSubscriptionRequest { topic, consumer, update_mask, ..Default::default() }
+}

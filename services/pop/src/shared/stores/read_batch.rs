@@ -134,6 +134,11 @@ impl ReadBatch {
         self.end <= self.first_id && self.first_retained(from) == from
     }
 
+    /// Returns whether the read starts with `ids`, and has a message or a gap for each of them.
+    fn covers(&self, ids: Range<MessageId>) -> bool {
+        !self.lost && self.first_id == ids.start && self.next_id() >= ids.end
+    }
+
     /// Returns the gap at the end of the read. Only aborted IDs cause one.
     pub(crate) fn trailing_gap(&self) -> Option<Range<MessageId>> {
         self.gaps.last().filter(|gap| gap.end == self.end).cloned()
@@ -266,13 +271,6 @@ fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
         return filters.is_revisited(message.id());
     }
     !filters.selects(message.id(), |name| message.attribute(name))
-}
-
-impl ReadBatch {
-    /// Returns whether the read starts with `ids`, and has a message or a gap for each of them.
-    fn covers(&self, ids: Range<MessageId>) -> bool {
-        !self.lost && self.first_id == ids.start && self.next_id() >= ids.end
-    }
 }
 
 /// Reads several ranges of IDs with few round trips.

@@ -32,7 +32,7 @@ use trunkline_types::{MessageId, PartitionCount, TopicId};
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
 use super::memory::CachedMessage;
-use super::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
+use super::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
 
 /// How long one long poll waits at a store. A check detects one that misses a message.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
@@ -413,18 +413,12 @@ impl PartitionReader {
                 tokio::time::sleep(delay).await;
             }
             let range = ReadRange {
-                topic,
-                principal,
-                from,
                 messages_max,
                 // A client can receive a batch of this size whole.
                 overrun_max: messages_max.min(POP_MESSAGES_MAX as u64),
                 bytes_max,
-                wait,
-                deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
-                may_linger: false,
                 filter: filters.as_deref(),
-                isolation: Isolation::Committed,
+                ..ReadRange::one(topic, principal, from, wait, Instant::now() + wait + PREFETCH_TIMEOUT)
             };
             (index, stores.read(range).await)
         };

@@ -26,7 +26,7 @@ use trunkline_wire::internal::TopicQuery;
 use super::context::{Dispatched, InFlight, RetryDelay};
 use crate::shared::stores::memory::CachedMessage;
 use crate::shared::stores::reader::{PartitionReader, Queued};
-use crate::shared::stores::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
+use crate::shared::stores::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange};
 
 /// Timeout for a check for expired messages, a deleted topic or added partitions.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,19 +128,14 @@ impl Reads {
         let (stores, filters) = (of.context.stores.clone(), self.filters.clone());
         let bytes_max = if is_memory_full { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let wait = if request.wait { LONG_POLL_WAIT } else { Duration::ZERO };
+        let deadline = Instant::now() + wait + PREFETCH_TIMEOUT;
         let range = ReadRange {
-            topic: of.key.topic,
-            principal: of.principal,
-            from: request.from,
             messages_max: request.messages_max,
             // A Pop can receive a batch of this size whole.
             overrun_max: POP_MESSAGES_MAX as u64,
             bytes_max: request.bytes_max.min(bytes_max),
-            wait,
-            deadline: Instant::now() + wait + PREFETCH_TIMEOUT,
             may_linger: may_linger && further.is_empty(),
-            filter: None,
-            isolation: Isolation::Committed,
+            ..ReadRange::one(of.key.topic, of.principal, request.from, wait, deadline)
         };
         self.slot(request.wait).start(trace::scope(trace::current(), async move {
             (request.number, stores.read_ranges(range, &further, &filters).await)

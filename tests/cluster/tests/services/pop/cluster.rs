@@ -234,7 +234,7 @@ impl TestCluster {
             options: Some(options),
             ..Default::default()
         };
-        let response = self.call(at, pop_service::SUBSCRIBE, &request, Duration::from_secs(10)).await?;
+        let response = self.call(at, pop_service::SUBSCRIBE, &request, TIMEOUT).await?;
         Ok(response.subscription.unwrap())
     }
 
@@ -262,17 +262,14 @@ impl TestCluster {
         wait_ms: u64,
     ) -> Result<Vec<v1::Delivery>, Status> {
         let request = v1::PopRequest {
-            topic: "t".to_owned(),
             consumer: consumer.to_owned(),
             client_id: client.to_owned(),
             ack_tokens,
             max_messages,
-            max_bytes: 0,
             wait: Duration::from_millis(wait_ms).try_into().ok(),
-            key_shard: None,
-            ..Default::default()
+            ..pop_request()
         };
-        let response = self.call(at, pop_service::POP, &request, Duration::from_secs(10)).await?;
+        let response = self.call(at, pop_service::POP, &request, TIMEOUT).await?;
         assert!(response.expired.is_empty());
         Ok(response.deliveries)
     }
@@ -286,8 +283,7 @@ impl TestCluster {
             consumer: "c".to_owned(),
             ..Default::default()
         };
-        let response =
-            self.call(at, pop_service::GET_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;
+        let response = self.call(at, pop_service::GET_SUBSCRIPTION, &request, TIMEOUT).await?;
         Ok((response.subscription.unwrap(), response.status.unwrap()))
     }
 
@@ -317,7 +313,7 @@ impl TestCluster {
             seek_id: seek_id.to_owned(),
             partition: None,
         };
-        let response = self.call(at, pop_service::SEEK, &request, Duration::from_secs(10)).await?;
+        let response = self.call(at, pop_service::SEEK, &request, TIMEOUT).await?;
         Ok(response.subscription.unwrap())
     }
 
@@ -339,14 +335,13 @@ impl TestCluster {
             options: Some(options),
             ..Default::default()
         };
-        let response =
-            self.call(at, pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;
+        let response = self.call(at, pop_service::UPDATE_SUBSCRIPTION, &request, TIMEOUT).await?;
         Ok(response.subscription.unwrap())
     }
 
     pub(super) async fn unsubscribe(&self, at: &str) -> Result<bool, Status> {
         let request = v1::DeleteSubscriptionRequest { topic: "t".to_owned(), consumer: "c".to_owned() };
-        self.call(at, pop_service::DELETE_SUBSCRIPTION, &request, Duration::from_secs(10))
+        self.call(at, pop_service::DELETE_SUBSCRIPTION, &request, TIMEOUT)
             .await
             .map(|response| response.deleted)
     }

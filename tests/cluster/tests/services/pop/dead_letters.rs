@@ -247,13 +247,8 @@ async fn removing_dead_letter_topic_resumes_delivery() {
     cluster.set_quorum(false);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
     cluster.set_quorum(true);
-    let without = v1::UpdateSubscriptionRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
-        options: Some(v1::SubscriptionOptions::default()),
-        update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter".to_owned()] }),
-        ..Default::default()
-    };
+    let without =
+        v1::UpdateSubscriptionRequest { options: Some(Default::default()), ..update_request("dead_letter") };
     cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();
     assert_eq!((ids(&deliveries), cluster.topics.bodies("dead").await.len()), (vec![1], 0));

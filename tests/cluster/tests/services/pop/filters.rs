@@ -67,12 +67,9 @@ pub(super) async fn change(
     from: Option<u64>,
 ) -> Result<v1::Subscription, Status> {
     let request = v1::UpdateSubscriptionRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
         options: Some(v1::SubscriptionOptions { filter: filter.to_owned(), ..Default::default() }),
-        update_mask: Some(prost_types::FieldMask { paths: vec!["filter".to_owned()] }),
         filter_from: from.map(|id| v1::StartPosition { at: Some(At::MessageId(id)) }),
-        take_ownership: false,
+        ..update_request("filter")
     };
     let response =
         cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;

@@ -217,12 +217,7 @@ async fn clients_pop_only_while_there_is_no_webhook() {
             assert_eq!(reason_of(&error), (Code::FailedPrecondition, reason::HAS_WEBHOOK.to_owned()));
         }
     }
-    let request = v1::UpdateSubscriptionRequest {
-        topic: "t".to_owned(),
-        consumer: "c".to_owned(),
-        update_mask: Some(prost_types::FieldMask { paths: vec!["webhook".to_owned()] }),
-        ..Default::default()
-    };
+    let request = update_request("webhook");
     cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &request, TIMEOUT).await.unwrap();
     cluster.topics.push("t", 1).await;
     assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 1, 5_000).await.unwrap()), [1]);
