@@ -81,9 +81,9 @@ def test_protocol_2_rejects_the_late_requests_of_an_earlier_transaction(broker, 
 @only(1)
 def test_protocol_1_writes_only_to_added_partitions(broker, producer, topic):
     assert (producer.add(topic, [0, 2]), producer.add(topic, [2])) == ("OPERATION_NOT_ATTEMPTED", "UNKNOWN_TOPIC_OR_PARTITION")
-    assert producer.produce(topic, b"early") == producer.commit() == "INVALID_TXN_STATE"
-    assert producer.write(topic, b"added").produce(topic, b"other", partition=1) == "INVALID_TXN_STATE"
-    assert (producer.commit(), producer.produce(topic, b"late")) == ("NONE", "INVALID_TXN_STATE")
+    assert (producer.produce(topic, b"early"), producer.commit()) == ("TRANSACTION_ABORTABLE", "INVALID_TXN_STATE")
+    assert producer.write(topic, b"added").produce(topic, b"other", partition=1) == "TRANSACTION_ABORTABLE"
+    assert (producer.commit(), producer.produce(topic, b"late")) == ("NONE", "TRANSACTION_ABORTABLE")
     assert log(broker, topic, isolation_level=0) == [b"added"]
 
 

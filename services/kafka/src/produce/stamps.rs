@@ -20,6 +20,8 @@ use crate::error::{Failure, Operation};
 use crate::fetch::bounded;
 use crate::transactions::{RejectedPartitions, add, code_of, native_producer};
 
+/// The first version of Produce that has `TRANSACTION_ABORTABLE` (KIP-890).
+const ABORTABLE_VERSION: i16 = 11;
 /// The first version of Produce that belongs to protocol version 2 (KIP-890), and so adds its partitions itself.
 const PROTOCOL_2_VERSION: i16 = 12;
 
@@ -82,7 +84,13 @@ impl Stamps {
         let (producer, number) = (request.producer, added.transaction);
         if added.error != 0 {
             let message = "this epoch has no open transaction with this partition; it may have timed out or been fenced";
-            return Err(Failure::new(code_of(added.error, false), message));
+            let code = match code_of(added.error, false) {
+                ErrorCode::INVALID_TXN_STATE if call.version >= ABORTABLE_VERSION => {
+                    ErrorCode::TRANSACTION_ABORTABLE
+                }
+                code => code,
+            };
+            return Err(Failure::new(code, message));
         }
         let known = self.find(producer);
         if number == 0 || known.as_ref().is_some_and(|known| known.number != number) {
