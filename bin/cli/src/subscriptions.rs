@@ -18,6 +18,7 @@ use crate::losses;
 use crate::output::{self, cell, lag_time, or_dash, time_span};
 use crate::printer::Listing;
 use crate::subscription_options::UpdateFlags;
+use crate::transactions::note_oldest;
 
 const UPDATE_EXAMPLES: &str = "Examples:
   trunkline subscriptions update orders billing --ack-deadline 2m
@@ -108,6 +109,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let response = client.subscription(&topic, &consumer).await?;
             let status = response.status.unwrap_or_default();
             context.warn_if_cut_off(status.cut_off);
+            note_oldest(context, &client, &topic).await;
             let detail = Detail { subscription: response.subscription.unwrap_or_default(), status };
             Ok(context.out.print_with(|| [detail.to_json()], |out| detail.write_text(out))?)
         }

@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::listing::ProbeTopics;
 use crate::printer::Listing;
+use crate::transactions::note_oldest;
 use crate::{losses, output};
 
 /// The subcommands of `trunkline topics`.
@@ -126,7 +127,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             update(&topic, options, paths, confirm, &connection, context).await
         }
         Command::Describe { topic, connection } => {
-            let response = context.client(&connection)?.current_topic(&topic).await?;
+            let client = context.client(&connection)?;
+            let response = client.current_topic(&topic).await?;
+            note_oldest(context, &client, &topic).await;
             context.warn_if_cut_off(response.cut_off);
             describe(context, &response.topic.clone().unwrap_or_default(), Some(&response))
         }

@@ -1,6 +1,10 @@
 //! `trunkline transactions`: lists, describes and aborts Kafka's transactions.
 
+use std::time::Duration;
+
 use serde_json::json;
+use tokio::time::timeout;
+use trunkline_client::Client;
 use trunkline_client::api::TransactionSummary;
 use trunkline_json::to_json;
 
@@ -45,6 +49,8 @@ pub enum Command {
     },
 }
 
+/// The longest time by which [`note_oldest`] delays a command, for example without a quorum.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 const ABORT_WARNING: &str = "This discards the messages and offsets of the open transaction, and its producer gets an error. A job \
     that has already checkpointed the transaction, as Flink does, loses these messages.";
 
@@ -81,6 +87,20 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 .out
                 .print_line(json!({"transactionalId": transactional_id, "aborted": true}), &text)?)
         }
+    }
+}
+
+/// Names the oldest transaction that delays the readers of `topic`, or of any topic if it is empty, once it is a second old.
+pub(crate) async fn note_oldest(context: &mut Context, client: &Client, topic: &str) {
+    let client = client.without_retries();
+    let Ok(Ok(held)) = timeout(NOTE_TIMEOUT, client.held_partitions(topic)).await else { return };
+    if let Some(oldest) = held.first().filter(|oldest| oldest.age.is_some_and(|age| age.seconds > 0)) {
+        context.note(&format!(
+            "readers of {} wait for the transaction of {}, which has been open for {}; see `trunkline transactions list`",
+            oldest.topic,
+            cell(&oldest.transactional_id),
+            output::lag_time(oldest.age)
+        ));
     }
 }
 

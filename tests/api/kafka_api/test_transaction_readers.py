@@ -105,7 +105,7 @@ def test_aborted_value_replaces_no_key(shared, nyc, topic):
     wait_until(lambda: nyc.GetKey(key=b"k").message.message.payload == b"k2")
     writer.open(b"k3", b"other")
     assert nyc.GetKey(key=b"k").message.message.payload == b"k2"
-    with fails("UNAVAILABLE", "STALE"):
+    with fails("FAILED_PRECONDITION"):
         nyc.GetKey(key=b"k", consistent=True, timeout=2)
     writer.abort()
     assert nyc.GetKey(key=b"k", consistent=True).message.message.payload == b"k2"
@@ -171,6 +171,7 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
     assert any(f'topic="{topic}",transactional_id="{name}"' in series for series in secured.metrics(secured.admins["nyc"]))
     wait_until(lambda: name in Console(secured.admins["nyc"], operator).get("/topic", topic=topic).text)
     assert [(line["transactionalId"], line["firstId"]) for line in run("transactions", "list", "--topic", topic)] == [(name, "1")]
+    assert name in secured.cli("topics", "describe", topic).stderr
     assert run("transactions", "describe", name)[0]["principal"] == topic
     assert run("transactions", "abort", name, "--yes") == [{"transactionalId": name, "aborted": True}]
     assert payloads(client.read(1)) == [b"held"]

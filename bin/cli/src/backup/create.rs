@@ -15,6 +15,7 @@ use crate::args::{Admin, Connection, duration};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, describe};
 use crate::output;
+use crate::transactions::note_oldest;
 
 pub(super) const EXAMPLES: &str = "Examples:
   trunkline backup create --to s3://example-backups/trunkline
@@ -121,6 +122,7 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
 
     let location = args.key.open(&args.to, &args.recipient)?;
     let options = CreateOptions { full: args.full, rate: args.rate, ..CreateOptions::default() };
+    note_oldest(context, cluster.client(), "").await;
     let backup = trunkline_backup::create(cluster, &location, &options, &progress(context)).await?;
     let (number, state) = (backup.number, state(&backup.missing));
     // An incomplete backup is not recorded, so that the alert fires unless a complete one follows.

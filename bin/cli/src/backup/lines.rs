@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::files::{Output, file_error};
 use crate::output;
+use crate::transactions::note_oldest;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline export orders --to orders.jsonl
@@ -61,6 +62,7 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
     if stats.is_some_and(|stats| stats.delayed_messages > 0) {
         context.note("warning: an export does not include waiting delayed messages; a backup does");
     }
+    note_oldest(context, cluster.client(), topic).await;
     let Some(path) = &args.to else {
         // A progress bar would mix with the lines on a terminal.
         let report = trunkline_backup::export(&cluster, topic, last_ids, context.out.raw(), &|_| {}).await?;

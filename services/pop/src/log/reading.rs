@@ -9,9 +9,8 @@ use std::time::Duration;
 use futures::future::join;
 use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::convert::timestamp::to_ms;
-use trunkline_api::status::{reason, unavailable};
 use trunkline_api::tombstones::AgeLimit;
-use trunkline_api::{Message as _, partitions, v1};
+use trunkline_api::{Message as _, Status, partitions, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::{BatchSize, Payload};
 use trunkline_delivery::token::PrincipalTag;
@@ -365,12 +364,14 @@ impl ReadHandler {
         mut ranges: Vec<PartitionRange>,
         deadline: Instant,
     ) -> Result<(), PopError> {
+        let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         for one in wanted {
             while ranges.get(TopicId(one.topic_id).partition().index()).map_or(0, stable_end) < one.at_least {
-                if Instant::now() + HELD_POLL_INTERVAL >= respond_by(deadline) {
-                    let problem = "an open transaction holds the topic back; retry, omit `consistent`, or see \
+                if Instant::now() >= until {
+                    // With UNAVAILABLE, clients would leave a healthy datacenter.
+                    let problem = "an open transaction holds the topic back; try again later, omit `consistent`, or see \
                                    `trunkline transactions list`";
-                    return Err(unavailable(reason::STALE, problem).into());
+                    return Err(Status::failed_precondition(problem).into());
                 }
                 sleep(HELD_POLL_INTERVAL).await;
                 let found =
