@@ -110,6 +110,8 @@ def test_aborted_value_replaces_no_key(shared, nyc, topic):
     writer.abort()
     assert nyc.GetKey(key=b"k", consistent=True).message.message.payload == b"k2"
     wait_until(lambda: nyc.Read(from_=1).compacted_below == 5)
+    nyc.subscribe(start={"message_id": 3})
+    wait_until(lambda: nyc.GetSubscription().status.lag_messages == 0)
     page = nyc.Read(from_=1)
     assert (payloads(page.messages), page.next, list(page.expired)) == ([b"k2"], 5, [])
     with trunkline.connect(shared.endpoints["sea"]) as package, package.table(topic) as table:

@@ -118,8 +118,10 @@ pub(crate) async fn subtract_gaps(client: &TopicClient, lags: Vec<&mut Partition
     let described = BTreeMap::from_iter(starts.into_iter().zip(described));
     for lag in lags {
         if let Some(found) = lag.gaps_from().and_then(|start| described[&start]) {
+            // If a compacted log ends with an aborted ID, it has a placeholder there.
+            let gaps = found.compacted_after + u64::from(found.aborted_below == found.compacted_below.max(1));
             let least = u64::from(found.aborted_below == 0);
-            lag.backlog.messages = lag.backlog.messages.saturating_sub(found.compacted_after).max(least);
+            lag.backlog.messages = lag.backlog.messages.saturating_sub(gaps).max(least);
             if lag.backlog.messages == 0 {
                 (lag.backlog.oldest, lag.age) = (None, Some(Duration::ZERO));
             }
