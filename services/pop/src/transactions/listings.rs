@@ -62,17 +62,18 @@ pub(super) async fn describe(
     let query = ScanTransactionsRequest { patterns, open_only, with_partitions: true, ..Default::default() };
     let group = shared.ctx.map().transaction_coordinator(name);
     let mut found = scan(shared, group, query, deadline).await?.transactions.pop();
-    if let Some(summary) = found.as_mut().filter(|summary| !summary.topics.is_empty()) {
+    if let Some(summary) = found.as_mut().filter(|summary| summary.state() == v1::TransactionState::Open) {
         let mut topics = BTreeMap::<String, BTreeSet<u32>>::new();
         for open in open_partitions(shared, None, name, deadline).await? {
             topics.entry(open.topic).or_default().insert(TopicId(open.topic_id).partition().get());
         }
+        for entry in summary.topics.drain(..) {
+            topics.entry(entry.topic).or_default().extend(entry.partitions);
+        }
         let visible = shared.access.visible_topics(caller);
-        summary.topics.retain(|entry| visible.iter().any(|pattern| pattern.matches(&entry.topic)));
-        for entry in &mut summary.topics {
-            let mut partitions = topics.remove(&entry.topic).unwrap_or_default();
-            partitions.extend(&entry.partitions);
-            entry.partitions = partitions.into_iter().collect();
+        topics.retain(|topic, _| visible.iter().any(|pattern| pattern.matches(topic)));
+        for (topic, partitions) in topics {
+            summary.topics.push(v1::TopicPartitions { topic, partitions: Vec::from_iter(partitions) });
         }
     }
     Ok(found)

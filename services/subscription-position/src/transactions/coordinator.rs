@@ -150,7 +150,7 @@ impl Coordinator {
         Ok(!response.map_err(|error| PositionError::Participant(group, error))?.outdated)
     }
 
-    /// Takes the steps of [`Timers`] while this voter leads. Never returns.
+    /// Takes the steps of [`Timers`]. Never returns.
     pub(super) async fn run_timers(self) {
         let timers = Arc::new(Mutex::new(Timers::default()));
         loop {

@@ -39,6 +39,7 @@ mod stuck;
 mod subscriptions;
 mod takeovers;
 mod traces;
+mod transactions;
 mod ttl;
 mod webhooks;
 

@@ -72,7 +72,7 @@ pub enum Action {
 /// The places to which a transaction writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Targets {
-    /// The partitions. Under protocol version 2, a transaction records only those of its first write to a topic.
+    /// The partitions. Under protocol version 2, a transaction records only those of the writes that open it or add a participant.
     pub topics: BTreeMap<TopicName, BTreeSet<Partition>>,
     /// The ordering groups of the topics, and the position groups of the consumer groups.
     pub groups: BTreeSet<GroupId>,
@@ -109,7 +109,7 @@ impl Targets {
 pub enum Decision {
     /// It changes the state, if it has this stamp.
     Write(TransactionNumber),
-    /// This open transaction already has the targets. A voter that lags may report that, because the participants reject the
+    /// This open transaction may already write to the targets. A voter that lags may report that, because the participants reject the
     /// writes of a transaction that has ended.
     Added(TransactionNumber),
     /// It leaves the state as it is. Only a linearizable read may report the outcome.

@@ -211,12 +211,10 @@ impl Producer {
         let none = Targets::default();
         let added = self.targets().unwrap_or(&none);
         let missing = targets.difference(added);
-        let has_topics = self.is_open()
-            && missing.groups.is_empty()
-            && missing.topics.keys().all(|name| added.topics.contains_key(name));
+        let is_admitted = self.is_open() && targets.groups.is_subset(&self.participants);
         match mode {
-            AddMode::Implicit if has_topics => Decision::Added(self.number),
-            AddMode::Verify if has_topics && missing.topics.is_empty() => Decision::Added(self.number),
+            AddMode::Implicit if is_admitted => Decision::Added(self.number),
+            AddMode::Verify if is_admitted && missing == none => Decision::Added(self.number),
             AddMode::Verify => rejected(TransactionError::InvalidState),
             _ if added.partition_count() + missing.partition_count() > TRANSACTION_PARTITIONS_MAX => {
                 Decision::Answer(Outcome::TooManyPartitions)

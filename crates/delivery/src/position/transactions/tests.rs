@@ -164,7 +164,8 @@ fn last_epoch_is_followed_by_a_new_producer_id() {
 
 #[test]
 fn partitions_of_a_transaction_are_limited() {
-    let mut log = Log::after(&Vec::from_iter((0..64).map(|n| add(AddMode::Implicit, &format!("t{n}"), 128))));
+    let mut log =
+        Log::after(&Vec::from_iter((0..64).map(|n| add(AddMode::Unspecified, &format!("t{n}"), 128))));
     assert_eq!(log.run(None, open()), Outcome::TooManyPartitions);
 }
 
@@ -213,4 +214,28 @@ fn new_leader_aborts_on_time_and_then_releases_the_participants() {
         steps,
         [(8, None), (10, abort), (12, None), (17, None), (71, release), (73, None), (74, released)]
     );
+}
+
+#[test]
+fn follower_makes_an_overdue_abort() {
+    let (log, mut timers) = (Log::after(&[open()]), Timers::default());
+    let mut tick = || timers.tick(log.positions.transactions().active(), false).pop();
+    let first = (0..99).find_map(|second| Some((second, tick()?.action)));
+    assert_eq!(first, Some((15, Some(Action::Abort))));
+}
+
+#[test]
+fn implicit_add_needs_an_entry_only_to_open_or_for_a_new_participant() {
+    let targets = Targets { groups: [GroupId::position(0)].into(), ..Targets::default() };
+    let offsets = Action::Add { mode: AddMode::Implicit, targets };
+    for (history, needs_entry) in [
+        (vec![offsets.clone()], true),
+        (vec![open(), COMMIT_2], true),
+        (vec![open(), COMMIT_2, offsets], false),
+    ] {
+        let log = Log::after(&history);
+        let decision =
+            log.positions.transactions().decide(&log.stamped(None, add(AddMode::Implicit, "u", 1)));
+        assert_eq!(matches!(decision, Decision::Write(_)), needs_entry, "{history:?}");
+    }
 }

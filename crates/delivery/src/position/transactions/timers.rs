@@ -1,7 +1,7 @@
 //! Decides on the steps that a transactional ID needs without a call of its producer.
 //!
 //! Every voter counts, so that a new leader does not restart the timeouts. It counts ticks, so that a jump of its clock aborts
-//! nothing. Only the leader takes the steps.
+//! nothing. The leader takes the steps. Any voter makes an overdue abort, because a leader that has restarted counts from 0.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +13,8 @@ use super::producer::Producer;
 
 /// The time without a transaction after which the participants remove their slots.
 const RELEASE_AFTER_SECONDS: u64 = 60;
+/// The time after a timeout from which a follower also aborts the transaction.
+const OVERDUE_SECONDS: u64 = 5;
 /// The maximum number of steps that one tick starts.
 const STEPS_MAX: usize = 512;
 
@@ -52,6 +54,7 @@ impl Timers {
     /// Counts a tick for the [active](super::Transactions::active) transactional IDs, and returns the steps to start.
     pub fn tick<'a>(&mut self, active: impl Iterator<Item = &'a Producer>, is_leader: bool) -> Vec<Step> {
         self.seconds += 1;
+        let grace = if is_leader { 0 } else { OVERDUE_SECONDS };
         let (now, mut before, mut due) = (self.seconds, std::mem::take(&mut self.by_number), Vec::new());
         for producer in active {
             let (number, is_open) = (producer.number(), producer.is_open());
@@ -59,8 +62,11 @@ impl Timers {
             let timer = before.remove(&number).filter(|timer| timer.is_open == is_open).unwrap_or(new);
             let timer = self.by_number.entry(number).or_insert(timer);
             let action = match now - timer.started_at {
-                _ if !is_leader || now < timer.next_step_at => continue,
-                seconds if producer.has_timed_out(seconds * 1_000) => Some(Action::Abort),
+                _ if now < timer.next_step_at => continue,
+                seconds if producer.has_timed_out(seconds.saturating_sub(grace) * 1_000) => {
+                    Some(Action::Abort)
+                }
+                _ if !is_leader => continue,
                 _ if !timer.is_propagated => None,
                 _ if producer.is_releasing() => Some(Action::Released),
                 RELEASE_AFTER_SECONDS.. if !is_open => Some(Action::Release),
