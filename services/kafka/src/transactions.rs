@@ -16,6 +16,7 @@ use trunkline_kafka_wire::messages::{
     EndTxnRequest, EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, PartitionResult,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
+use trunkline_rpc::declaration::target;
 
 pub(crate) use self::admin::{describe_producers, describe_transactions, list_transactions, write_markers};
 use crate::call::Call;
@@ -39,6 +40,8 @@ pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest
     if (request.producer_id == -1) != (request.producer_epoch == -1) {
         return InitProducerIdResponse { error_code: ErrorCode::INVALID_REQUEST, ..Default::default() };
     }
+    let (is_new_instance, resource) =
+        (request.producer_id == -1, target("transactional_id", &transactional_id));
     let request = v1::InitProducerRequest {
         transactional_id,
         producer: native_producer(request.producer_id, request.producer_epoch),
@@ -50,6 +53,10 @@ pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest
             Err(error) => (call.fail(&error, Operation::Group).code, None),
         };
     let (producer_id, producer_epoch) = kafka_producer(producer);
+    // This API has no audit record of its own, but the request has fenced another instance.
+    if is_new_instance && producer_epoch > 0 {
+        call.context.caller.audit("TransactionService/InitProducer", &resource, Ok(()));
+    }
     InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id, producer_epoch }
 }
 
@@ -113,6 +120,10 @@ pub(crate) async fn add(
     }
     let mut context = call.context.clone();
     context.caller.is_admitted |= is_admitted;
+    if request.mode() == AddMode::Implicit {
+        // The epoch identifies the transaction, so the request may have waited for any time.
+        context.caller.received_at = None;
+    }
     let added = call.backend.router.call(service::ADD_TO_TRANSACTION, &context, request.clone()).await?;
     let (mut errors, mut rejected) = (added.partition_errors.iter(), RejectedPartitions::default());
     for v1::TopicPartitions { topic, partitions } in &request.topics {

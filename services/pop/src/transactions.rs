@@ -68,7 +68,8 @@ impl TransactionServer {
         other: Permission,
     ) -> Result<Call<'a>, PopError> {
         let (shared, caller, deadline) = (&*self.shared, &context.caller, deadline(context));
-        let stamp_by = deadline.min(Instant::now() + shared.ctx.process.failure_timeout());
+        let received_at = caller.received_at.unwrap_or_else(Instant::now);
+        let stamp_by = deadline.min(received_at + shared.ctx.process.failure_timeout());
         shared.guard.admit(caller, Cost::Lookup, request.encoded_len() as u64, stamp_by).await?;
         self.authorize(caller, transactional_id, other)?;
         Ok(Call { shared, caller, transactional_id, stamp_by, deadline })

@@ -137,7 +137,7 @@ def test_revoked_grant_applies_to_an_open_connection(secured, admin, topic):
 def test_changes_and_denials_are_audited(processes):
     audit = processes.directory / "audit"
     processes.launch(["nyc"], secure=True, kafka=True).restart("nyc-front", env={"TRUNKLINE_TELEMETRY__AUDIT_FILE": str(audit)})
-    credential = user(processes, "app", "push,consume,manage", "group")
+    credential = user(processes, "app", "push,consume,manage", "group", "transaction")
     with connect(processes, credential=credential) as app:
         assert app.create("app.t") == app.describe("app.automatic", create=True).error_code == "NONE"
         app.write("app.t", b"confidential")
@@ -148,6 +148,8 @@ def test_changes_and_denials_are_audited(processes):
         member = dict(session_timeout_ms=60_000, rebalance_timeout_ms=60_000, member_id="", protocol_type="consumer")
         assert app.JoinGroup(version=3, group_id="app.busy", protocols=[{"name": "range", "metadata": b""}], **member).error_code == "NONE"
         assert app.DeleteGroups(groups_names=["app.busy"]).results[0].error_code == "NON_EMPTY_GROUP"
+        for name in (None, "app.once", "app.fenced", "app.fenced"):
+            assert app.InitProducerId(transactional_id=name, transaction_timeout_ms=1000).error_code == "NONE"
         assert app.fetch("foreign").error_code == "TOPIC_AUTHORIZATION_FAILED"
 
     def records():
@@ -155,7 +157,7 @@ def test_changes_and_denials_are_audited(processes):
 
     expected = [("CreateTopics", "app.t"), ("CreateTopic", "app.automatic"), ("CreatePartitions", "app.t")]
     expected += [("IncrementalAlterConfigs", "app.t"), ("DeleteRecords", "app.t"), ("DeleteGroups", "app.g"), ("DeleteTopics", "app.t")]
-    expected += [("DeleteGroups", "rejected=app.busy")]
+    expected += [("DeleteGroups", "rejected=app.busy"), ("InitProducer", "app.fenced")]
     expected = [(*one, "Ok") for one in expected] + [("Fetch", "foreign", "PermissionDenied")]
     wait_until(lambda: any(one["action"].endswith("Fetch") for one in records()))
     assert [(one["action"].split("/")[-1], one["outcome"]) for one in records()] == [(action, outcome) for action, _, outcome in expected]

@@ -10,7 +10,7 @@ from client import MIB, TIMEOUT, wait_until
 from kafka_api.libraries import Consumer
 from kafka_api.test_kafka_security import user
 from kafka_api.transactional import Transactional
-from kafka_api.wire import EARLIEST, Record, connect, values
+from kafka_api.wire import EARLIEST, MESSAGES, Record, connect, values
 
 slow = pytest.mark.slow
 COMMITTED = {"isolation_level": 1}
@@ -85,6 +85,23 @@ def test_protocol_1_writes_only_to_added_partitions(broker, producer, topic):
     assert producer.write(topic, b"added").produce(topic, b"other", partition=1) == "TRANSACTION_ABORTABLE"
     assert (producer.commit(), producer.produce(topic, b"late")) == ("NONE", "TRANSACTION_ABORTABLE")
     assert log(broker, topic, isolation_level=0) == [b"added"]
+
+
+@slow
+@only(1)
+def test_commit_that_has_waited_at_the_gateway_does_not_end_the_next_transaction(broker, producer, topic):
+    producer.write(topic, b"first")
+    request = MESSAGES["EndTxnRequest"](version=3, transactional_id=topic, committed=True, **producer.producer)
+    request.with_header(0, "test")
+    frame = request.encode(header=True, framed=True)
+    broker.socket.sendall(frame[:-1])
+    assert producer.commit() == "NONE"
+    producer.write(topic, b"half")
+    # This exceeds the failure timeout.
+    time.sleep(6)
+    broker.socket.sendall(frame[-1:])
+    broker.pending.append((MESSAGES["EndTxnResponse"], 3, 0))
+    assert (broker.receive().error_code, producer.abort(), log(broker, topic)) == ("NOT_COORDINATOR", "NONE", [b"first"])
 
 
 def test_end_can_be_repeated_but_not_reversed(producer, topic):
