@@ -267,6 +267,8 @@ impl PositionClient {
     }
 
     /// Creates the subscription, or returns the existing one if it has the same options. Also returns whether it is new.
+    ///
+    /// It counts as new if an earlier attempt may have created it, so look for an older one first.
     pub(crate) async fn create(
         &self,
         new: NewSubscription,
@@ -287,9 +289,11 @@ impl PositionClient {
             webhook_owner: owners.webhook,
             partitions,
         };
-        let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
+        let answer =
+            self.peers.propose_to_voters(self.group(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
+        let (is_new, response) = (answer.response.created || !answer.is_only_attempt, answer.response);
         self.await_visible(key, response.index, deadline).await?;
-        Ok((response.subscription.ok_or(PopError::MalformedResponse("subscription"))?, response.created))
+        Ok((response.subscription.ok_or(PopError::MalformedResponse("subscription"))?, is_new))
     }
 
     /// Starts a new generation in which each partition in `moved` continues at the start of its range. That range

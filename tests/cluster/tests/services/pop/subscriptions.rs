@@ -1,5 +1,7 @@
 //! Subscribe, ListSubscriptions, their errors, and the effects of deleting a topic.
 
+use trunkline_wire::internal::position_service::CREATE_SUBSCRIPTION;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -61,6 +63,25 @@ async fn repeated_subscribe_changes_nothing() {
     cluster.topics.delete("dead");
     assert_eq!(cluster.subscribe_with("sea", "t", "c", options()).await.unwrap(), first);
     assert_eq!(changes(), before, "the dead-letter topic stays deleted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_attempt_reports_only_a_new_subscription_as_created() {
+    let cluster = TestCluster::new().await;
+    for voter in cluster.nodes_of(Role::SubscriptionPosition) {
+        voter.edit_results(CREATE_SUBSCRIPTION, |_, result| match result {
+            Ok(response) if response.created => {
+                Err(status::unavailable(reason::NO_QUORUM, "the outcome is unknown"))
+            }
+            other => other,
+        });
+    }
+    let request =
+        v1::SubscribeRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    for is_new in [true, false] {
+        let response = cluster.call("nyc", pop_service::SUBSCRIBE, &request, Duration::from_secs(10)).await;
+        assert_eq!(response.unwrap().created, is_new);
+    }
 }
 
 #[tokio::test(start_paused = true)]
