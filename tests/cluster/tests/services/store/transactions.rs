@@ -3,6 +3,7 @@
 use trunkline_api::v1::CleanupPolicy;
 use trunkline_ordering::group::Entry;
 use trunkline_types::transactions::{Advance, TransactionNumber};
+use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::store_service::{FIND_KEY, READ};
 use trunkline_wire::internal::{FindKeyRequest, KeyPartition};
 
@@ -159,6 +160,33 @@ async fn restarts_and_index_copies_keep_open_and_aborted_transactions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn resumed_index_copy_brings_the_abort_of_a_copied_record() {
+    let (mut cluster, topic) = Cluster::with_topic(one_store_each()).await;
+    cluster.crash(SEA);
+    let [mut a, mut b] = [1, 2].map(|id| Producer::new(&cluster, topic, id));
+    a.push(&cluster, &["a1"]).await;
+    b.push(&cluster, &["b2"]).await;
+    b.commit(&cluster);
+    for source in [NYC, MCI] {
+        assert!(committed(&cluster, source, topic, 0).await.is_empty());
+        cluster.nodes[source].edit_responses(COPY_INDEX, |frame| frame.done = false);
+    }
+    cluster.groups.drop_events();
+    cluster.start(SEA).await;
+    eventually(LONG, "a part of the copy", async || (rows(&cluster, SEA, "times") > 0).then_some(())).await;
+
+    cluster.crash(SEA);
+    a.abort(&cluster);
+    for source in [NYC, MCI] {
+        assert_eq!(committed(&cluster, source, topic, 2).await, ["b2"]);
+        cluster.nodes[source].stop_editing(COPY_INDEX.path());
+    }
+    cluster.groups.drop_events();
+    cluster.start(SEA).await;
+    assert_eq!(committed(&cluster, SEA, topic, 2).await, ["b2"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn trims_cut_transactions_and_purge_only_whole_aborted_ranges() {
     let (cluster, topic) = Cluster::with_topic(one_store_each()).await;
     let mut producer = Producer::new(&cluster, topic, 1);
@@ -192,7 +220,7 @@ async fn only_committed_records_replace_a_key() {
     producer.abort(&cluster);
     producer.push(&cluster, &["k4", "y5"]).await;
     assert_eq!(cluster.find_key(NYC, topic, "k", 4).await.unwrap().message_id, 1);
-    let request = FindKeyRequest {
+    let mut request = FindKeyRequest {
         envelope: Some(cluster.envelope()),
         keys: vec!["x".into(), "y".into()],
         partitions: vec![KeyPartition { topic_id: topic.0, at_least: 6 }],
@@ -213,4 +241,12 @@ async fn only_committed_records_replace_a_key() {
     assert!(placeholder.properties.restored.unwrap().aborted);
     producer.commit(&cluster);
     assert_eq!(bodies_of(&compacted(6).await), ["k4", "y5"]);
+
+    let large = "z".repeat(512 << 10);
+    for _ in 0..20 {
+        producer.push(&cluster, &[large.as_str()]).await;
+    }
+    request.partitions[0].at_least = 26;
+    let found = cluster.call(NYC, FIND_KEY, &request).await.unwrap();
+    assert_eq!(found.results[0].with_values, [0, 1], "any key may be among more than 8 MiB of open records");
 }
