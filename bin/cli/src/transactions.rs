@@ -1,9 +1,12 @@
 //! `trunkline transactions`: lists, describes and aborts Kafka's transactions.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::timeout;
+use trunkline_api::Code;
+use trunkline_api::convert::timestamp;
 use trunkline_client::Client;
 use trunkline_client::api::TransactionSummary;
 use trunkline_json::to_json;
@@ -18,7 +21,7 @@ use crate::printer::Listing;
 /// The subcommands of `trunkline transactions`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// List the open transactions that delay readers, by partition, oldest first
+    /// List the open transactions that delay readers, by partition, oldest first, and then those without messages
     #[command(
         after_help = "Examples:\n  trunkline transactions list\n  trunkline transactions list --topic orders --json"
     )]
@@ -56,22 +59,7 @@ const ABORT_WARNING: &str = "This discards the messages and offsets of the open 
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::List { topic, connection } => {
-            let client = context.client(&connection)?;
-            let mut table =
-                Listing::new(&["transactional ID", "topic", "partition", "first ID", "open for"], &[2, 3, 4]);
-            for held in client.held_partitions(&topic).await? {
-                let cells = vec![
-                    cell(&held.transactional_id),
-                    held.topic.clone(),
-                    held.partition.to_string(),
-                    held.first_id.to_string(),
-                    output::lag_time(held.age),
-                ];
-                context.out.add_row(&mut table, || to_json(&held), cells)?;
-            }
-            Ok(context.out.print_listing(&table)?)
-        }
+        Command::List { topic, connection } => list(&topic, &connection, context).await,
         Command::Describe { transactional_id, connection } => {
             let client = context.client(&connection)?;
             let found = client.transaction(&transactional_id).await?;
@@ -88,6 +76,37 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 .print_line(json!({"transactionalId": transactional_id, "aborted": true}), &text)?)
         }
     }
+}
+
+async fn list(topic: &str, connection: &Connection, context: &mut Context) -> Result<(), Failure> {
+    let (client, mut listed) = (context.client(connection)?, BTreeSet::new());
+    let mut table =
+        Listing::new(&["transactional ID", "topic", "partition", "first ID", "open for"], &[2, 3, 4]);
+    for held in client.held_partitions(topic).await? {
+        let cells = vec![
+            cell(&held.transactional_id),
+            held.topic.clone(),
+            held.partition.to_string(),
+            held.first_id.to_string(),
+            output::lag_time(held.age),
+        ];
+        context.out.add_row(&mut table, || to_json(&held), cells)?;
+        listed.insert(held.transactional_id);
+    }
+    // A transaction that has only offsets delays the members of their consumer group.
+    let open = if topic.is_empty() { client.open_transactions().await } else { Ok(Vec::new()) };
+    let open = match open {
+        Err(error) if error.code() == Code::PermissionDenied => Vec::new(),
+        other => other?,
+    };
+    for one in open.iter().filter(|one| !listed.contains(&one.transactional_id)) {
+        let (now_ms, start_ms) =
+            (context.process.wall_clock_ms(), one.start_time.as_ref().and_then(timestamp::to_ms));
+        let age = start_ms.and_then(|ms| Duration::from_millis(now_ms.saturating_sub(ms)).try_into().ok());
+        let cells = vec![cell(&one.transactional_id), cell(""), cell(""), cell(""), output::lag_time(age)];
+        context.out.add_row(&mut table, || to_json(one), cells)?;
+    }
+    Ok(context.out.print_listing(&table)?)
 }
 
 /// Names the oldest transaction that delays the readers of `topic`, or of any topic if it is empty, once it is a second old.
@@ -109,7 +128,11 @@ fn describe(found: &TransactionSummary) -> String {
     let facts = [
         ("transactional ID", found.transactional_id.clone()),
         ("principal", found.principal.clone()),
-        ("timeout", format!("{} ms", found.timeout_ms)),
+        (
+            "timeout",
+            humantime::format_duration(Duration::from_millis(found.timeout_ms.unsigned_abs().into()))
+                .to_string(),
+        ),
         ("state", found.state().as_str_name().trim_start_matches("TRANSACTION_STATE_").to_lowercase()),
         ("open since", found.start_time.map(|time| time.to_string()).unwrap_or_default()),
         ("topics", topics.join(" ")),

@@ -179,3 +179,11 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
     assert payloads(client.read(1)) == [b"held"]
     with pytest.raises(confluent_kafka.KafkaException):
         writer.commit()
+
+
+def test_transaction_without_messages_is_listed(shared, nyc, topic):
+    nyc.push(b"task")
+    writer, group = Writer(shared, topic).open(), confluent_kafka.Consumer({"group.id": topic}).consumer_group_metadata()
+    writer.client.send_offsets_to_transaction([confluent_kafka.TopicPartition(topic, 0, 1)], group, TIMEOUT)
+    assert f"{topic}-job" in shared.cli("transactions", "list").stdout
+    writer.abort()

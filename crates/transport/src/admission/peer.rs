@@ -409,6 +409,9 @@ fn describe_lack(principal: &Principal, permissions: &[Permission]) -> String {
             format!("a permission on any topic, nor do its identity groups ({}{more})", names.join(", "))
         }
         Some(first) if on_topics.is_empty() => format!("the {first} permission"),
+        Some(first @ (Permission::Group | Permission::Transaction)) if on_topics.len() == 1 => {
+            format!("the {first} permission on any {}", first.resource())
+        }
         Some(_) => format!("the {} permission on any topic", on_topics.join(" or ")),
     };
     format!("does not have {missing}; see `trunkline acl grant`")
