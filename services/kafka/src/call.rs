@@ -37,6 +37,8 @@ pub(crate) struct ClusterView {
     pub(crate) cluster_id: String,
     /// One per datacenter, without those that are known not to serve.
     pub(crate) brokers: Vec<Broker>,
+    /// The brokers of the cluster that are not in `brokers`.
+    pub(crate) omitted: Vec<Broker>,
     /// The broker IDs of all datacenters in the cluster, the nearest to the home first.
     pub(crate) replicas: Vec<i32>,
     /// The broker IDs of the datacenters that are known not to serve.
@@ -59,6 +61,16 @@ impl ClusterView {
     /// Returns whether these clients should write to this broker.
     pub(crate) fn accepts_writes(&self) -> bool {
         self.is_leader || self.fallback_id.is_some()
+    }
+
+    /// Lists the omitted brokers at the address of one that serves but does not lead. That one sends clients on to the leader, and
+    /// adds nothing to their listings.
+    pub(crate) fn redirect_omitted(&mut self) {
+        let Some(other) = self.brokers.iter().find(|broker| **broker != self.leader).cloned() else { return };
+        for omitted in self.omitted.drain(..) {
+            // Older releases of librdkafka keep only the last ID of an address.
+            self.brokers.insert(0, Broker { host: other.host.clone(), port: other.port, ..omitted });
+        }
     }
 }
 
@@ -209,6 +221,7 @@ impl Call {
         let view = ClusterView {
             cluster_id: "test".to_owned(),
             brokers: vec![leader.clone()],
+            omitted: Vec::new(),
             replicas: vec![0],
             out_of_sync: Vec::new(),
             default_replication_factor: 1,

@@ -12,6 +12,7 @@
 //!   would let the next one overtake it.
 
 use std::io::{self, IoSlice};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -90,6 +91,8 @@ struct Session {
     must_flush: watch::Sender<bool>,
     /// No request is read before this time (KIP-219).
     throttled_until: Mutex<Instant>,
+    /// Whether the client has named librdkafka or one of its bindings in ApiVersions.
+    is_librdkafka: AtomicBool,
 }
 
 /// A response, and the resources that its request holds until it is written.
@@ -120,6 +123,7 @@ pub(crate) async fn serve(
         state: watch::Sender::new(ConnectionState::Unknown),
         must_flush: watch::Sender::new(false),
         throttled_until: Mutex::new(Instant::now()),
+        is_librdkafka: AtomicBool::new(false),
     });
     let (expire, expired) = oneshot::channel();
     let (input, mut output) = tokio::io::split(socket);

@@ -198,7 +198,10 @@ impl Exchange {
                 choose(&states, home, self.own, u16::try_from(current.leader.node_id).unwrap_or(home));
             let mut next = view(&map, &self.brokers, home, leader, self.own);
             let omitted: Vec<i32> = unavailable(&states, self.own).into_iter().map(i32::from).collect();
-            next.brokers.retain(|broker| *broker == next.leader || !omitted.contains(&broker.node_id));
+            let is_omitted = |broker: &mut Broker| {
+                broker.node_id != i32::from(leader) && omitted.contains(&broker.node_id)
+            };
+            next.omitted = next.brokers.extract_if(.., is_omitted).collect();
             next.out_of_sync = out_of_sync(&states, self.own);
             let own = states[usize::from(self.own)];
             next.is_serving = own.is_member && !own.serving.is_zero();
@@ -227,6 +230,7 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
         // Kafka's tools expect 16 bytes in this encoding.
         cluster_id: BASE64_URL_SAFE_NO_PAD.encode(map.cluster.to_string()),
         brokers: listed.into_iter().map(|(broker, _)| broker).collect(),
+        omitted: Vec::new(),
         replicas: nearest.into_iter().map(|(id, _)| id).collect(),
         out_of_sync: Vec::new(),
         default_replication_factor: brokers.datacenters().len().min(DEFAULT_REPLICATION_FACTOR_MAX),

@@ -1,11 +1,13 @@
 """Transactions in both versions of the protocol. The transactional ID and the consumer group are named like the topic."""
 
 import os
+import threading
 import time
 
 import confluent_kafka
 import pytest
-from client import MIB, TIMEOUT, wait_until
+from client import MIB, TIMEOUT, stays, wait_until
+from confluent_kafka.admin import AdminClient
 
 from kafka_api.libraries import Consumer
 from kafka_api.test_kafka_security import user
@@ -255,3 +257,37 @@ def test_librdkafka_continues_its_transaction_when_its_datacenter_is_cut_off(dev
     with connect(dev, "sea") as sea:
         producer.commit_transaction(2 * TIMEOUT)
         assert log(sea, "t") == [b"before", b"stranded", b"next"]
+
+
+@slow
+@pytest.mark.parametrize("fault", ["cut", "kill"])
+def test_librdkafka_sends_offsets_after_the_loss_of_its_group_coordinator(request, fault):
+    cluster = request.getfixturevalue("dev") if fault == "cut" else request.getfixturevalue("processes").launch(kafka=True)
+    with connect(cluster, "sea") as sea:
+        assert sea.create("t") == "NONE"
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka("sea"), "transactional.id": "t"})
+    group = confluent_kafka.Consumer({"group.id": "g"}).consumer_group_metadata()
+
+    def begin():
+        producer.begin_transaction()
+        producer.produce("t", b"x")
+        assert producer.flush(TIMEOUT) == 0
+
+    def commit(offset):
+        producer.send_offsets_to_transaction([confluent_kafka.TopicPartition("t", 0, offset)], group, TIMEOUT)
+        producer.commit_transaction(TIMEOUT)
+
+    producer.init_transactions(TIMEOUT)
+    begin()
+    commit(1)
+    cluster.cli("cut", "sea") if fault == "cut" else cluster.kill(*cluster.nodes_in("sea"))
+    with connect(cluster) as nyc:
+        wait_until(lambda: len(nyc.Metadata(topics=[]).brokers) == 2)
+        begin()
+        # The producer gets the metadata of the remaining brokers. If it then hangs, it ignores its timeout.
+        stays(lambda: producer.list_topics("t", TIMEOUT), 2)
+        threading.Thread(target=commit, args=[2], daemon=True).start()
+        wait_until(lambda: nyc.committed("g") == {("t", 0): 2})
+    admin = AdminClient({"bootstrap.servers": cluster.kafka()})
+    listed = admin.list_consumer_groups(request_timeout=TIMEOUT).result()
+    assert ([one.group_id for one in listed.valid], listed.errors) == (["g"], [])

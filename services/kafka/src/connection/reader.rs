@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
@@ -174,6 +175,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 {
                     api_versions(ErrorCode::REBOOTSTRAP_REQUIRED)
                 }
+                AnyRequest::ApiVersions(request) if is_librdkafka(&request) => {
+                    self.session.is_librdkafka.store(true, Ordering::Relaxed);
+                    api_versions(ErrorCode::NONE)
+                }
                 _ => api_versions(ErrorCode::NONE),
             };
             (head.version, response)
@@ -275,6 +280,11 @@ fn api_of(head: RequestHead) -> Result<ApiKey, Status> {
 fn decode(api: ApiKey, head: RequestHead, body: Bytes) -> Result<Decoded<AnyRequest>, Status> {
     AnyRequest::decode(api, head.version, body, REQUEST_ENTRIES_MAX)
         .map_err(|error| status::invalid("request", format!("of the API {} is invalid: {error}", api.name())))
+}
+
+fn is_librdkafka(request: &ApiVersionsRequest) -> bool {
+    let (name, version) = (&request.client_software_name, &request.client_software_version);
+    name.starts_with("confluent-kafka") || name.contains("rdkafka") || version.contains("rdkafka")
 }
 
 fn api_versions(error_code: ErrorCode) -> AnyResponse {

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,7 +50,11 @@ impl AdmittedRequest {
     pub(super) async fn run(self, session: Arc<Session>) -> Reply {
         let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
         let (service, started) = (&session.service, Instant::now());
-        let view = service.view.borrow().clone();
+        let mut view = service.view.borrow().clone();
+        // A transactional producer hangs if its group coordinator is no longer listed (confluentinc/librdkafka#5511).
+        if api == ApiKey::Metadata && session.is_librdkafka.load(Ordering::Relaxed) {
+            Arc::make_mut(&mut view).redirect_omitted();
+        }
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
         context.caller.connection =
             (!outlives_connection(&decoded.request)).then(|| session.state.subscribe());
