@@ -30,6 +30,12 @@ pub(crate) async fn join_group(call: &Call, request: JoinGroupRequest) -> JoinGr
         match call_as_member(call, deadline(), service::JOIN_CONSUMER_GROUP, request.clone()).await {
             Ok(response) if response.error == 0 && response.pending => request.member_id = response.member_id,
             Ok(response) if response.error == 0 => return join_response(response, request.protocol_type),
+            Ok(response)
+                if response.error() == v1::GroupError::MemberIdRequired
+                    && call.version < MEMBER_ID_REQUIRED_VERSION =>
+            {
+                request.member_id = response.member_id;
+            }
             Ok(response) => break (code_of(response.error), response.member_id),
             Err(error) => {
                 break (fail_with_limit(call, &error, ErrorCode::GROUP_MAX_SIZE_REACHED), request.member_id);
@@ -67,7 +73,8 @@ fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupR
         member_id: request.member_id,
         protocol_type: request.protocol_type,
         properties: Some(properties),
-        require_member_id: call.version >= MEMBER_ID_REQUIRED_VERSION,
+        // Otherwise, a call that is retried at the next group coordinator adds a second member, which delays the rebalance.
+        require_member_id: true,
     }
 }
 

@@ -73,12 +73,17 @@ async fn follower_names_the_leader_and_coordinates_nothing() {
 
 #[tokio::test]
 async fn join_is_repeated_with_its_member_id() {
-    for (version, rebalance_timeout_ms, require_member_id) in [(0, 7_000, false), (3, 0, false), (4, 0, true)]
-    {
-        let pending =
-            v1::JoinConsumerGroupResponse { member_id: "m".into(), pending: true, ..Default::default() };
-        let joined = v1::JoinConsumerGroupResponse { pending: false, generation: 3, ..pending.clone() };
-        let (router, received) = script(service::JOIN_CONSUMER_GROUP, vec![Ok(pending), Ok(joined)]);
+    let required = i32::from(GroupError::MemberIdRequired);
+    for (version, rebalance_timeout_ms, error) in [(0, 7_000, required), (3, 0, required), (4, 0, 0)] {
+        let first = v1::JoinConsumerGroupResponse {
+            member_id: "m".into(),
+            error,
+            pending: error == 0,
+            ..Default::default()
+        };
+        let joined =
+            v1::JoinConsumerGroupResponse { error: 0, pending: false, generation: 3, ..first.clone() };
+        let (router, received) = script(service::JOIN_CONSUMER_GROUP, vec![Ok(first), Ok(joined)]);
         let metadata = Bytes::from_static(b"topics");
         let protocols = vec![GroupProtocol { name: "range".into(), metadata: metadata.clone() }];
         let request = JoinGroupRequest { session_timeout_ms: 7_000, protocols, ..Default::default() };
@@ -87,7 +92,7 @@ async fn join_is_repeated_with_its_member_id() {
 
         let repeated = received.lock().unwrap().remove(1);
         let properties = repeated.properties.unwrap();
-        assert_eq!((repeated.member_id.as_str(), repeated.require_member_id), ("m", require_member_id));
+        assert_eq!((repeated.member_id.as_str(), repeated.require_member_id), ("m", true));
         assert_eq!(properties.rebalance_timeout_ms, rebalance_timeout_ms);
         assert_eq!(properties.protocols[0].metadata, metadata);
         assert_ne!(
