@@ -378,4 +378,5 @@ class Target:
         count = before["messages"] + 1
         assert self.client.push(b"barrier") == [count]
         self.client.read(1, first=count)
-        assert state() == before | {"messages": count}
+        after, expected = state(), before | {"messages": count}
+        assert after == expected, {key: (value, after.get(key)) for key, value in expected.items() if after.get(key) != value}
