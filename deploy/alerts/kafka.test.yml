@@ -44,6 +44,8 @@ tests:
         values: 5+60x10
       - series: trunkline_message_id_transaction_age_seconds{topic="orders",transactional_id="slow"}
         values: 55x10
+      - series: trunkline_position_transaction_age_seconds{transactional_id="offsets"}
+        values: 5+60x10
     alert_rule_test:
       - { eval_time: 4m, alertname: TrunklineLongTransaction }
       - eval_time: 8m
@@ -52,4 +54,8 @@ tests:
           - exp_labels: { severity: ticket, topic: orders, transactional_id: stuck }
             exp_annotations:
               summary: The transaction of stuck delays the readers of orders
+              runbook: docs/operations/alerts.md#trunklinelongtransaction
+          - exp_labels: { severity: ticket, transactional_id: offsets }
+            exp_annotations:
+              summary: The transaction of offsets delays the readers of a consumer group
               runbook: docs/operations/alerts.md#trunklinelongtransaction

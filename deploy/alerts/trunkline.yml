@@ -421,10 +421,12 @@ groups:
           runbook: docs/operations/alerts.md#trunklineproducersfull
       # The messages behind an open transaction are not readable, so they do not count as lag.
       - alert: TrunklineLongTransaction
-        expr: max by (topic, transactional_id) (trunkline_message_id_transaction_age_seconds) > 300
+        expr: >-
+          max by (topic, transactional_id)
+          (trunkline_message_id_transaction_age_seconds or trunkline_position_transaction_age_seconds) > 300
         labels: { severity: ticket }
         annotations:
-          summary: "The transaction of {{ $labels.transactional_id }} delays the readers of {{ $labels.topic }}"
+          summary: "The transaction of {{ $labels.transactional_id }} delays the readers of {{ or $labels.topic `a consumer group` }}"
           runbook: docs/operations/alerts.md#trunklinelongtransaction
       # A voter that is cut off reports an outdated backup, so the lowest age counts. The limit is 0 without backups.
       - alert: TrunklineBackupOverdue

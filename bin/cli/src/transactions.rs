@@ -99,6 +99,9 @@ async fn list(topic: &str, connection: &Connection, context: &mut Context) -> Re
         Err(error) if error.code() == Code::PermissionDenied => Vec::new(),
         other => other?,
     };
+    if listed.is_empty() && open.is_empty() {
+        return Ok(context.out.summarize("no transaction delays readers")?);
+    }
     for one in open.iter().filter(|one| !listed.contains(&one.transactional_id)) {
         let (now_ms, start_ms) =
             (context.process.wall_clock_ms(), one.start_time.as_ref().and_then(timestamp::to_ms));

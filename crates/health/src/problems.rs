@@ -493,10 +493,10 @@ impl<'a> Cluster<'a> {
     fn transactions(&self) -> Option<Problem> {
         let mut long = Vec::from_iter(self.running().flat_map(|status| &status.long_transactions));
         long.sort_by_key(|one| Reverse(one.age_ms));
-        let names =
-            Vec::from_iter(long.iter().map(|one| {
-                format!("{:?} in {} for {} s", one.transactional_id, one.topic, one.age_ms / 1_000)
-            }));
+        let names = Vec::from_iter(long.iter().map(|one| {
+            let place = if one.topic.is_empty() { "a consumer group" } else { &one.topic };
+            format!("{:?} in {place} for {} s", one.transactional_id, one.age_ms / 1_000)
+        }));
         let summary = format!("open transactions delay readers: {}", list(&names));
         (!names.is_empty()).then(|| problem(Notice, "long_transaction", summary, LONG_TRANSACTION_ADVICE))
     }

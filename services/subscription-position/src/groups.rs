@@ -1,5 +1,6 @@
 //! This node's members of the position groups that it is a voter of.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -12,8 +13,9 @@ use trunkline_placement::{all_voters, required_voters};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
 use trunkline_rpc::{CallContext, Process};
+use trunkline_types::limits::TRANSACTION_LONG_MS;
 use trunkline_types::{ConsumerName, GroupId, MutexExt as _, TopicId};
-use trunkline_wire::internal::{Envelope, GetStatusResponse, GroupStatus, MetadataChange};
+use trunkline_wire::internal::{Envelope, GetStatusResponse, GroupStatus, MetadataChange, OpenTransaction};
 
 use crate::error::{PositionError, StartError};
 use crate::metrics::Metrics;
@@ -22,6 +24,8 @@ use crate::metrics::Metrics;
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// Maximum wait for this voter to reach the index that a read requires.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(100);
+/// The most transactions that the status and the metrics name.
+const LONG_TRANSACTIONS_MAX: usize = 20;
 
 /// This node's member of one position group.
 #[derive(Clone)]
@@ -154,7 +158,7 @@ impl PositionGroups {
         })
     }
 
-    pub(crate) fn status(&self) -> GetStatusResponse {
+    pub(crate) fn status(&self, now_ms: u64) -> GetStatusResponse {
         let group = |member: &GroupMember| {
             let leadership = *member.group.leadership().borrow();
             GroupStatus {
@@ -165,7 +169,31 @@ impl PositionGroups {
                 voters: u32::try_from(member.group.voters().len()).unwrap_or(u32::MAX),
             }
         };
-        GetStatusResponse { groups: self.iter().map(group).collect(), ..GetStatusResponse::default() }
+        GetStatusResponse {
+            groups: self.iter().map(group).collect(),
+            long_transactions: self.long_transactions(now_ms),
+            ..GetStatusResponse::default()
+        }
+    }
+
+    /// Returns the oldest long transactions that have only offsets, in the groups that this node leads. They have no topic, so no
+    /// ordering group reports them.
+    pub(crate) fn long_transactions(&self, now_ms: u64) -> Vec<OpenTransaction> {
+        let mut long = Vec::new();
+        for member in self.iter().filter(|member| member.group.leadership().borrow().is_leader) {
+            let positions = member.state.read();
+            long.extend(positions.transactions().active().filter_map(|producer| {
+                let age_ms = now_ms.saturating_sub(producer.without_topics_since_ms()?);
+                (age_ms >= TRANSACTION_LONG_MS).then(|| OpenTransaction {
+                    transactional_id: producer.name().to_owned(),
+                    age_ms,
+                    ..Default::default()
+                })
+            }));
+        }
+        long.sort_by_key(|one| Reverse(one.age_ms));
+        long.truncate(LONG_TRANSACTIONS_MAX);
+        long
     }
 }
 

@@ -30,7 +30,8 @@ use trunkline_ports::services::{
     OffsetService as _, PositionService as _, TransactionCoordinatorService as _,
 };
 use trunkline_ports::{Consensus, NodeContext};
-use trunkline_rpc::Router;
+use trunkline_rpc::{Process, Router};
+use trunkline_runtime::metrics::collector;
 use trunkline_runtime::{Service, replaced};
 
 use cleanup::{count_hours, delete_idle, sweep};
@@ -49,13 +50,14 @@ pub use error::StartError;
 pub fn start(
     ctx: NodeContext,
     consensus: Arc<dyn Consensus>,
-    metrics: &mut Registry,
+    registry: &mut Registry,
 ) -> BoxFuture<'_, Result<Service, StartError>> {
     Box::pin(async move {
-        let metrics = Metrics::new(metrics);
+        let metrics = Metrics::new(registry);
         let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
         ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
-        let (status, ready) = (groups.clone(), groups.clone());
+        register_transaction_ages(registry, groups.clone(), ctx.process.clone());
+        let (status, ready, process) = (groups.clone(), groups.clone(), ctx.process.clone());
         ctx.process.spawn("hours", count_hours(groups.clone()));
         ctx.process.spawn("idle", delete_idle(ctx.clone(), groups.clone()));
         ctx.process.spawn("sweep", sweep(ctx.clone(), groups.clone()));
@@ -67,9 +69,21 @@ pub fn start(
                 .merge(Arc::new(TransactionServer::start(&ctx, groups.clone())).into_router())
                 .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
             public: Router::new(),
-            status: Arc::new(move || status.status()),
+            status: Arc::new(move || status.status(process.wall_clock_ms())),
             ready: Arc::new(move || ready.all_have_leaders(&ctx)),
             drained: Box::pin(async move { consensus.transfer_all().await }),
         })
     })
+}
+
+fn register_transaction_ages(registry: &mut Registry, groups: Arc<PositionGroups>, process: Process) {
+    registry.sub_registry_with_prefix("position").register_collector(collector(move |writer| {
+        // The empty topic hides a series from those who may list only some topics.
+        let series = groups.long_transactions(process.wall_clock_ms()).into_iter().map(|one| {
+            ([("topic", one.topic), ("transactional_id", one.transactional_id)], one.age_ms / 1_000)
+        });
+        let help =
+            "Age of an open transaction that has only offsets, from 5 s on. A leader reports its 20 oldest";
+        writer.gauges("transaction_age_seconds", help, series)
+    }));
 }

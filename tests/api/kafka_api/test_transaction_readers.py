@@ -181,9 +181,12 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
         writer.commit()
 
 
+@pytest.mark.slow
 def test_transaction_without_messages_is_listed(shared, nyc, topic):
     nyc.push(b"task")
     writer, group = Writer(shared, topic).open(), confluent_kafka.Consumer({"group.id": topic}).consumer_group_metadata()
     writer.client.send_offsets_to_transaction([confluent_kafka.TopicPartition(topic, 0, 1)], group, TIMEOUT)
     assert f"{topic}-job" in shared.cli("transactions", "list").stdout
+    wait_until(lambda: f'"{topic}-job" in a consumer group' in shared.cli("status", check=False).stdout)
+    assert any(f"{topic}-job" in series for series in shared.metrics(shared.admins["nyc"]))
     writer.abort()

@@ -75,6 +75,14 @@ impl Producer {
         self.targets().is_some()
     }
 
+    /// Returns the start of the open transaction in Unix milliseconds, if it has added only consumer groups.
+    pub fn without_topics_since_ms(&self) -> Option<u64> {
+        match &self.latest {
+            Latest::Open { started_ms, targets } if targets.topics.is_empty() => Some(*started_ms),
+            _ => None,
+        }
+    }
+
     /// Returns the groups that need the result of each change.
     pub fn participants(&self) -> &BTreeSet<GroupId> {
         &self.participants
