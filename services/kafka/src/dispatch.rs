@@ -42,11 +42,7 @@ impl ConnectionHandlers {
 
     async fn dispatch(&self, call: &Call, request: Q) -> A {
         let topics = &*self.topics;
-        let is_write = matches!(
-            request,
-            Q::Produce(ProduceRequest { transactional_id: Some(_), .. }) | Q::TxnOffsetCommit(_)
-        );
-        let _write = is_write.then(|| self.writes.clone());
+        let _write = is_transactional_write(&request).then(|| self.writes.clone());
         if follows_commits(&request) {
             self.commits.wait_for_earlier().await;
         }
@@ -122,6 +118,10 @@ impl ConnectionHandlers {
             }
         }
     }
+}
+
+fn is_transactional_write(request: &Q) -> bool {
+    matches!(request, Q::Produce(ProduceRequest { transactional_id: Some(_), .. }) | Q::TxnOffsetCommit(_))
 }
 
 /// Returns whether a request must start after the connection's earlier commits have ended. A heartbeat need not, and
