@@ -22,7 +22,7 @@ END = b"end"
 # A request times out before its transaction does, so that it is repeated in another datacenter.
 TIMEOUT_SECONDS = 20
 PRODUCER = {"transaction.timeout.ms": TIMEOUT_SECONDS * 1000, "socket.timeout.ms": DEADLINE_SECONDS * 1000}
-# As in the guide. Otherwise librdkafka discards its brokers when all are down, but keeps waiting for one as a group coordinator.
+# As the guide to transactions recommends.
 PRODUCER["metadata.recovery.strategy"] = "none"
 # The history has the errors, and fenced producers would fill the output with them.
 PRODUCER["logger"] = logging.Logger("transactions", logging.CRITICAL + 1)
@@ -205,7 +205,7 @@ def copy(rng, consumer, producer):
 
 
 def send_offsets(producer, offsets, generation):
-    """Enforces the timeout, which librdkafka ignores while it waits for a coordinator (confluentinc/librdkafka#5456)."""
+    """Enforces the timeout, which librdkafka can ignore (confluentinc/librdkafka#5456)."""
     errors = [KafkaException("send_offsets_to_transaction hangs")]
 
     def call():

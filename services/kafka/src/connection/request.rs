@@ -51,7 +51,7 @@ impl AdmittedRequest {
         let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
         let (service, started) = (&session.service, Instant::now());
         let mut view = service.view.borrow().clone();
-        // A transactional producer hangs if its group coordinator is no longer listed (confluentinc/librdkafka#5511).
+        // Works around a hang of its transactional producer (confluentinc/librdkafka#5511).
         if api == ApiKey::Metadata && session.is_librdkafka.load(Ordering::Relaxed) {
             Arc::make_mut(&mut view).redirect_omitted();
         }
