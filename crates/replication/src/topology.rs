@@ -198,7 +198,7 @@ pub struct LogInfo {
     pub durable_end: Sequence,
     /// The log's final end, once its ordering group has closed it.
     pub closed: Option<Sequence>,
-    /// Whether the origin is known to append no more records.
+    /// Whether this store knows that the log's writer has stopped appending to it.
     pub ended: bool,
 }
 

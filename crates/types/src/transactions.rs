@@ -73,7 +73,7 @@ pub struct Slot<T> {
     key: TransactionNumber,
     /// The producer of the admitted transaction.
     pub producer: TransactionalProducer,
-    /// What that transaction has written here.
+    /// The records or offsets that the admitted transaction has written to this Raft group.
     pub writes: T,
 }
 
@@ -86,7 +86,7 @@ pub struct Ended<T> {
     pub is_committed: bool,
     /// Its producer.
     pub producer: TransactionalProducer,
-    /// What it has written here.
+    /// The records or offsets that the ended transaction wrote to this Raft group.
     pub writes: T,
 }
 

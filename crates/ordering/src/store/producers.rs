@@ -18,8 +18,8 @@ use crate::limits::PRODUCERS_PER_TOPIC_MAX;
 
 /// The number of producers that a store accepts from each principal, even if others have filled its table.
 const PRODUCERS_PER_PRINCIPAL_RESERVED: u64 = 100;
-/// The number of producers at which a store accepts no more for redrives, except for the first few of each topic. These
-/// producers belong to no principal, and could otherwise fill the store's table.
+/// A store with this many redrive producers rejects further ones, except for the first few of each topic. Redrives have no
+/// principal, so the limit per principal does not stop them from filling the store's table.
 const REDRIVE_PRODUCERS_MAX: u64 = 200_000;
 /// This many ranges of sequence numbers need about as much memory as a producer, and count as one toward the limits
 /// per store and per principal.

@@ -31,8 +31,7 @@ use crate::shared::input::{CatchUpInput, CopiedRecords, ReplicationInput};
 use crate::shared::rpc_context::{RpcContext, first_request};
 use crate::shared::state::StoreState;
 
-/// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
-/// other replicas at the same time.
+/// Maximum number of logs that a store copies concurrently.
 const LOGS_COPIED_AT_ONCE: usize = 8;
 /// Timeout for a store to skip the expired records of an origin log that it is copying from another replica.
 ///
