@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -27,6 +28,8 @@ use crate::groups::{GroupMember, PositionGroups};
 
 /// The number of times that one propagation reads the state, if participants report it as outdated.
 const READS_MAX: usize = 3;
+/// The time after which a step of the timers fails.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The action in the audit record of a timeout.
 const AUDIT_ACTION: &str = "TransactionService/AbortTransaction (timeout)";
 
@@ -166,19 +169,22 @@ impl Coordinator {
         }
     }
 
-    /// The timers repeat a step that fails.
-    async fn take_step(self, Step { transactional_id, number, action }: Step, timers: Arc<Mutex<Timers>>) {
-        let until = Instant::now() + Timers::STEP_TIMEOUT;
-        let Some(action) = action else {
-            if self.propagate(&transactional_id, None, until).await.is_ok() {
-                timers.locked().record_propagated(number);
-            }
+    async fn take_step(self, step: Step, timers: Arc<Mutex<Timers>>) {
+        let until = Instant::now() + STEP_TIMEOUT;
+        let Some(action) = step.action.clone() else {
+            let result =
+                self.propagate(&step.transactional_id, Some(&BTreeSet::from([step.group])), until).await;
+            timers.locked().finish(&step, result.is_ok());
             return;
         };
-        let change = self.change(transactional_id, number, action);
-        if matches!(self.propose(&change, until).await, Ok(Outcome::Done(_)))
-            && change.action == Action::Abort
-        {
+        let change = self.change(step.transactional_id.clone(), step.number, action);
+        let outcome = self.propose(&change, until).await.ok();
+        let is_done = matches!(outcome, Some(Outcome::Done(_)));
+        // A follower also backs off if its entry has had no effect, because it only repeats the work of a slow leader.
+        let has_succeeded =
+            is_done || (outcome.is_some() && self.member.group.leadership().borrow().is_leader);
+        timers.locked().finish(&step, has_succeeded);
+        if is_done && change.action == Action::Abort {
             let node = Caller::new(Authentication::Node(Role::SubscriptionPosition.as_str().into()));
             node.audit(AUDIT_ACTION, &target("transactional_id", &change.transactional_id), Ok(()));
             // Readers are waiting, so this does not wait for the next step.

@@ -199,21 +199,47 @@ fn new_leader_aborts_on_time_and_then_releases_the_participants() {
     let (mut log, mut timers, mut steps) = (Log::after(&[open()]), Timers::default(), Vec::new());
     for second in 0..200 {
         let due = timers.tick(log.positions.transactions().active(), second >= 8);
-        for Step { number, action, .. } in due {
-            steps.push((second, action.clone()));
-            match action {
-                Some(action) => log.run_all(&[action]),
-                // This propagation fails.
-                None if second == 12 => {}
-                None => timers.record_propagated(number),
-            }
+        for step in due {
+            steps.push((second, step.action.clone()));
+            log.run_all(step.action.as_slice());
+            timers.finish(&step, second != 12);
         }
     }
     let [abort, release, released] = [Action::Abort, Action::Release, Action::Released].map(Some);
     assert_eq!(
         steps,
-        [(8, None), (10, abort), (12, None), (17, None), (71, release), (73, None), (74, released)]
+        [(8, None), (10, abort), (12, None), (13, None), (71, release), (73, None), (74, released)]
     );
+}
+
+#[test]
+fn failing_participant_gets_one_step_at_a_time_until_it_recovers() {
+    let [failing, healthy] = [0, 1].map(GroupId::ordering);
+    let targets = Targets { groups: [failing, healthy].into(), ..Targets::default() };
+    let (log, add) = (Log::default(), Action::Add { mode: AddMode::Implicit, targets });
+    let producers = Vec::from_iter((1..=600).map(|index| {
+        let number = TransactionNumber::new(GroupId::position(1), index);
+        let mut producer = Producer::new(index.to_string(), number);
+        for action in [add.clone(), COMMIT] {
+            producer.write(log.stamped(None, action), number, 0);
+        }
+        producer
+    }));
+    let (mut timers, mut in_flight) = (Timers::default(), Vec::new());
+    let mut started = BTreeMap::<GroupId, BTreeMap<u32, u32>>::new();
+    for second in 0..40 {
+        for step in timers.tick(producers.iter(), true) {
+            *started.entry(step.group).or_default().entry(second).or_default() += 1;
+            in_flight.push(step);
+        }
+        // The group does not respond for 10 s, and then fails every step for 10 s.
+        for step in in_flight.extract_if(.., |step| step.group == healthy || second >= 10) {
+            timers.finish(&step, step.group == healthy || second >= 20);
+        }
+    }
+    assert_eq!(started[&healthy], BTreeMap::from([(1, 512), (2, 88)]));
+    let expected = [(1, 512), (11, 1), (15, 1), (19, 1), (23, 1), (24, 8), (25, 64), (26, 512), (27, 15)];
+    assert_eq!(started[&failing], BTreeMap::from(expected));
 }
 
 #[test]
