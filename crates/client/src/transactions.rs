@@ -17,13 +17,21 @@ impl Client {
         Ok(self.call_idempotent(transaction_service::LIST_HELD_PARTITIONS, &request).await?.partitions)
     }
 
-    /// Returns up to about 2 MiB of the open transactions that the caller may describe, including those without messages.
+    /// Returns all open transactions that the caller may describe, including those without messages.
     ///
     /// # Errors
     /// Returns the status of the failed call: `PERMISSION_DENIED` without the `transaction` or the `monitor` permission.
     pub async fn open_transactions(&self) -> Result<Vec<v1::TransactionSummary>, Status> {
-        let request = v1::ListTransactionsRequest { open_only: true, ..Default::default() };
-        Ok(self.call_idempotent(transaction_service::LIST_TRANSACTIONS, &request).await?.transactions)
+        let mut request = v1::ListTransactionsRequest { open_only: true, ..Default::default() };
+        let mut all = Vec::new();
+        loop {
+            let page = self.call_idempotent(transaction_service::LIST_TRANSACTIONS, &request).await?;
+            all.extend(page.transactions);
+            if page.next_page_token.is_empty() {
+                return Ok(all);
+            }
+            request.page_token = page.next_page_token;
+        }
     }
 
     /// Returns the latest transaction of a transactional ID.

@@ -10,8 +10,8 @@ use trunkline_api::status::{
     failed_precondition, is_not_stored, not_stored, overloaded, reason, reason_of, unavailable,
 };
 use trunkline_api::v1::{
-    AckLevel, DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse, ListTopicsRequest, Message,
-    StartPosition, pop_service,
+    AckLevel, DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse, ListTopicsRequest,
+    ListTransactionsResponse, Message, StartPosition, TransactionSummary, pop_service, transaction_service,
 };
 use trunkline_rpc::Router;
 
@@ -320,6 +320,20 @@ async fn retry_pause_grows_to_a_second_with_jitter() {
     assert!(early.iter().all(|pause| pause.as_millis() < 500), "{early:?}");
     assert!(late.iter().all(|pause| (500..=1_000).contains(&pause.as_millis())), "{late:?}");
     assert!(late.iter().any(|pause| *pause != late[0]), "{late:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_transactions_come_from_all_pages() {
+    let router = Router::new().unary(transaction_service::LIST_TRANSACTIONS, |_, request| {
+        let next_page_token = if request.page_token.is_empty() { "a" } else { "" }.to_owned();
+        ready(Ok(ListTransactionsResponse {
+            transactions: vec![TransactionSummary::default()],
+            next_page_token,
+        }))
+    });
+    let fixture = Fixture::new();
+    fixture.server("nyc").add_routes(&fixture.network, router);
+    assert_eq!(fixture.client.open_transactions().await.unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
