@@ -272,22 +272,25 @@ impl ConsumerGroup {
             return rejected(GroupError::NonEmptyGroup);
         }
         let (keys, kept) = self.deletable(topics);
-        match keys.iter().map(|key| self.offsets[key].written_index).max() {
+        let deleted = self.offsets.iter().chain(self.pending.iter()).filter(|(key, _)| keys.contains(*key));
+        match deleted.map(|(_, stored)| stored.written_index).max() {
             None => Decision::Answer(Outcome::OffsetsDeleted(kept)),
             Some(written_index) if written_index > index_seen => Decision::Answer(Outcome::Conflict),
             Some(_) => Decision::Write { added_bytes: 0 },
         }
     }
 
-    /// Returns the existing offsets in `topics` that may be deleted, and the topics to which a member subscribes.
-    fn deletable(&self, topics: &PartitionsByTopic) -> (Vec<OffsetKey>, Vec<TopicId>) {
+    /// Returns the stored and pending offsets in `topics` that may be deleted, and the topics to which a member subscribes.
+    fn deletable(&self, topics: &PartitionsByTopic) -> (BTreeSet<OffsetKey>, Vec<TopicId>) {
         let is_subscribed = subscribed(&self.header.membership);
-        let (mut keys, mut kept) = (Vec::new(), Vec::new());
+        let pending = BTreeSet::from_iter(self.pending.iter().map(|(key, _)| *key));
+        let (mut keys, mut kept) = (BTreeSet::new(), Vec::new());
         for (&topic, (name, partitions)) in topics {
             if is_subscribed(name.as_str()) {
                 kept.push(topic);
             } else {
-                keys.extend(self.keys_in(topic).filter(|(_, partition)| partitions.contains(partition)));
+                let named = partitions.iter().map(|partition| (topic, *partition));
+                keys.extend(named.filter(|key| self.offsets.contains_key(key) || pending.contains(key)));
             }
         }
         (keys, kept)
@@ -318,7 +321,13 @@ impl ConsumerGroup {
             Action::Restore(offsets) => self.store(offsets, None, by_offset),
             Action::DeleteOffsets(topics) => {
                 let (keys, kept) = self.deletable(&topics);
-                self.delete(index, keys, by_offset);
+                // As in Kafka, the commit of an open transaction does not bring them back.
+                for pending in self.pending.0.values_mut() {
+                    for (_, stored) in pending.extract_if(.., |key, _| keys.contains(key)) {
+                        self.offsets_bytes -= stored.value.0.counted_bytes();
+                    }
+                }
+                self.delete(index, Vec::from_iter(keys), by_offset);
                 return Outcome::OffsetsDeleted(kept);
             }
             Action::Delete => self.delete(index, self.offsets.keys().copied().collect(), by_offset),

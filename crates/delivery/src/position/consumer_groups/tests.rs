@@ -405,6 +405,19 @@ fn committed_offset_that_was_written_last_wins() {
 }
 
 #[test]
+fn deletion_of_offsets_includes_pending_ones() {
+    let mut log = Log::new();
+    log.run(commit(B, 6));
+    let (bytes, late) = (log.groups().counted_bytes(), log.change(delete_offsets(&[A])));
+    log.append(advance(1, None));
+    log.run(pending(1, identity("", -1), 4));
+    assert_eq!(log.send(late), Outcome::Conflict);
+    assert_eq!(log.run(delete_offsets(&[A])), Outcome::OffsetsDeleted(vec![]));
+    log.append(advance(1, Some(true)));
+    assert_eq!((log.offsets(), log.groups().counted_bytes()), (vec![(6, true)], bytes));
+}
+
+#[test]
 fn pending_offset_needs_the_current_generation_and_transaction() {
     let mut log = Log::with(membership(CompletingRebalance));
     log.append(advance(1, None));
