@@ -275,6 +275,9 @@ pub const COMMITS_PER_CALL_MAX: usize = 256;
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
 /// Maximum number of partitions of one ordering group to which a transaction can write.
 pub const TRANSACTION_PARTITIONS_MAX: usize = 8_192;
+/// Maximum number of ID ranges that a principal's open transactions have in one ordering group. A batch adds one if it follows
+/// another producer's.
+pub const TRANSACTION_RANGES_MAX: usize = 1 << 21;
 /// The age in milliseconds from which `trunkline status`, the console and the metrics name an open transaction.
 pub const TRANSACTION_LONG_MS: u64 = 5_000;
 /// Maximum length of a transactional ID. Every Raft entry of its transactions contains it.

@@ -14,7 +14,9 @@ use trunkline_ports::services::TransactionService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{TRANSACTION_PARTITIONS_MAX, TRANSACTIONAL_ID_BYTES_MAX};
+use trunkline_types::limits::{
+    TRANSACTION_PARTITIONS_MAX, TRANSACTION_RANGES_MAX, TRANSACTIONAL_ID_BYTES_MAX,
+};
 use trunkline_wire::internal::change_transaction_request::Change;
 use trunkline_wire::internal::transaction_coordinator_service::CHANGE_TRANSACTION;
 use trunkline_wire::internal::{
@@ -121,9 +123,12 @@ impl Call<'_> {
                 Err(status::unavailable(reason::STALE, message).into())
             }
             TransactionOutcome::Full => Err(PopError::TransactionalIdsFull),
-            TransactionOutcome::TooManyPartitions => Err(invalid(
+            TransactionOutcome::TooLarge => Err(invalid(
                 "topics",
-                format!("would give the transaction more than {TRANSACTION_PARTITIONS_MAX} partitions"),
+                format!(
+                    "would give the transaction more than {TRANSACTION_PARTITIONS_MAX} partitions, or its principal more than \
+                     {TRANSACTION_RANGES_MAX} uncommitted batches; abort it, and use smaller transactions"
+                ),
             )),
             _ => Err(PopError::MalformedResponse("outcome")),
         }

@@ -115,7 +115,10 @@ impl TransactionCoordinatorService for TransactionServer {
         match self.groups.propose_and_apply(member, CALL, &Entry::Advance(advance), until).await? {
             ApplyResult::ConsumerGroup(outcome) => {
                 self.groups.metrics.record_proposal(CALL, offsets::outcome_label(&outcome));
-                Ok(AdvanceTransactionResponse { outdated: outcome != consumer_groups::Outcome::Done })
+                Ok(AdvanceTransactionResponse {
+                    outdated: outcome != consumer_groups::Outcome::Done,
+                    full: false,
+                })
             }
             other => Err(PositionError::Unexpected(Box::new(other))),
         }
@@ -162,9 +165,7 @@ fn response(decision: Decision, stamp: TransactionNumber) -> ChangeTransactionRe
         Decision::Answer(Outcome::Rejected(error)) => response.set_error(error),
         Decision::Answer(Outcome::Conflict) => response.set_outcome(TransactionOutcome::Conflict),
         Decision::Answer(Outcome::Full) => response.set_outcome(TransactionOutcome::Full),
-        Decision::Answer(Outcome::TooManyPartitions) => {
-            response.set_outcome(TransactionOutcome::TooManyPartitions)
-        }
+        Decision::Answer(Outcome::TooLarge) => response.set_outcome(TransactionOutcome::TooLarge),
     }
     response
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::TRANSACTION_PARTITIONS_MAX;
+use trunkline_types::limits::{TRANSACTION_PARTITIONS_MAX, TRANSACTION_RANGES_MAX};
 use trunkline_types::transactions::{Advance, Outdated, Slots, TransactionNumber, TransactionalProducer};
 use trunkline_types::{MessageId, ProducerId, ProducerOwner, TopicId};
 
@@ -12,9 +12,6 @@ use super::event::OrderEvent;
 use super::producers::ProducerTable;
 use super::topics::Topic;
 use crate::limits::ENTRY_EVENT_RUNS_MAX;
-
-/// Maximum number of ID ranges in the open transactions of one principal. A batch adds one if it follows another producer's.
-const RANGES_PER_OWNER_MAX: usize = 1 << 21;
 
 /// The records of an open transaction in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +64,11 @@ impl TransactionTable {
         self.slots.is_applied(advance) && self.aborting.is_empty()
     }
 
+    /// Returns whether this transaction has reached a limit, so that all its further writes are discarded.
+    pub fn is_full(&self, number: TransactionNumber) -> bool {
+        self.slots.get(number).is_some_and(|slot| slot.writes.is_full)
+    }
+
     /// Returns the records of all open transactions in existing partitions.
     pub fn open_records(&self) -> impl Iterator<Item = OpenRecords<'_>> {
         let all = self.slots.iter().flat_map(|(number, slot)| {
@@ -100,7 +102,7 @@ impl TransactionTable {
         };
         let Writes { partitions, is_full, .. } = &mut slot.writes;
         *is_full |= partitions.len() >= TRANSACTION_PARTITIONS_MAX && !partitions.contains_key(&topic);
-        *is_full |= self.ranges.get(&owner).is_some_and(|ranges| *ranges >= RANGES_PER_OWNER_MAX);
+        *is_full |= self.ranges.get(&owner).is_some_and(|ranges| *ranges >= TRANSACTION_RANGES_MAX);
         !*is_full && !topic.is_hidden()
     }
 
@@ -247,10 +249,11 @@ mod tests {
         assert_eq!(topics.map(|topic| table.admit(NUMBER, topic, producer)), [true, false, false]);
         advance(&mut table, 2);
         for (ranges, expected) in
-            [(RANGES_PER_OWNER_MAX - 1, true), (RANGES_PER_OWNER_MAX, false), (1, false)]
+            [(TRANSACTION_RANGES_MAX - 1, true), (TRANSACTION_RANGES_MAX, false), (1, false)]
         {
             table.ranges.insert(None, ranges);
             assert_eq!(table.admit(TransactionNumber(2), TOPIC, producer), expected);
+            assert_eq!(table.is_full(TransactionNumber(2)), !expected);
         }
     }
 }

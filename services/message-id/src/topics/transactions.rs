@@ -33,11 +33,14 @@ pub(crate) async fn advance(
             (index, ApplyResult::Advanced { outdated: false }) => {
                 member.wait_applied(index, deadline).await?
             }
-            (_, ApplyResult::Advanced { outdated }) => return Ok(AdvanceTransactionResponse { outdated }),
+            (_, ApplyResult::Advanced { outdated }) => {
+                return Ok(AdvanceTransactionResponse { outdated, full: false });
+            }
             (_, other) => return Err(GroupError::UnexpectedResult(format!("{other:?}"))),
         }
     }
-    Ok(AdvanceTransactionResponse { outdated: false })
+    let full = member.read(|state| state.transactions().is_full(advance.number));
+    Ok(AdvanceTransactionResponse { outdated: false, full })
 }
 
 /// Lists the open transactions in a group's partitions. The read is linearizable if `request.confirmed` is set.

@@ -19,9 +19,9 @@ use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::transactions::{Advance, TransactionNumber};
 use trunkline_types::{GroupId, GroupKind, MutexExt as _, Role};
-use trunkline_wire::internal::AdvanceTransactionRequest;
 use trunkline_wire::internal::order_service::ADVANCE_TRANSACTION;
 use trunkline_wire::internal::transaction_coordinator_service::ADVANCE_OFFSETS;
+use trunkline_wire::internal::{AdvanceTransactionRequest, AdvanceTransactionResponse};
 
 use crate::error::PositionError;
 use crate::groups::{GroupMember, PositionGroups};
@@ -84,7 +84,16 @@ impl Coordinator {
             };
         }
         if matches!(decision, Decision::Added(_) | Decision::Answer(Outcome::Done(_))) {
-            self.propagate(&change.transactional_id, targets(change), until).await?;
+            let is_full = self.propagate(&change.transactional_id, targets(change), until).await?;
+            // This ends the retries of a discarded batch. The client must not get the error of an earlier transaction.
+            if is_full && matches!(decision, Decision::Added(_)) {
+                self.member.group.confirm(until).await?;
+                decision = Decision::Answer(if decide() == decision {
+                    Outcome::TooLarge
+                } else {
+                    Outcome::Conflict
+                });
+            }
         }
         Ok(decision)
     }
@@ -117,40 +126,45 @@ impl Coordinator {
         Ok(outcome)
     }
 
-    /// Returns when the participants in `only`, or all, have applied this voter's state of a transactional ID.
+    /// Waits until the participants in `only`, or all, have applied this voter's state of a transactional ID. Returns whether
+    /// its transaction has reached a limit in one of them.
     async fn propagate(
         &self,
         name: &str,
         only: Option<&BTreeSet<GroupId>>,
         until: Instant,
-    ) -> Result<(), PositionError> {
+    ) -> Result<bool, PositionError> {
         for _ in 0..READS_MAX {
             let mut calls = Vec::new();
             {
                 let positions = self.member.state.read();
                 let transactions = positions.transactions();
-                let Some(producer) = transactions.find(name) else { return Ok(()) };
+                let Some(producer) = transactions.find(name) else { return Ok(false) };
                 for &group in producer.participants().intersection(only.unwrap_or(producer.participants())) {
                     calls.push(self.advance(group, producer.advance(transactions.last_index()), until));
                 }
             }
             // A group without a quorum must not cancel the calls to the others.
-            let results = join_all(calls).await;
-            if !results.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&false) {
-                return Ok(());
+            let responses = join_all(calls).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+            if !responses.iter().any(|response| response.outdated) {
+                return Ok(responses.iter().any(|response| response.full));
             }
             self.member.group.confirm(until).await?;
         }
         Err(PositionError::Unfinished(self.member.group.id()))
     }
 
-    /// Returns `false` if `advance` is outdated.
-    async fn advance(&self, group: GroupId, advance: Advance, until: Instant) -> Result<bool, PositionError> {
+    async fn advance(
+        &self,
+        group: GroupId,
+        advance: Advance,
+        until: Instant,
+    ) -> Result<AdvanceTransactionResponse, PositionError> {
         let method = if group.kind == GroupKind::Position { ADVANCE_OFFSETS } else { ADVANCE_TRANSACTION };
         let (envelope, advance) = (Some(self.peers.ctx().envelope()), Some(advance.into()));
         let request = AdvanceTransactionRequest { envelope, group: group.to_u32(), advance };
         let response = self.peers.call_voters(group, method, &request, until).await;
-        Ok(!response.map_err(|error| PositionError::Participant(group, error))?.outdated)
+        response.map_err(|error| PositionError::Participant(group, error))
     }
 
     /// Takes the steps of [`Timers`]. Never returns.

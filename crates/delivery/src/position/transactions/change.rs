@@ -127,6 +127,6 @@ pub enum Outcome {
     Conflict,
     /// The change would exceed a limit of the owner or of the position group.
     Full,
-    /// The transaction would have too many partitions.
-    TooManyPartitions,
+    /// The transaction would have too many partitions, or has reached a limit of a participant.
+    TooLarge,
 }

@@ -180,6 +180,7 @@ impl Producer {
         match &change.action {
             Action::Init { .. } => Decision::Write(self.init),
             // A slot admits only the records of the owner. Any principal with the grant may end the transaction, as in Kafka.
+            // The owner is a short hash, which suffices because the grant authorizes a write.
             Action::Add { .. } if change.owner != self.owner() => rejected(TransactionError::Fenced),
             Action::Add { mode, targets } => self.decide_add(*mode, targets),
             Action::End { .. } | Action::Abort if self.is_open() => Decision::Write(self.number),
@@ -225,7 +226,7 @@ impl Producer {
             AddMode::Verify if is_admitted && missing == none => Decision::Added(self.number),
             AddMode::Verify => rejected(TransactionError::InvalidState),
             _ if added.partition_count() + missing.partition_count() > TRANSACTION_PARTITIONS_MAX => {
-                Decision::Answer(Outcome::TooManyPartitions)
+                Decision::Answer(Outcome::TooLarge)
             }
             // An explicit request is always written, because a voter that lags may still have the previous transaction.
             _ => Decision::Write(self.number),

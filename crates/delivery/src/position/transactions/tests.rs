@@ -166,7 +166,7 @@ fn last_epoch_is_followed_by_a_new_producer_id() {
 fn partitions_of_a_transaction_are_limited() {
     let mut log =
         Log::after(&Vec::from_iter((0..64).map(|n| add(AddMode::Unspecified, &format!("t{n}"), 128))));
-    assert_eq!(log.run(None, open()), Outcome::TooManyPartitions);
+    assert_eq!(log.run(None, open()), Outcome::TooLarge);
 }
 
 #[test]
