@@ -1,6 +1,6 @@
 //! Converts between Kafka's topic IDs (KIP-516) and names, so that handlers work only with names.
 //!
-//! The push node caches the names and learns of each deletion, so the gateway asks it in every request.
+//! The push node caches the names and learns of each deletion, so the gateway reads that cache in every request.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,11 @@ use trunkline_api::v1::{ListTopicsRequest, topic_service};
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::{FetchResult, PartitionResult, ProduceRequest, ProduceResult};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Topic, Uuid};
-use trunkline_types::hash64;
+use trunkline_types::{TopicId, hash64};
 
 use crate::call::{Call, run_all};
 use crate::error::Operation;
-use crate::topics::{LOOKUP_TIMEOUT, list_locally};
+use crate::topics::{LOOKUP_TIMEOUT, VISIBLE_WITH, list_locally};
 
 /// Maximum number of stopped topics of a connection. With that many, all topics count as stopped.
 const STOPPED_MAX: usize = 64;
@@ -66,6 +66,9 @@ pub(crate) async fn set_names<P>(
     operation: Operation,
     deadline: Instant,
 ) -> Rejected {
+    if set_cached_names(call, topics).is_some() {
+        return Vec::new();
+    }
     let ids = Vec::from_iter(topics.iter().map(|topic| topic.id));
     let lookup = move |id: Uuid| async move {
         name_of(call, id, deadline).await.map_err(|error| {
@@ -84,6 +87,20 @@ pub(crate) async fn set_names<P>(
         }
     }
     rejected
+}
+
+/// Returns `None` at the first topic that needs a lookup or has an error.
+fn set_cached_names<P>(call: &Call, topics: &mut [Topic<P>]) -> Option<()> {
+    let cluster = kafka_id(call, 0);
+    for topic in topics {
+        let id = TopicId(u64::try_from(topic.id ^ cluster).ok()?);
+        let name = call.backend.router.cached_topic_name(id)?;
+        if !VISIBLE_WITH.iter().any(|permission| call.allows(*permission, name.as_str())) {
+            return None;
+        }
+        name.as_str().clone_into(&mut topic.name);
+    }
+    Some(())
 }
 
 /// Returns whether an error of [`set_names`] means that the lookup had no result.
@@ -189,13 +206,34 @@ pub(crate) fn add_rejected(mut response: AnyResponse, rejected: Rejected) -> Any
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
     use futures::future::join_all;
     use trunkline_api::v1;
-    use trunkline_rpc::Router;
+    use trunkline_rpc::{Router, TopicNames};
+    use trunkline_types::TopicName;
 
     use super::*;
+
+    #[derive(Debug)]
+    struct Cache;
+
+    impl TopicNames for Cache {
+        fn cached_name(&self, _: TopicId) -> Option<TopicName> {
+            TopicName::new("cached").ok()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cached_id_of_this_cluster_needs_no_call() {
+        let call = Call::for_test(Router::new().with_topic_names(Arc::new(Cache)), 13);
+        for (id, expected) in [(kafka_id(&call, 1), Some("cached")), (1, None)] {
+            let mut topics = vec![Topic { id, ..Topic::<i32>::default() }];
+            set_names(&call, &mut topics, |index| index, Operation::Read, call.context.deadline).await;
+            assert_eq!(topics.first().map(|topic| topic.name.as_str()), expected);
+        }
+    }
 
     /// Only a quorum knows topic 1, topic 2 does not exist, and the first lookup of topic 3 times out.
     fn call() -> Call {

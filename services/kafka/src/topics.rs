@@ -30,6 +30,9 @@ const REFRESH_AFTER: Duration = Duration::from_secs(1);
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The highest replication factor. It bounds the size of a partition in Metadata.
 pub(crate) const REPLICATION_FACTOR_MAX: usize = 16;
+/// Each of these permissions lets a client see a topic.
+pub(crate) const VISIBLE_WITH: [Permission; 4] =
+    [Permission::Push, Permission::Consume, Permission::Manage, Permission::Monitor];
 
 /// A topic as it was at most a few seconds ago, unless lookups fail.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -229,12 +232,7 @@ pub(crate) fn managed_name(call: &Call, name: &str) -> Result<(), Status> {
 }
 
 fn visible_name(call: &Call, name: &str) -> Result<(), Status> {
-    check_name(
-        call,
-        name,
-        &[Permission::Push, Permission::Consume, Permission::Manage, Permission::Monitor],
-        "push, consume or manage",
-    )
+    check_name(call, name, &VISIBLE_WITH, "push, consume or manage")
 }
 
 fn check_name(call: &Call, name: &str, any_of: &[Permission], described: &str) -> Result<(), Status> {

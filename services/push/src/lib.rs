@@ -112,9 +112,10 @@ pub fn start(
             context.node.process.pauses(),
         );
         let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
+        let push_methods = Arc::new(PushHandlers(context.clone())).into_router(guard);
         Ok(Service {
             internal: Router::new(),
-            public: Arc::new(PushHandlers(context)).into_router(guard).merge(topic_methods),
+            public: push_methods.merge(topic_methods).with_topic_names(context.topics.clone()),
             status: Arc::new(GetStatusResponse::default),
             ready: Arc::new(move || {
                 !ready.admission.is_draining()

@@ -62,11 +62,14 @@ def test_denials_have_kafkas_errors(secured, admin, topic):
         # The error does not show whether a topic exists.
         for name in (foreign, f"{foreign}-missing"):
             denied += [reader.describe(name, create=True).error_code, reader.fetch(name).error_code, reader.offset(name).error_code]
+        admin.write(foreign, b"x")
         foreign_id = admin.describe(foreign).topic_id
         [described] = reader.Metadata(topics=[{"name": None, "topic_id": foreign_id}]).topics
         [deleted] = reader.DeleteTopics(topics=[{"topic_id": foreign_id}]).responses
-        assert foreign not in f"{described} {deleted}"
-        denied += [described.error_code, deleted.error_code, reader.commit(topic, foreign, 0, version=10, topic_id=foreign_id)]
+        # The server has cached the name by now.
+        refused = reader.produce(foreign, batch([b"x"]), version=13, topic_id=foreign_id)
+        assert foreign not in f"{described} {deleted} {refused}"
+        denied += [described.error_code, deleted.error_code, refused.error_code, reader.commit(topic, foreign, 0, version=10, topic_id=foreign_id)]
         denied.append(reader.produce(topic, batch([b"x"])).error_code)
         assert denied == ["TOPIC_AUTHORIZATION_FAILED"] * len(denied)
         denied = [reader.commit(foreign, topic, 0), reader.group(foreign).error_code]

@@ -7,16 +7,16 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use lru::LruCache;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::v1::{AckLevel, Compression, Message, Topic, TopicOptions};
 use trunkline_api::{Message as _, Status, partitions, status};
-use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
+use trunkline_rpc::{Authentication, Budget, Caller, Reservation, TopicNames, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX};
 use trunkline_types::{Bucket, MutexExt as _, PartitionCount, TopicId, TopicName};
@@ -218,6 +218,14 @@ pub struct TopicResolver {
     local_lookups: Budget,
     /// Limits the shared lookups that need a quorum. They can hang, and must not block local lookups.
     remote_lookups: Budget,
+}
+
+impl TopicNames for TopicResolver {
+    fn cached_name(&self, id: TopicId) -> Option<TopicName> {
+        let name = self.state.locked().names.get(&id)?.clone();
+        let current = self.cached(&name).now_or_never()??;
+        (current == id).then_some(name)
+    }
 }
 
 impl TopicResolver {

@@ -195,6 +195,24 @@ async fn get_and_list_cover_all_partitions() {
     assert_eq!((stats["orders"].retained_messages, stats["refunds"].retained_messages), (6, 1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn router_has_the_name_of_an_id_until_its_topic_is_deleted() {
+    let cluster = Cluster::start().await;
+    let (router, id) = (cluster.server.public(), cluster.topics.create("orders"));
+    let push = async || {
+        sleep(Duration::from_millis(5)).await;
+        cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await.expect("stored");
+    };
+    push().await;
+    let list = ListTopicsRequest { topic_id: id.0, ..Default::default() };
+    cluster.call(topic_service::LIST_TOPICS, &list).await.expect("a page");
+    assert_eq!(router.cached_topic_name(id), TopicName::new("orders").ok());
+    cluster.topics.delete("orders");
+    cluster.topics.create("orders");
+    push().await;
+    assert_eq!(router.cached_topic_name(id), None);
+}
+
 /// Returns a resolver with an empty cache on the push server's node, and the name `orders`.
 fn new_resolver(cluster: &Cluster) -> (Arc<TopicResolver>, TopicName) {
     let ctx = &cluster.server.ctx;
