@@ -4,6 +4,7 @@
 //! current when it starts, so the gateway never repeats one.
 
 mod admin;
+mod pattern;
 
 use std::collections::BTreeMap;
 use std::iter::repeat;

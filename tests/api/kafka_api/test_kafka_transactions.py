@@ -207,6 +207,8 @@ def test_tools_find_and_abort_a_transaction(broker, producer, topic):
         return broker.WriteTxnMarkers(markers=[marker]).markers[0].topics[0].partitions[0].error_code
 
     assert (listed(), listed(state_filters=["Ongoing"])) == ([(topic, "Empty")], [])
+    assert [len(listed(transactional_id_pattern=topic[:-1] + end)) for end in (".", "")] == [1, 0]
+    assert broker.ListTransactions(transactional_id_pattern="(").error_code == "INVALID_REGULAR_EXPRESSION"
     broker.write(topic, b"plain")
     producer.write(topic, b"a").write(topic, b"b", partition=1)
     assert (listed(state_filters=["Ongoing"]), listed(duration_filter=600_000)) == ([(topic, "Ongoing")], [])

@@ -23,7 +23,7 @@ VERSIONS = {
     **dict(CreateTopics=(2, 7), DeleteTopics=(1, 6), CreatePartitions=(0, 3), DeleteRecords=(0, 2), DescribeLogDirs=(1, 5)),
     **dict(DescribeConfigs=(1, 4), AlterConfigs=(0, 2), IncrementalAlterConfigs=(0, 1)),
     **dict(AddPartitionsToTxn=(0, 3), AddOffsetsToTxn=(0, 4), TxnOffsetCommit=(0, 6), EndTxn=(0, 5)),
-    **dict(ListTransactions=(0, 1), DescribeTransactions=(0, 0), DescribeProducers=(0, 0), WriteTxnMarkers=(1, 2)),
+    **dict(ListTransactions=(0, 2), DescribeTransactions=(0, 0), DescribeProducers=(0, 0), WriteTxnMarkers=(1, 2)),
     **dict(ApiVersions=(0, 5), SaslHandshake=(0, 1), SaslAuthenticate=(0, 2)),
 }
 # The first versions that identify a topic by its ID.
@@ -32,8 +32,8 @@ TOPIC_ID_VERSIONS = dict(Produce=13, Fetch=13, OffsetCommit=10, OffsetFetch=10)
 DEFAULT_VERSIONS = dict(Produce=12, Fetch=12, OffsetCommit=9, OffsetFetch=7, FindCoordinator=3)
 UNKNOWN_ID = uuid.UUID(int=12345)
 MESSAGES = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()}
-# Kafka's names of the errors that kafka-python names differently.
-ERRORS = {0: "NONE", 6: "NOT_LEADER_OR_FOLLOWER", 10: "MESSAGE_TOO_LARGE", 17: "INVALID_TOPIC_EXCEPTION"}
+# Kafka's names of the errors that kafka-python lacks or names differently.
+ERRORS = {0: "NONE", 6: "NOT_LEADER_OR_FOLLOWER", 10: "MESSAGE_TOO_LARGE", 17: "INVALID_TOPIC_EXCEPTION", 128: "INVALID_REGULAR_EXPRESSION"}
 # In the order of their numbers.
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3

@@ -94,8 +94,8 @@ class System:
         for one in self.broker.DescribeTransactions(transactional_ids=[f"{self.topic}-{name}" for name in "ab"]).transaction_states:
             partitions = sorted(index for topic in one.topics if topic.topic == self.topic for index in topic.partitions)
             seen[one.transactional_id] = one.error_code, one.transaction_state, one.transaction_timeout_ms, partitions
-        listed = self.broker.ListTransactions(state_filters=["Ongoing"]).transaction_states
-        seen["listed"] = sorted(one.transactional_id for one in listed if one.transactional_id.startswith(self.topic))
+        listed = self.broker.ListTransactions(state_filters=["Ongoing"], transactional_id_pattern=f"{self.topic}-.").transaction_states
+        seen["listed"] = sorted(one.transactional_id for one in listed)
         described = self.broker.DescribeProducers(topics=[{"name": self.topic, "partition_indexes": PARTITIONS}]).topics[0].partitions
         seen["open"] = [sum(producer.current_txn_start_offset >= 0 for producer in one.active_producers) for one in described]
         return seen

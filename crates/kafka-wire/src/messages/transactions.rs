@@ -65,7 +65,12 @@ structures! {
     }
 
     /// An empty or negative filter selects all.
-    ListTransactionsRequest { states: Vec<String>, producer_ids: Vec<i64>, longer_than_ms: i64 [1..] = -1 }
+    ListTransactionsRequest {
+        states: Vec<String>,
+        producer_ids: Vec<i64>,
+        longer_than_ms: i64 [1..] = -1,
+        transactional_id_pattern: String [2..],
+    }
     ListTransactionsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,

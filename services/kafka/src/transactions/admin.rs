@@ -14,6 +14,7 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::Reservation;
 
+use super::pattern::Pattern;
 use super::{code_of, kafka_producer, native_producer};
 use crate::call::{Call, run_all};
 use crate::error::Operation;
@@ -45,7 +46,14 @@ pub(crate) async fn list_transactions(
     call: &Call,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    let (error_code, transactions) = list_as_coordinator(call, list(call, &request)).await;
+    let (mut error_code, mut transactions) = list_as_coordinator(call, list(call, &request)).await;
+    // The listing comes first, so that its rate quota also limits the compilations.
+    if error_code == ErrorCode::NONE && !request.transactional_id_pattern.is_empty() {
+        match Pattern::new(&request.transactional_id_pattern) {
+            Some(pattern) => transactions.retain(|one| pattern.matches(&one.transactional_id)),
+            None => (error_code, transactions) = (ErrorCode::INVALID_REGULAR_EXPRESSION, Vec::new()),
+        }
+    }
     let mut unknown_states = request.states;
     unknown_states.retain(|state| STATES.iter().all(|(name, _)| *name != state.as_str()));
     ListTransactionsResponse {

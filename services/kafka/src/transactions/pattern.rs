@@ -1,0 +1,59 @@
+//! The regular expression with which ListTransactions selects transactional IDs (KIP-1152).
+
+use regex_automata::dfa::{Automaton as _, StartKind, dense};
+use regex_automata::nfa::thompson;
+use regex_automata::util::syntax;
+use regex_automata::{Anchored, Input, MatchKind};
+use trunkline_types::limits::TRANSACTIONAL_ID_BYTES_MAX;
+
+/// The working memory of each step of a compilation. It also bounds the time, and allows several hundred states.
+const COMPILER_BYTES_MAX: usize = 32 << 10;
+
+/// A compiled expression. It works on bytes, and takes one step for each.
+pub(super) struct Pattern(dense::DFA<Vec<u32>>);
+
+impl Pattern {
+    /// Returns `None` if `expression` is invalid or too large.
+    pub(super) fn new(expression: &str) -> Option<Self> {
+        if expression.len() > TRANSACTIONAL_ID_BYTES_MAX {
+            return None;
+        }
+        // With `All`, a search returns the longest match.
+        let config = dense::Config::new().start_kind(StartKind::Anchored).match_kind(MatchKind::All);
+        dense::Builder::new()
+            .configure(config.determinize_size_limit(Some(COMPILER_BYTES_MAX)))
+            .syntax(syntax::Config::new().unicode(false).utf8(false).nest_limit(32))
+            .thompson(thompson::Config::new().utf8(false).nfa_size_limit(Some(COMPILER_BYTES_MAX)))
+            .build(expression)
+            .ok()
+            .map(Self)
+    }
+
+    /// Returns whether all of `text` matches.
+    pub(super) fn matches(&self, text: &str) -> bool {
+        let found = self.0.try_search_fwd(&Input::new(text).anchored(Anchored::Yes));
+        matches!(found, Ok(Some(end)) if end.offset() == text.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_matches_whole_ids_and_has_a_bounded_size() {
+        for (expression, expected) in [
+            (r"(?i)^JOB-\d+.*?$", Some(true)),
+            ("job|job-12é", Some(true)),
+            ("job", Some(false)),
+            ("ob.*", Some(false)),
+            (".*-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", Some(false)),
+            ("job(", None),
+            ("(a{1000}){1000}", None),
+            (".*a.{30}", None),
+        ] {
+            let matches = Pattern::new(expression).map(|pattern| pattern.matches("job-12é"));
+            assert_eq!(matches, expected, "{expression}");
+        }
+    }
+}
