@@ -66,7 +66,7 @@ impl SubscriptionStatus {
             Some(StallReason::PoisonMessage) => 1,
             Some(StallReason::StuckConsumer) => 2,
             Some(StallReason::BlockedKey) => 4,
-            Some(StallReason::Throttled) => 5,
+            Some(StallReason::Throttled | StallReason::OpenTransaction) => 5,
             _ => 3,
         };
         (self.condition(), kind, !self.lag_growing)

@@ -22,6 +22,7 @@ impl StallReason {
             Self::DispatcherUnreachable => "dispatcher unreachable",
             Self::WebhookFailing => "webhook failing",
             Self::WebhookBlocked => "webhook blocked",
+            Self::OpenTransaction => "open transaction",
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use trunkline_api::Status;
 use trunkline_api::condition::Condition;
-use trunkline_api::v1::{ListSubscriptionsResponse, Subscription, SubscriptionStatus};
+use trunkline_api::v1::{ListSubscriptionsResponse, StallReason, Subscription, SubscriptionStatus};
 use trunkline_wire::internal::Problem;
 use trunkline_wire::internal::ProblemSeverity::{Critical, Notice, Warning};
 
@@ -84,7 +84,9 @@ fn fault(
 ) -> Option<Problem> {
     let (severity, label, next_step) = match status.condition() {
         condition @ (Condition::Failing | Condition::Stalled | Condition::Unreachable) => {
-            let stall = status.stall.as_ref()?;
+            // The cluster's problems already name the transaction, once for all its readers.
+            let stall =
+                status.stall.as_ref().filter(|stall| stall.reason() != StallReason::OpenTransaction)?;
             let severity = if condition == Condition::Failing { Critical } else { Warning };
             (severity, stall.reason().label(), format!("{} {}", stall.cause, stall.advice))
         }
@@ -185,7 +187,7 @@ fn list(subscriptions: &[&Subscription], omitted: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::v1::{Stall, StallReason};
+    use trunkline_api::v1::Stall;
 
     use super::*;
 

@@ -27,16 +27,19 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::condition::Condition;
 use trunkline_api::status::{self, reason};
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, v1};
 use trunkline_cluster::topics::{CreationLocks, Reach};
+use trunkline_delivery::dispatcher::STALL_AFTER_MS;
 use trunkline_delivery::position::History;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::{NamePattern, PROBE_TOPIC_PREFIX, Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, TopicName};
-use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
+use trunkline_wire::internal::order_service::LIST_OPEN_TRANSACTIONS;
+use trunkline_wire::internal::{DispatchStatus, ListOpenTransactionsRequest, StoredSubscription};
 
 use crate::error::{AccessError, PopError};
 use crate::log::reading::reject_compacted;
@@ -448,6 +451,7 @@ impl SubscriptionHandler {
             (subscription.position, subscription.generation) = (lags[0].position.0, reported.generation);
             (outstanding, attempted) = (reported.outstanding, attempted_partition(reported));
         }
+        let is_held = bounds.iter().any(|bounds| bounds.open_from > MessageId(0));
         lags.iter_mut().zip(bounds).for_each(|(lag, bounds)| lag.set_bounds(bounds));
         subtract_gaps(self.shared.topics.client(), Vec::from_iter(&mut lags), deadline).await;
         self.find_ages(key.topic, &mut lags, deadline).await;
@@ -473,7 +477,35 @@ impl SubscriptionHandler {
             ..described.into_status(total.age)
         };
         status.stall = self.dispatch.webhooks().correct_stall(stored, status.stall.take());
+        // Long transactions are normal for some jobs, so this cause must not hide another problem.
+        if is_held && status.condition() == Condition::CaughtUp {
+            status.stall = Box::pin(self.transaction_stall(key.topic, deadline)).await;
+        }
         Ok((subscription, status))
+    }
+
+    /// Names the oldest open transaction of `topic`, according to the nearest voter, if it is old enough to be a stall.
+    async fn transaction_stall(&self, topic: TopicId, deadline: Instant) -> Option<v1::Stall> {
+        let Shared { ctx, peers, .. } = &*self.shared;
+        let group = ctx.map().ordering_group(topic.bucket());
+        let request = ListOpenTransactionsRequest {
+            envelope: Some(ctx.envelope()),
+            group: group.to_u32(),
+            topic_id: topic.0,
+            ..Default::default()
+        };
+        let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
+        let listed = peers.call_voters(group, LIST_OPEN_TRANSACTIONS, &request, until).await.ok()?;
+        let open = listed.transactions.into_iter().find(|open| open.age_ms >= STALL_AFTER_MS)?;
+        let (name, partition) = (open.transactional_id, TopicId(open.topic_id).partition());
+        Some(v1::Stall {
+            reason: v1::StallReason::OpenTransaction.into(),
+            cause: format!(
+                "The transaction of {name:?} has held back partition {partition} for {} s.",
+                open.age_ms / 1_000
+            ),
+            advice: "Wait until it ends or times out, or see `trunkline transactions list`.".to_owned(),
+        })
     }
 
     /// Returns the cause and the next step, if the access policy or their topic forbids the subscription's dead letters.

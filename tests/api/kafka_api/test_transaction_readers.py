@@ -190,3 +190,13 @@ def test_transaction_without_messages_is_listed(shared, nyc, topic):
     wait_until(lambda: f'"{topic}-job" in a consumer group' in shared.cli("status", check=False).stdout)
     assert any(f"{topic}-job" in series for series in shared.metrics(shared.admins["nyc"]))
     writer.abort()
+
+
+@pytest.mark.slow
+def test_held_subscription_names_the_transaction(shared, nyc, topic):
+    nyc.subscribe()
+    writer = Writer(shared, topic).open(b"held")
+    wait_until(lambda: f"{topic}-job" in nyc.GetSubscription().status.stall.cause)
+    assert f"subscription c of {topic}" not in shared.cli("status", check=False).stdout
+    writer.abort()
+    wait_until(lambda: not nyc.GetSubscription().status.HasField("stall"))

@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
-use trunkline_client::api::{ClientState, ConnectedClient, Subscription, SubscriptionStatus};
+use trunkline_client::api::{ClientState, ConnectedClient, StallReason, Subscription, SubscriptionStatus};
 
 use super::subscriptions::{oldest_age, state};
 use super::topic::{held_notice, partition_choice};
@@ -39,6 +39,8 @@ pub(super) async fn show(
         client.history(&subscription.topic, &consumer),
         held_notice(&client, &subscription.topic)
     );
+    // `held` names an open transaction.
+    let stall = status.stall.as_ref().filter(|stall| stall.reason() != StallReason::OpenTransaction);
     let subtitle = html! { "Subscription to " a href=(urls::topic(&topic)) { (topic) } };
     let body = html! {
         (heading(&consumer, subtitle, html! { div id="state" data-live { (state(&status)) } }))
@@ -50,7 +52,7 @@ pub(super) async fn show(
         div.stack id="status" data-live {
             (cut_off_notice(status.cut_off))
             (held)
-            @if let Some(stall) = &status.stall {
+            @if let Some(stall) = stall {
                 @let oldest = urls::message(&topic, format::id(status.oldest_partition, status.oldest_unacknowledged));
                 (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))
             }
