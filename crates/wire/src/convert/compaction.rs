@@ -31,6 +31,16 @@ pub struct KeptIds {
 }
 
 impl RecordProperties {
+    /// Returns whether the record has no content, and only stands for a message that was lost or aborted.
+    pub fn is_placeholder(&self) -> bool {
+        self.restored.as_ref().is_some_and(|restored| restored.lost)
+    }
+
+    /// Returns whether the record is a placeholder for a message of an aborted transaction.
+    pub fn is_aborted(&self) -> bool {
+        self.restored.as_ref().is_some_and(|restored| restored.aborted)
+    }
+
     /// Returns the timestamp that Kafka's clients show for a record of a compacted log that has none of its own.
     pub fn shown_timestamp(&self) -> ShownTimestamp {
         match self.original_timestamp {

@@ -37,13 +37,10 @@ pub(super) struct SourceBatch {
 impl SourceBatch {
     /// Removes the placeholders of aborted records, and adds their IDs to `ids`.
     fn remove_aborted(&mut self, ids: &mut IntervalSet) {
-        let is_aborted = |properties: &RecordProperties| {
-            properties.restored.as_ref().is_some_and(|restored| restored.aborted)
-        };
         let opened = &self.opened;
-        if opened.shared_properties().is_none_or(is_aborted) {
+        if opened.shared_properties().is_none_or(RecordProperties::is_aborted) {
             for (_, kept) in
-                self.messages.extract_if(.., |(offset, _)| is_aborted(opened.properties(*offset)))
+                self.messages.extract_if(.., |(offset, _)| opened.properties(*offset).is_aborted())
             {
                 ids.insert(kept.id.0..kept.id.0 + 1);
             }

@@ -166,16 +166,6 @@ impl CachedMessage {
         self.is_tombstone() && self.batch.opened().records().get(self.offset).is_tombstone_copy()
     }
 
-    /// Returns whether the record stands for a message that was already lost when its topic was backed up.
-    pub(super) fn is_lost(&self) -> bool {
-        self.properties().restored.as_ref().is_some_and(|restored| restored.lost)
-    }
-
-    /// Returns whether that message belonged to an aborted transaction.
-    pub(super) fn is_aborted(&self) -> bool {
-        self.properties().restored.as_ref().is_some_and(|restored| restored.aborted)
-    }
-
     /// Decodes the message with everything that a store keeps about it.
     pub(crate) fn stored(&self) -> StoredMessage {
         self.batch.opened().message(self.offset)

@@ -229,14 +229,14 @@ impl ReadBatch {
             return false;
         }
         self.bytes += message.bytes();
-        let is_aborted = message.is_aborted();
+        let is_aborted = message.properties().is_aborted();
         if is_aborted && range.isolation != Isolation::WithPlaceholders {
             self.skip_to(id.saturating_add(1));
             return true;
         }
         if range.filter.is_some_and(|filter| excludes(filter, &message)) {
             self.filtered += 1;
-        } else if message.is_lost() && !is_aborted {
+        } else if message.properties().is_placeholder() && !is_aborted {
             // After other messages or an expired range, the next read reports it. The lost IDs include the gap before it, as
             // those of a lost batch do.
             if next == range.from {
@@ -264,7 +264,7 @@ impl ReadBatch {
 /// Evaluates a subscription's filter on the headers of a record, without decoding the message.
 fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
     let provenance = message.properties().provenance.as_ref();
-    if message.is_lost()
+    if message.properties().is_placeholder()
         || message.is_tombstone()
         || provenance.is_some_and(|provenance| provenance.kind() == ProvenanceKind::Redrive)
     {

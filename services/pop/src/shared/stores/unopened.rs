@@ -10,9 +10,7 @@ use trunkline_delivery::dispatcher::pack;
 use trunkline_types::limits::COMPACTED_BATCH_SPAN_MAX;
 use trunkline_types::{MessageId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_TIMESTAMP;
-use trunkline_wire::internal::{
-    ChunkedPayload, FindTimestampRequest, RecordProperties, SelectedBatch, StoredBatch,
-};
+use trunkline_wire::internal::{ChunkedPayload, FindTimestampRequest, SelectedBatch, StoredBatch};
 
 use super::{Form, PAUSE, ReadBatch, ReadError, ReadRange, StoreClient};
 use crate::error::PopError;
@@ -113,7 +111,7 @@ impl ReadBatch {
                 let first = self.next_id();
                 let end = first.saturating_add(part.len() as u64);
                 (self.end, self.unopened_count) = (end, self.unopened_count + part.len() as u64);
-                if is_placeholder(properties) {
+                if properties.is_placeholder() {
                     continue;
                 }
                 match self.unopened[earlier..].last_mut().filter(|last| last.ids.end == first) {
@@ -159,7 +157,7 @@ impl ReadBatch {
             let id = ids.kept[offset as usize].id;
             let properties = &runs[runs.partition_point(|(run, _)| run.end <= offset)].1;
             end = id + 1;
-            if is_placeholder(properties) {
+            if properties.is_placeholder() {
                 continue;
             }
             let first = span.map_or(id, |span| span.start);
@@ -186,10 +184,6 @@ impl ReadBatch {
         }
         Some(())
     }
-}
-
-fn is_placeholder(properties: &RecordProperties) -> bool {
-    properties.restored.as_ref().is_some_and(|restored| restored.lost)
 }
 
 impl StoreClient {
@@ -233,6 +227,7 @@ impl StoreClient {
 mod tests {
     use trunkline_api::convert::timestamp;
     use trunkline_wire::convert::{KeptId, KeptIds, StoredMessage};
+    use trunkline_wire::internal::RecordProperties;
 
     use super::*;
 
