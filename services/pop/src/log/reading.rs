@@ -4,10 +4,9 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::convert::timestamp::to_ms;
 use trunkline_api::tombstones::AgeLimit;
 use trunkline_api::{Message as _, Status, partitions, v1};
@@ -37,8 +36,6 @@ const RECORD_OVERHEAD_BYTES: u64 = 128;
 const DECOMPRESSED_BYTES_DIVISOR: u64 = 16;
 /// The maximum number of reads with only aborted IDs that one Read makes before it returns without a message.
 const SKIPPED_READS_MAX: u32 = 64;
-/// The interval at which a consistent GetKey checks whether open transactions have ended.
-const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The limits of one response.
 #[derive(Clone, Copy)]
@@ -338,7 +335,7 @@ impl ReadHandler {
         let end = |range: &PartitionRange| if request.consistent { range.next_id } else { stable_end(range) };
         let wanted =
             self.searched(topic, count, request.partition, |partition| end(&ranges[partition.index()]))?;
-        self.await_transactions(topic, &wanted, ranges, deadline).await?;
+        self.await_transactions(caller, &wanted, &ranges, deadline).await?;
         let lookup = match first {
             Ok(first) if first.covers(&wanted) => first,
             Ok(_) | Err(_) => self.shared.stores.find_key(&request.key, &wanted, deadline).await?,
@@ -356,27 +353,30 @@ impl ReadHandler {
         }))
     }
 
-    /// Waits until no open transaction holds back a `wanted` ID. `ranges` is the current state of the partitions of `topic`.
+    /// Waits until no open transaction holds back a `wanted` ID. `ranges` is the current state of the topic's partitions.
     async fn await_transactions(
         &self,
-        topic: TopicId,
+        caller: &Caller,
         wanted: &[KeyPartition],
-        mut ranges: Vec<PartitionRange>,
+        ranges: &[PartitionRange],
         deadline: Instant,
     ) -> Result<(), PopError> {
         let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         for one in wanted {
-            while ranges.get(TopicId(one.topic_id).partition().index()).map_or(0, stable_end) < one.at_least {
-                if Instant::now() >= until {
+            let partition = TopicId(one.topic_id);
+            let mut is_held = stable_end(&ranges[partition.partition().index()]) < one.at_least;
+            while is_held {
+                let wait = until.saturating_duration_since(Instant::now());
+                if wait.is_zero() {
                     // With UNAVAILABLE, clients would leave a healthy datacenter.
                     let problem = "an open transaction holds the topic back; try again later, omit `consistent`, or see \
                                    `trunkline transactions list`";
                     return Err(Status::failed_precondition(problem).into());
                 }
-                sleep(HELD_POLL_INTERVAL).await;
-                let found =
-                    Box::pin(self.shared.topics.client().partition_ranges(topic, false, deadline)).await?;
-                ranges = found.ok_or(PopError::TopicDeleted)?;
+                // A store answers this long poll once all transactions up to that ID have ended.
+                let last = MessageId(one.at_least - 1);
+                let range = ReadRange::one(partition, caller.principal_tag(), last, wait, deadline);
+                is_held = Box::pin(self.shared.stores.read_unopened(range)).await?.is_empty(last);
             }
         }
         Ok(())

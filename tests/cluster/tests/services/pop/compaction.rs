@@ -3,6 +3,7 @@
 use trunkline_api::batch::Summary;
 use trunkline_api::v1::log_service;
 use trunkline_wire::internal::RestoredRecord;
+use trunkline_wire::internal::order_service::FIND_TOPIC;
 
 use super::dead_letters::with_dead_letters;
 use super::modes::{ack, options};
@@ -208,6 +209,32 @@ async fn get_key_repeats_slow_calls_only_within_the_retry_budget() {
         let results = futures::future::join_all((0..calls).map(|_| get(&cluster, "a", None))).await;
         assert_eq!(results.iter().all(Result::is_ok), all_succeed, "{calls} calls");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_key_does_not_poll_behind_an_open_transaction() {
+    let cluster = cluster(1).await;
+    cluster.topics.push_keys("t", &["a"]).await;
+    // To a reader, a message that is held back is like one that has not been pushed.
+    for voter in cluster.voters() {
+        voter.edit_results(FIND_TOPIC, |_, result| {
+            let mut found = result?;
+            found.partitions.iter_mut().for_each(|range| (range.open_from, range.next_id) = (2, 3));
+            Ok(found)
+        });
+    }
+    let request =
+        v1::GetKeyRequest { topic: "t".to_owned(), key: "a".into(), partition: None, consistent: true };
+    let commit = async {
+        let calls = || (cluster.request_count(FIND_TOPIC.path()), cluster.reads());
+        sleep(Duration::from_secs(1)).await;
+        let before = calls();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(calls(), before);
+        cluster.topics.push_keys("t", &["a"]).await;
+    };
+    let (response, ()) = tokio::join!(cluster.call("nyc", pop_service::GET_KEY, &request, TIMEOUT), commit);
+    assert_eq!(response.unwrap().message.unwrap().message_id, 2);
 }
 
 #[tokio::test(start_paused = true)]
