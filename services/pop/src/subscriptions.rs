@@ -49,7 +49,7 @@ use crate::shared::positions::{
 };
 use crate::shared::starts::{Start, StartResolver};
 use crate::shared::{Shared, partitions};
-use backlog::{PartitionLag, TotalLag, age, subtract_gaps};
+use backlog::{OldestTimes, PartitionLag, TotalLag, subtract_gaps};
 use lag_scan::{LagScans, SubscriptionLag};
 use requested_options::RequestedOptions;
 use routing::DispatchRouter;
@@ -662,18 +662,14 @@ impl SubscriptionHandler {
 
     /// Sets the age of each backlog, by commit time, where it can be determined.
     async fn find_ages(&self, topic: TopicId, lags: &mut [PartitionLag], deadline: Instant) {
-        let oldest = Vec::from_iter(lags.iter().filter_map(PartitionLag::oldest));
-        if oldest.is_empty() {
+        if lags.iter().all(|lag| lag.oldest().is_none()) {
             return;
         }
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
-        let (ordered_at, now) = futures::join!(
-            partitions::commit_times(&self.shared.topics, &self.shared.stores, &oldest, until),
-            self.shared.topics.client().commit_time(topic, until)
-        );
-        for (lag, ordered_at) in lags.iter_mut().filter(|lag| lag.oldest().is_some()).zip(ordered_at) {
-            lag.age = age(ordered_at, now);
-        }
+        let (client, mut times) = (self.shared.topics.client(), OldestTimes::default());
+        let update = times.update(client, Vec::from_iter(&mut *lags), until);
+        let ((), now_ms) = futures::future::join(update, client.commit_time(topic, until)).await;
+        lags.iter_mut().for_each(|lag| times.set_age(lag, now_ms));
     }
 
     /// Returns the IDs of the subscriptions' topics that are known to be deleted.

@@ -151,6 +151,8 @@ def test_backup_has_the_output_of_its_offsets(dev, tmp_path, options):
             page = wait_until(lambda: (page := client.Read(topic=topic, from_=1)).messages and page)
             assert (ids(page.messages), list(page.expired), values(broker.read(topic, 1))) == ([2501], [], [b"output"])
             assert "output" in dev.cli("tail", topic, "--last", "1").stdout
+            client.using(topic=topic, consumer="done").subscribe(start={"message_id": 2502})
+            wait_until(lambda: client.GetSubscription(topic=topic, consumer="done").status.lag_messages == 0)
             assert client.using(topic=topic).push({"key": "new"}) == [2503]
     assert ids(client.pop(2)) == [2501, 2503]
 

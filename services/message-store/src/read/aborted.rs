@@ -16,6 +16,8 @@ use crate::shared::rpc_context::RpcContext;
 
 /// The number of adjacent ranges that one read can skip.
 const SKIPPED_RANGES_MAX: usize = 32;
+/// The number of reads after which a search for a committed message assumes that there is one.
+const SEARCH_READS_MAX: u32 = 64;
 
 impl RpcContext {
     /// Returns those of `ids` that are in their first `ranges_max` aborted ranges. `ids` must be below the stable end.
@@ -62,6 +64,35 @@ impl RpcContext {
             response.aborted = gap.end - gap.start;
         }
         Ok(response)
+    }
+
+    /// Returns whether all records with these `ids` are aborted, or placeholders of aborted ones. The caller must hold no disk
+    /// permit.
+    pub(super) async fn has_only_aborted(&self, topic: TopicId, ids: Range<u64>) -> Result<bool, StoreError> {
+        // The first batch normally decides it, so the reads start small.
+        let mut request =
+            ReadRequest { topic_id: topic.0, from: ids.start, max_messages: 1, ..ReadRequest::default() };
+        for _ in 0..SEARCH_READS_MAX {
+            let response = self.read_local(request).await?;
+            for selected in &response.batches {
+                let runs = selected.batch.as_ref().ok_or(StoreError::RecordUnreadable)?.property_runs()?;
+                let is_selected = |run: &Range<u32>| {
+                    selected.selected().any(|part| part.start < run.end && run.start < part.end)
+                };
+                if runs.iter().any(|(run, properties)| !properties.is_aborted() && is_selected(run)) {
+                    return Ok(false);
+                }
+            }
+            let next = (response.first_id + response.count() + response.aborted).max(response.next_id);
+            if response.lost || next == request.from {
+                break;
+            }
+            if next >= ids.end {
+                return Ok(true);
+            }
+            (request.from, request.max_messages) = (next, request.max_messages.saturating_mul(16));
+        }
+        Ok(false)
     }
 
     /// Fails with [`StoreError::MessageNotFound`] if a read would hide the message `id`. The caller must then check that it has

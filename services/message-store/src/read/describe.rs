@@ -60,6 +60,13 @@ pub(crate) async fn serve(
                 Ok(aborted) => found.compacted_after += aborted.len(),
                 Err(_) => *found = unavailable(),
             }
+            // Only a restore and a compaction write placeholders.
+            let (ids, restored_end) = (query.message_id..found.watermark + 1, last_restored.0 + 1);
+            if ids.start < restored_end.max(found.compacted_below).min(ids.end)
+                && ids.end <= restored_end.max(found.aborted_below)
+            {
+                found.only_aborted = Box::pin(rpc.has_only_aborted(topic, ids)).await.unwrap_or(false);
+            }
         }
     }
     Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_types::{MessageId, PartitionCount, TopicId, TopicName};
+use trunkline_types::{PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::{PartitionRange, TopicDescription, TopicQuery};
 
 use super::stores::{Bounds, StoreClient};
@@ -65,21 +65,4 @@ pub(crate) async fn bounds(
     };
     let calls = Vec::from_iter(partitions.iter().copied().zip(described).map(complete));
     try_all(calls).await
-}
-
-/// Returns the commit time of each message in Unix milliseconds, or `None` if no reachable store knows it.
-pub(crate) async fn commit_times(
-    topics: &TopicResolver,
-    stores: &StoreClient,
-    messages: &[(TopicId, MessageId)],
-    deadline: Instant,
-) -> Vec<Option<u64>> {
-    if let &[(partition, id)] = messages {
-        return vec![stores.commit_time(partition, id, deadline).await];
-    }
-    let queries = Vec::from_iter(
-        messages.iter().map(|(partition, id)| TopicQuery { topic_id: partition.0, message_id: id.0 }),
-    );
-    let described = topics.client().describe(&queries, deadline).await;
-    described.into_iter().map(|found| found.map(|found| found.commit_time_ms).filter(|ms| *ms > 0)).collect()
 }

@@ -422,14 +422,6 @@ impl StoreClient {
         Ok(MessageId(found.first_id.max(1))..MessageId(found.next_id.max(1)))
     }
 
-    /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
-    /// it.
-    pub(crate) async fn commit_time(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<u64> {
-        let query = StoreFindTimeRequest { id: id.0, ..Default::default() };
-        let found = self.find_time(topic, query, has_time, deadline).await.ok()?;
-        (found.commit_time_ms > 0).then_some(found.commit_time_ms)
-    }
-
     /// Returns the commit times of the IDs from `first` to `last`, inclusive, which may be at most 1,000. Each row
     /// applies up to the next one. The rows omit IDs that have expired.
     pub(crate) async fn commit_times(

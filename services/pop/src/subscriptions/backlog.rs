@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
-use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicQuery};
+use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicDescription, TopicQuery};
 
 use crate::shared::positions::position;
 use crate::shared::stores::Bounds;
@@ -91,6 +91,11 @@ impl PartitionLag {
         self.gaps_below = bounds.compacted_below.max(bounds.aborted_below);
     }
 
+    /// Empties a backlog that has only aborted IDs.
+    fn clear(&mut self) {
+        (self.backlog, self.age) = (Backlog::default(), Some(Duration::ZERO));
+    }
+
     /// Returns the partition's topic ID and the ID after its last acknowledged one, if the backlog may have gaps from there on.
     fn gaps_from(&self) -> Option<(TopicId, MessageId)> {
         let first = self.backlog.oldest?.max(MessageId(self.summary.end));
@@ -109,22 +114,67 @@ impl PartitionLag {
 /// before `compacted_below` is always kept, so only aborted IDs can make it empty.
 pub(crate) async fn subtract_gaps(client: &TopicClient, lags: Vec<&mut PartitionLag>, deadline: Instant) {
     let starts = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.gaps_from()));
-    if starts.is_empty() {
-        return;
-    }
-    let queries =
-        Vec::from_iter(starts.iter().map(|(topic, id)| TopicQuery { topic_id: topic.0, message_id: id.0 }));
-    let described = client.describe(&queries, deadline).await;
-    let described = BTreeMap::from_iter(starts.into_iter().zip(described));
+    let described = describe(client, starts, deadline).await;
     for lag in lags {
-        if let Some(found) = lag.gaps_from().and_then(|start| described[&start]) {
+        if let Some(found) = lag.gaps_from().and_then(|start| described.get(&start)) {
             // If a compacted log ends with an aborted ID, it has a placeholder there.
             let gaps = found.compacted_after + u64::from(found.aborted_below == found.compacted_below.max(1));
             let least = u64::from(found.aborted_below == 0);
             lag.backlog.messages = lag.backlog.messages.saturating_sub(gaps).max(least);
             if lag.backlog.messages == 0 {
-                (lag.backlog.oldest, lag.age) = (None, Some(Duration::ZERO));
+                lag.clear();
             }
+        }
+    }
+}
+
+/// Returns the stores' descriptions of partitions from a message on. Omits those for which no store responds.
+async fn describe(
+    client: &TopicClient,
+    starts: BTreeSet<(TopicId, MessageId)>,
+    deadline: Instant,
+) -> BTreeMap<(TopicId, MessageId), TopicDescription> {
+    if starts.is_empty() {
+        return BTreeMap::new();
+    }
+    let queries =
+        Vec::from_iter(starts.iter().map(|(topic, id)| TopicQuery { topic_id: topic.0, message_id: id.0 }));
+    let described = client.describe(&queries, deadline).await;
+    starts.into_iter().zip(described).filter_map(|(start, found)| Some((start, found?))).collect()
+}
+
+/// The commit times of the oldest messages of backlogs, in Unix milliseconds.
+#[derive(Default)]
+pub(crate) struct OldestTimes(BTreeMap<(TopicId, MessageId), u64>);
+
+impl OldestTimes {
+    /// Keeps the times that `lags` need, and asks the stores for the missing ones. Empties each backlog in which a store finds
+    /// only placeholders of aborted records.
+    pub(crate) async fn update(
+        &mut self,
+        client: &TopicClient,
+        lags: Vec<&mut PartitionLag>,
+        deadline: Instant,
+    ) {
+        let mut missing = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.oldest()));
+        self.0.retain(|message, _| missing.remove(message));
+        let described = describe(client, missing, deadline).await;
+        for lag in lags {
+            match lag.oldest().and_then(|message| described.get_key_value(&message)) {
+                Some((_, found)) if found.only_aborted => lag.clear(),
+                Some((message, found)) if found.commit_time_ms > 0 => {
+                    self.0.insert(*message, found.commit_time_ms);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Sets the age of a backlog from the current commit time in Unix milliseconds. It stays unknown if either time is.
+    pub(crate) fn set_age(&self, lag: &mut PartitionLag, now_ms: Option<u64>) {
+        if let Some(message) = lag.oldest() {
+            let times = self.0.get(&message).zip(now_ms);
+            lag.age = times.map(|(then_ms, now_ms)| Duration::from_millis(now_ms.saturating_sub(*then_ms)));
         }
     }
 }
@@ -154,12 +204,6 @@ impl TotalLag {
 pub(crate) fn offset_lag(messages: u64, age: Option<Duration>) -> v1::OffsetLag {
     let time = age.filter(|_| messages > 0).and_then(|age| age.try_into().ok());
     v1::OffsetLag { messages: Some(messages), time }
-}
-
-/// Returns the age of a message from its commit time and the current commit time, both in Unix milliseconds. Returns
-/// `None` if either is unknown.
-pub(crate) fn age(ordered_at_ms: Option<u64>, now_ms: Option<u64>) -> Option<Duration> {
-    Some(Duration::from_millis(now_ms?.saturating_sub(ordered_at_ms?)))
 }
 
 #[cfg(test)]

@@ -29,12 +29,12 @@ use trunkline_cluster::topics::TopicClient;
 use trunkline_ports::{NodeContext, Pacer, Resource};
 use trunkline_runtime::metrics::collector;
 use trunkline_types::limits::PAGE_SIZE_MAX;
-use trunkline_types::{GroupId, MessageId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
+use trunkline_types::{GroupId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
 use trunkline_wire::internal::{
     ScanConsumerGroupsRequest, StoredConsumerGroup, StoredSubscription, TopicQuery,
 };
 
-use super::backlog::{PartitionLag, TotalLag, age, subtract_gaps};
+use super::backlog::{OldestTimes, PartitionLag, TotalLag, subtract_gaps};
 use super::webhooks::Webhooks;
 use crate::error::PopError;
 use crate::options::Options;
@@ -382,13 +382,13 @@ pub(crate) struct Measured<T> {
 /// Measures the lags of many positions with a few batched calls.
 pub(crate) struct LagMeter {
     shared: Arc<Shared>,
-    /// The commit times of the oldest messages in the backlogs of the last measurement, in Unix milliseconds.
-    commit_times: BTreeMap<(TopicId, MessageId), u64>,
+    /// The times of the last measurement.
+    commit_times: OldestTimes,
 }
 
 impl LagMeter {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, commit_times: BTreeMap::new() }
+        Self { shared, commit_times: OldestTimes::default() }
     }
 
     /// Sets the backlogs and their ages, and removes the entries of deleted topics. Takes three steps, and
@@ -426,28 +426,21 @@ impl LagMeter {
     /// Sets the age of each backlog, where it can be determined.
     async fn find_ages<T>(&mut self, entries: &mut [Measured<T>], deadline: Instant) {
         let (client, map) = (self.shared.topics.client(), self.shared.ctx.map());
-        let mut missing: BTreeSet<(TopicId, MessageId)> =
-            entries.iter().flat_map(|one| &one.partitions).filter_map(PartitionLag::oldest).collect();
+        let lags = Vec::from_iter(entries.iter_mut().flat_map(|one| &mut one.partitions));
         // Every topic of an ordering group has the same clock, so one topic per group is enough to read it.
-        let clocks: BTreeMap<GroupId, TopicId> =
-            missing.iter().map(|(topic, _)| (map.ordering_group(topic.bucket()), *topic)).collect();
-        self.commit_times.retain(|message, _| missing.remove(message));
-
-        let queries = Vec::from_iter(
-            missing.iter().map(|(topic, id)| TopicQuery { topic_id: topic.0, message_id: id.0 }),
-        );
-        let described = client.describe(&queries, step_deadline(deadline)).await;
-        let times = described.into_iter().map(|found| found.map_or(0, |found| found.commit_time_ms));
-        self.commit_times.extend(missing.into_iter().zip(times).filter(|(_, ms)| *ms > 0));
+        let clocks: BTreeMap<GroupId, TopicId> = lags
+            .iter()
+            .filter_map(|lag| lag.oldest())
+            .map(|(topic, _)| (map.ordering_group(topic.bucket()), topic))
+            .collect();
+        self.commit_times.update(client, lags, step_deadline(deadline)).await;
 
         let until = step_deadline(deadline);
         let now = join_all(clocks.values().map(|topic| client.commit_time(*topic, until))).await;
         let now: BTreeMap<GroupId, Option<u64>> = clocks.into_keys().zip(now).collect();
         for lag in entries.iter_mut().flat_map(|one| &mut one.partitions) {
-            if let Some(message) = lag.oldest() {
-                lag.age =
-                    age(self.commit_times.get(&message).copied(), now[&map.ordering_group(lag.id.bucket())]);
-            }
+            let now_ms = now.get(&map.ordering_group(lag.id.bucket())).copied().flatten();
+            self.commit_times.set_age(lag, now_ms);
         }
     }
 }

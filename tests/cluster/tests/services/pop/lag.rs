@@ -94,7 +94,8 @@ async fn scan_batches_its_calls_and_reuses_commit_times() {
         assert_eq!(by_lag(&cluster, 1).await.1, 300);
         cluster.request_count(DESCRIBE_TOPICS.path()) - before
     };
-    assert_eq!((calls_of_scan().await, calls_of_scan().await), (4, 2), "one call per local store and step");
+    // The scan makes one call per local store and step. The listed subscription adds one, for its age.
+    assert_eq!((calls_of_scan().await, calls_of_scan().await), (4 + 1, 2 + 1));
 }
 
 #[tokio::test(start_paused = true)]

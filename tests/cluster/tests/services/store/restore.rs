@@ -17,6 +17,11 @@ async fn cluster() -> Cluster {
 
 /// Restores a topic with one batch, which has a message for each of [`TIMES_MS`].
 async fn restore(cluster: &Cluster, first_id: u64) -> TopicId {
+    restore_with_aborted(cluster, first_id, &[]).await
+}
+
+/// Like [`restore`], with placeholders at the `aborted` IDs.
+async fn restore_with_aborted(cluster: &Cluster, first_id: u64, aborted: &[u64]) -> TopicId {
     let restore = Some(TopicRestore { first_id, last_id: first_id + 3, ..TopicRestore::default() });
     let partitions =
         vec![(TopicOptions { restore, ..TopicOptions::default() }.encode_to_vec(), MessageId(first_id))];
@@ -25,7 +30,9 @@ async fn restore(cluster: &Cluster, first_id: u64) -> TopicId {
     cluster.groups.commit(cluster.map.ordering_group(cluster.groups.bucket_of("t")), &entry);
     let topic = cluster.groups.find("t").unwrap();
     let message = |(sequence, commit_time_ms): (u64, u64)| {
-        let restored = Some(RestoredRecord { commit_time_ms, ..RestoredRecord::default() });
+        let aborted = aborted.contains(&sequence);
+        let restored =
+            Some(RestoredRecord { commit_time_ms, lost: aborted, aborted, ..RestoredRecord::default() });
         StoredMessage {
             properties: RecordProperties { restored, ..RecordProperties::default() },
             producer_seq: Some(ProducerSeq { producer: ProducerId::RESTORE, sequence }),
@@ -64,6 +71,18 @@ async fn first_id_survives_restart() {
     cluster.pusher(NYC).await.push(topic, &bodies("new", 0..1)).await;
     wait_for(&cluster, NYC, topic, 504).await;
     assert_eq!(range(&cluster, NYC, topic).await, (500, 500, 504));
+}
+
+#[tokio::test(start_paused = true)]
+async fn aborted_end_is_reported_until_a_message_follows() {
+    let cluster = cluster().await;
+    let topic = restore_with_aborted(&cluster, 1, &[1, 3, 4]).await;
+    for (from, expected) in [(1, false), (2, false), (3, true), (4, true)] {
+        assert_eq!(cluster.describe(NYC, topic, from).await.only_aborted, expected, "from {from}");
+    }
+    cluster.pusher(NYC).await.push(topic, &bodies("new", 0..1)).await;
+    wait_for(&cluster, NYC, topic, 5).await;
+    assert!(!cluster.describe(NYC, topic, 3).await.only_aborted);
 }
 
 #[tokio::test(start_paused = true)]
