@@ -9,6 +9,7 @@ use trunkline_api::Code;
 use trunkline_api::convert::timestamp;
 use trunkline_client::Client;
 use trunkline_client::api::TransactionSummary;
+use trunkline_health::ABORT_WARNING;
 use trunkline_json::to_json;
 
 use crate::args::Connection;
@@ -54,8 +55,6 @@ pub enum Command {
 
 /// The longest time by which [`note_oldest`] delays a command, for example without a quorum.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
-const ABORT_WARNING: &str = "This discards the messages and offsets of the open transaction, and its producer gets an error. A job \
-    that has already checkpointed the transaction, as Flink does, loses these messages.";
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {

@@ -20,7 +20,9 @@ use trunkline_wire::internal::{DiskStatus, PollStoreResponse, ProblemSeverity, S
 
 pub use crate::backup::LastBackup;
 pub use crate::compaction::{COMPACTION_WARNING, MOVED_KEYS_WARNING, unconditional_warning};
-pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, LONG_TRANSACTION_ADVICE, disk_severity};
+pub use crate::problems::{
+    ABORT_WARNING, DISK_TIME_LEFT_MIN, LAG_MS, LONG_TRANSACTION_ADVICE, disk_severity,
+};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 pub use crate::subscriptions::{RankedProblem, Subject, growth_warning, rank_problems};

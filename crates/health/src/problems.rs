@@ -26,6 +26,9 @@ pub const DISK_TIME_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 /// The next step if an open transaction delays readers.
 pub const LONG_TRANSACTION_ADVICE: &str = "Readers continue when it ends or times out. See `trunkline transactions list`. If \
     the producer will not return, run `trunkline transactions abort ID`.";
+/// The effects that an operator confirms before aborting a transaction.
+pub const ABORT_WARNING: &str = "This discards the messages and offsets of the open transaction, and its producer gets an error. A job \
+    that has already checkpointed the transaction, as Flink does, loses these messages.";
 /// The capacity plan fills a disk to 85%.
 const DISK_PERCENT: u64 = 90;
 const DISK_DAYS_CRITICAL: f64 = 1.0;

@@ -1,5 +1,6 @@
 //! The pages that need a session. Only POST requests change anything.
 
+mod abort;
 mod access;
 mod consumer_groups;
 mod dead_letters;
@@ -29,6 +30,7 @@ pub(crate) fn router() -> Router {
         .route("/topic/new", get(settings::new_topic).post(settings::create_topic))
         .route("/topic/edit", get(settings::edit_topic).post(settings::update_topic))
         .route("/topic/delete", get(settings::confirm_topic_deletion).post(settings::delete_topic))
+        .route("/topic/abort", get(abort::confirm).post(abort::submit))
         .route("/topic/delayed", get(delayed::list))
         .route("/topic/key", get(message::find_key))
         .route("/message", get(message::show))

@@ -184,6 +184,25 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
 
 
 @pytest.mark.slow
+def test_console_aborts_only_the_epoch_that_it_has_shown(secured, topic):
+    client = secured.client(topic=topic)
+    client.CreateTopic()
+    secured.change_policy(f"acl grant {topic} monitor")
+    admin, monitor = (Console(secured.admins["nyc"], user) for user in (secured.admin(), secured.principal(topic)))
+    links = []
+    for _ in range(2):
+        Writer(secured, topic).open(b"stuck")
+        links.append(admin.wait_for(f"{topic}-job", "/topic", topic=topic).link("Abort"))
+    old, current = links
+    client.push(b"held")
+    assert "has already ended" in admin.post(old).text
+    assert monitor.post(current).status == 403
+    assert f"open transaction: {topic}" in admin.get(current).text
+    admin.submit(current)
+    assert payloads(client.read(1)) == [b"held"]
+
+
+@pytest.mark.slow
 def test_transaction_without_messages_is_listed(shared, nyc, topic):
     nyc.push(b"task")
     writer, group = Writer(shared, topic).open(), confluent_kafka.Consumer({"group.id": topic}).consumer_group_metadata()

@@ -141,7 +141,7 @@ def test_other_sites_can_neither_submit_nor_read(console, nyc, topic):
     fields = {"topic": topic, "consumer": "c", "to": 1, "payload": "forged", "token": "x", "name": topic}
     settings = [f"/{kind}/{action}" for kind in ("topic", "subscription") for action in ("new", "edit", "delete")]
     settings += [f"/consumer-group/{action}?name=g" for action in ("review-reset", "reset", "delete")]
-    for path in ("/push", "/seek", "/redrive", "/start-probes", "/session/sign-in", "/session/sign-out", *settings):
+    for path in ("/push", "/seek", "/topic/abort", "/redrive", "/start-probes", "/session/sign-in", "/session/sign-out", *settings):
         for headers in ({}, {"Origin": "http://attacker.example"}, {"Origin": "http://127.0.0.1:1"}):
             assert console.post(path, headers, **fields).status == 403, (path, headers)
     assert nyc.push(b"first") == [1]

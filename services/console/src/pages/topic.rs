@@ -14,7 +14,7 @@ use trunkline_health::{LONG_TRANSACTION_ADVICE, unconditional_warning};
 use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX, TRANSACTION_LONG_MS};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
-use super::topics;
+use super::{abort, topics};
 use crate::chart::{self, Measure};
 use crate::layout::{
     Page, Section, Tone, cut_off_notice, empty, failure, figure, heading, is_denied, notice, table,
@@ -190,7 +190,7 @@ pub(super) async fn held_notice(client: &Client, topic: &str) -> Markup {
         "The transaction of {name} has delayed the readers of partition {} for {age}",
         oldest.partition
     );
-    notice(Tone::Warning, "Warning", &title, LONG_TRANSACTION_ADVICE, None)
+    notice(Tone::Warning, "Warning", &title, LONG_TRANSACTION_ADVICE, Some((&abort::url(&oldest), "Abort")))
 }
 
 fn key_form(topic: &str) -> Markup {
