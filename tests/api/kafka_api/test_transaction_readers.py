@@ -157,6 +157,15 @@ def test_backup_has_the_output_of_its_offsets(dev, tmp_path, options):
     assert ids(client.pop(2)) == [2501, 2503]
 
 
+@pytest.mark.slow
+def test_compacted_topic_with_only_aborted_records_can_be_imported(shared, nyc, topic):
+    nyc.CreateTopic(options=COMPACT)
+    Writer(shared, topic).open(b"a", b"b").abort()
+    wait_until(lambda: nyc.Read().compacted_below == 3)
+    shared.cli("import", f"{topic}-copy", input=shared.cli("export", topic).stdout)
+    assert nyc.using(topic=f"{topic}-copy").push({"key": "new"}) == [3]
+
+
 def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
     client, name = secured.client(topic=topic), f"{topic}-job"
     client.CreateTopic()

@@ -32,7 +32,7 @@ const RESTORED_HEADERS_MAX: usize = RECORD_HEADERS_MAX + 6;
 pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
     let StoredMessage { mut content, mut properties, producer_seq: key } = stored;
     let restored = properties.restored.take();
-    let commit_time = restored.as_ref().map(|restored| timestamp::from_ms(restored.commit_time_ms));
+    let commit_time = restored.as_ref().map(|restored| saved_time(restored.commit_time_ms));
     (content.producer_id, content.producer_sequence) = match restored {
         Some(restored) if restored.lost => {
             return v1::SavedMessage { commit_time, aborted: restored.aborted, ..placeholder(id) };
@@ -46,6 +46,14 @@ pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
     };
     let received = v1::ReceivedMessage { message: Some(content), ..without_content(id, &properties) };
     v1::SavedMessage { received: Some(received), commit_time, ..Default::default() }
+}
+
+/// Returns the saved form of a commit time in Unix milliseconds.
+///
+/// A restore rejects the time 0. A group has it before its clocks first agree, and so does a placeholder at the start of a
+/// compacted log.
+pub(super) fn saved_time(commit_time_ms: u64) -> prost_types::Timestamp {
+    timestamp::from_ms(commit_time_ms.max(1))
 }
 
 /// Returns the saved form of a lost message, without a commit time.

@@ -309,8 +309,7 @@ impl Saver {
             let row = rows[..rows.partition_point(|row| row.first_id <= id)].last();
             // A lost batch of a compacted log took its commit times with it.
             let row = row.or(rows.first().filter(|_| saved.lost)).ok_or(PopError::Stale("commit times"))?;
-            // A restore rejects the time 0, which a group has before its clocks first agree.
-            saved.commit_time = Some(timestamp::from_ms(row.commit_time_ms.max(1)));
+            saved.commit_time = Some(record::saved_time(row.commit_time_ms));
         }
         Ok(())
     }
