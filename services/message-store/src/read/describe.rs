@@ -4,13 +4,13 @@ use trunkline_api::v1::TopicStats;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
+use trunkline_wire::internal::{DescribeTopicsResponse, StoreFindTimeRequest, TopicDescription, TopicQuery};
 
 use crate::disk::rows::PAGE_LIMIT;
 use crate::hidden_logs::delay::Schedulers;
 use crate::read::compacted::CompactedLog;
 use crate::read::lookup::{last_restored, open_bounds};
-use crate::read::times::CommitTimes;
+use crate::read::times::{self, CommitTimes};
 use crate::retention::sizes::TopicSizes;
 use crate::shared::error::{StoreError, WorkerStopped};
 use crate::shared::input::{DescribeInput, DescribedTopic};
@@ -53,23 +53,36 @@ pub(crate) async fn serve(
         {
             *found = unavailable();
         }
-        if query.message_id > 0 {
-            let from = query.message_id.max(found.earliest).max(found.compacted_below);
-            let ids = MessageId::range(from..found.aborted_below.min(found.watermark + 1));
-            match rpc.aborted(topic, ids, PAGE_LIMIT.rows).await {
-                Ok(aborted) => found.compacted_after += aborted.len(),
-                Err(_) => *found = unavailable(),
-            }
-            // Only a restore and a compaction write placeholders.
-            let (ids, restored_end) = (query.message_id..found.watermark + 1, last_restored.0 + 1);
-            if ids.start < restored_end.max(found.compacted_below).min(ids.end)
-                && ids.end <= restored_end.max(found.aborted_below)
-            {
-                found.only_aborted = Box::pin(rpc.has_only_aborted(topic, ids)).await.unwrap_or(false);
-            }
+        if query.message_id > 0 && describe_aborted(rpc, query, *last_restored, found).await.is_err() {
+            *found = unavailable();
         }
     }
     Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })
+}
+
+/// Adds the values that depend on aborted records to `found`.
+async fn describe_aborted(
+    rpc: &RpcContext,
+    query: &TopicQuery,
+    last_restored: MessageId,
+    found: &mut TopicDescription,
+) -> Result<(), StoreError> {
+    let (topic, id, end) = (TopicId(query.topic_id), query.message_id, found.watermark + 1);
+    let ids = id.max(found.earliest).max(found.compacted_below)..found.aborted_below.min(end);
+    let aborted = rpc.aborted(topic, MessageId::range(ids), PAGE_LIMIT.rows).await?;
+    found.compacted_after += aborted.len();
+    let next = aborted.iter().next().filter(|gap| gap.start == id).map_or(end, |gap| gap.end);
+    if next < end {
+        // A consumer group's offset can stay before aborted IDs for days, which must not make the next message look old.
+        let request = StoreFindTimeRequest { topic_id: topic.0, id: next, ..Default::default() };
+        found.commit_time_ms = Box::pin(times::serve(rpc, &request)).await?.commit_time_ms;
+    }
+    // Only a restore and a compaction write placeholders.
+    let restored_end = last_restored.0 + 1;
+    if id < restored_end.max(found.compacted_below).min(end) && end <= restored_end.max(found.aborted_below) {
+        found.only_aborted = Box::pin(rpc.has_only_aborted(topic, id..end)).await.unwrap_or(false);
+    }
+    Ok(())
 }
 
 /// Adds the values that depend on the compacted log to `found`.

@@ -121,6 +121,20 @@ async fn reads_wait_for_open_transactions_and_skip_aborted_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn aborted_record_has_the_time_of_the_next_message() {
+    let (cluster, topic) = Cluster::with_topic(one_store_each()).await;
+    let mut producer = Producer::new(&cluster, topic, 1);
+    producer.push(&cluster, &["a1"]).await;
+    producer.abort(&cluster);
+    sleep(Duration::from_secs(10)).await;
+    producer.push(&cluster, &["a2"]).await;
+    producer.commit(&cluster);
+    assert_eq!(committed(&cluster, NYC, topic, 2).await, ["a2"]);
+    let aborted_ms = cluster.find_time(NYC, topic, 0, 1).await.1;
+    assert!(cluster.describe(NYC, topic, 1).await.commit_time_ms > aborted_ms + 5_000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn batch_of_an_ended_transaction_is_a_conflict() {
     let (cluster, topic) = Cluster::with_topic(one_store_each()).await;
     let mut producer = Producer::new(&cluster, topic, 1);
