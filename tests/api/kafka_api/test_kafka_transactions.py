@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 from kafka_api.libraries import Consumer
 from kafka_api.test_kafka_security import user
 from kafka_api.transactional import Transactional
-from kafka_api.wire import EARLIEST, MESSAGES, Record, connect, values
+from kafka_api.wire import EARLIEST, MESSAGES, Record, batch, connect, values
 
 slow = pytest.mark.slow
 COMMITTED = {"isolation_level": 1}
@@ -293,3 +293,21 @@ def test_librdkafka_sends_offsets_after_the_loss_of_its_group_coordinator(reques
     admin = AdminClient({"bootstrap.servers": cluster.kafka()})
     listed = admin.list_consumer_groups(request_timeout=TIMEOUT).result()
     assert ([one.group_id for one in listed.valid], listed.errors) == (["g"], [])
+
+
+@slow
+def test_write_beyond_the_limit_of_partitions_fails_until_the_abort(dev):
+    producer = Transactional(dev, "t", 2).start()
+    encoded, fields = batch([b"x"], "none", *producer.epoch, 0, is_transactional=True), {"version": 12, "transactional_id": "t"}
+    with connect(dev) as broker:
+        for topic in "abcdefgh":
+            assert broker.create(topic, 1024) == "NONE"
+            data = [{"name": topic, "partition_data": [{"index": index, "records": encoded} for index in range(1024)]}]
+            response = broker.Produce(acks=-1, timeout_ms=int(TIMEOUT * 1000), topic_data=data, **fields)
+            assert {one.error_code for one in response.responses[0].partition_responses} == {"NONE"}
+        assert broker.create("last") == "NONE"
+        result = producer.send(lambda connection: connection.produce("last", encoded, **fields))
+        assert result.error_code == "INVALID_REQUEST" and "8192 partitions" in result.error_message
+        assert producer.abort() == "NONE"
+        assert producer.write("last", b"next").commit() == "NONE"
+        assert (log(broker, "a"), log(broker, "last")) == ([], [b"next"])

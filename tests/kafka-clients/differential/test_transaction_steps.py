@@ -73,6 +73,10 @@ class System:
     def commit_plain(self, _):
         return self.broker.commit(self.topic, self.topic, self.count)
 
+    def delete_offset(self):
+        topics = [{"name": self.topic, "partitions": [{"partition_index": 0}]}]
+        return self.broker.OffsetDelete(group_id=self.topic, topics=topics).error_code
+
     def read(self, partition, isolation_level):
         """The values that a consumer returns. It must reach the end that ListOffsets reports."""
         end, position, found = self.broker.offset(self.topic, partition=partition, isolation_level=isolation_level).offset, 0, []
@@ -156,6 +160,12 @@ def test_producer_raises_its_own_epoch(step):
     step("write", "late a")
     step("bump", "late a")
     step("write", "late a")
+    step("commit", "a")
+
+
+def test_deletion_of_a_pending_offset(step):
+    step("send_offset", "a")
+    step("delete_offset")
     step("commit", "a")
 
 
