@@ -58,13 +58,15 @@ fn at_most(topic: &GetTopicResponse) -> &'static str {
     if topic.partitions.iter().any(|info| info.compacted_below > 0) { "at most " } else { "" }
 }
 
-/// Returns the number of the retained messages of all partitions, or an upper bound if there are no statistics.
+/// Returns the number of the retained messages of all partitions, or that of the readable IDs if there are no statistics.
 fn message_count(topic: &GetTopicResponse) -> u64 {
+    let partitions = 0..topic.partitions.len().max(1);
+    let readable = partitions.map(|partition| messages_below(topic, partition, u64::MAX)).sum();
     match topic.stats {
         Some(stats) if !at_most(topic).is_empty() => stats.retained_messages,
-        _ => (0..topic.partitions.len().max(1))
-            .map(|partition| messages_below(topic, partition, u64::MAX))
-            .sum(),
+        // The statistics can lag, and the readable IDs end before an open transaction.
+        Some(stats) => stats.retained_messages.max(readable),
+        None => readable,
     }
 }
 

@@ -185,6 +185,7 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
     wait_until(lambda: name in Console(secured.admins["nyc"], operator).get("/topic", topic=topic).text)
     assert [(line["transactionalId"], line["firstId"]) for line in run("transactions", "list", "--topic", topic)] == [(name, "1")]
     assert name in secured.cli("topics", "describe", topic).stderr
+    assert "its 2 messages" in secured.cli("topics", "delete", topic, check=False).stderr
     assert run("transactions", "describe", name)[0]["principal"] == topic
     assert run("transactions", "abort", name, "--yes") == [{"transactionalId": name, "aborted": True}]
     assert payloads(client.read(1)) == [b"held"]

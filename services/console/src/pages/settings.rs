@@ -290,8 +290,9 @@ pub(super) async fn confirm_topic_deletion(
     let found = client.topic(&topic).await?;
     let request = ListSubscriptionsRequest { topic: topic.clone(), ..ListSubscriptionsRequest::default() };
     let listed = client.list_subscriptions(&request).await?;
-    let messages: u64 =
-        found.partitions.iter().map(|one| (one.watermark + 1).saturating_sub(one.earliest.max(1))).sum();
+    let ids = found.partitions.iter().map(|one| (one.watermark + 1).saturating_sub(one.earliest.max(1)));
+    // The watermarks end before an open transaction.
+    let messages = ids.sum::<u64>().max(found.stats.map_or(0, |stats| stats.retained_messages));
     let loss = format!(
         "This deletes {}{}, {} and {}{}",
         if found.partitions.iter().any(|one| one.compacted_below > 0) { "at most " } else { "" },

@@ -108,7 +108,8 @@ async fn describe_compacted(
     found.compacted_after = (compaction.below - id.max(compaction.earliest)).saturating_sub(kept);
     if let Some(stats) = found.stats.as_mut().filter(|_| id <= compaction.earliest) {
         // The worker also counts the kept messages that have expired since the compaction.
-        stats.retained_messages = (found.watermark + 1).saturating_sub(compaction.below.0) + kept;
+        let end = found.watermark.max(found.open_watermark) + 1;
+        stats.retained_messages = end.saturating_sub(compaction.below.0) + kept;
     }
     Ok(())
 }
