@@ -2,7 +2,7 @@
 //! of an outage does not count as overload (I7).
 //!
 //! All nodes share one simulated core, and the disks and the WAN have a bandwidth. Each [`Script`] starts and ends with half
-//! of [`CAPACITY`], which must be *normal*: every push succeeds in time, and every message is delivered soon.
+//! of `CAPACITY`, which must be *normal*: every push succeeds in time, and every message is delivered soon.
 
 mod traffic;
 
