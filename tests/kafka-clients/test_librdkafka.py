@@ -1,4 +1,4 @@
-"""Runs librdkafka's own suite in quick mode, without its local and mock tests, against Apache Kafka and against Trunkline.
+"""Runs librdkafka's own suite, mostly in quick mode and without its local and mock tests, against Apache Kafka and against Trunkline.
 
 LIBRDKAFKA_TESTS="0030 0081" runs only those numbers.
 """
@@ -17,12 +17,18 @@ from kafka_programs import APACHE_KAFKA, HERE, apache_kafka, run
 UNSUPPORTED = {
     "0011": "Produce reports one error per batch, not the invalid records",
     "0081": "replica assignments, ACLs, SCRAM, broker settings, operations on the cluster, and committed leader epochs",
-    "0103": "its last case expects the end of a transaction to take an offset",
     "0109": "ACLs",
     "0115": "ACLs",
     "0118": "needs the first rebalance to wait more than 1 s",
     "0119": "ACLs",
 }
+# The last case of these tests expects the end of a transaction to take an offset. A test stops at its first failure, so this
+# text in its log shows that all other cases have passed.
+COUNTS_MARKERS = {"0061": "Test consumer lag without transactions: PASS", "0103": "expected offset 2, got 1", "0137": "should be 7, but it is 5"}
+# Quick mode would skip these tests' transactions.
+IN_FULL = {"0061", "0098", "0137"}
+# These tests of transactions must pass, even if they are skipped or fail on Kafka.
+REQUIRED = {"0098_consumer_txn", "0129_fetch_aborted_msgs"}
 # The suite expects automatically created topics to have this many partitions.
 PARTITIONS = 4
 # It also expects an authorizer, and Kafka's default delay of the first rebalance.
@@ -58,7 +64,7 @@ def passed_tests(suite, address, directory):
     def passed(number):
         log = directory / f"{number}.log"
         with open(log, "w") as output, contextlib.suppress(subprocess.TimeoutExpired):
-            command = ["./test-runner", "-L", "-Q", "-p1", "-V", "3.9.0"]
+            command = ["./test-runner", "-L", "-p1", "-V", "3.9.0", *([] if number in IN_FULL else ["-Q"])]
             subprocess.run(command, cwd=suite, env=env | {"TESTS": number}, stdout=output, stderr=output, timeout=TEST_TIMEOUT_SECONDS)
         return re.findall(rf"({number}_\w+) +\| +PASSED", log.read_text(errors="replace"))
 
@@ -80,7 +86,8 @@ def test_librdkafka_suite(processes, tmp_path, monkeypatch, capsys):
     with capsys.disabled():
         print(f"\nlibrdkafka's suite: {len(theirs)} tests pass on Kafka, and {len(ours)} on Trunkline. Only on Kafka: {sorted(theirs - ours)}")
     assert len(theirs) > (0 if SELECTED else 50), f"the suite does not work; see {tmp_path}"
-    assert not sorted(name for name in theirs - ours if name[:4] not in UNSUPPORTED), f"see {tmp_path}"
-    # A test stops at its first failure, so this one shows that all other cases of transactions have passed.
-    if (log := tmp_path / "on-trunkline/0103.log").exists():
-        assert "expected offset 2, got 1" in log.read_text(errors="replace"), f"see {log}"
+    assert not sorted(name for name in theirs - ours if name[:4] not in UNSUPPORTED | COUNTS_MARKERS), f"see {tmp_path}"
+    assert SELECTED or REQUIRED <= ours, f"see {tmp_path}"
+    for number, text in COUNTS_MARKERS.items():
+        if (log := tmp_path / f"on-trunkline/{number}.log").exists():
+            assert text in log.read_text(errors="replace"), f"see {log}"
