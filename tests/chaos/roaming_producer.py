@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import struct
 import time
 
 from confluent_kafka import KafkaException
@@ -58,6 +59,16 @@ class RoamingProducer:
         self.sequences[topic, partition] += 1
         topics = [{"name": topic, "partition_data": [{"index": partition, "records": bytes(batch.build())}]}]
         self.call("Produce", 12, lambda response: response.responses[0].partition_responses[0], acks=-1, timeout_ms=60_000, topic_data=topics)
+
+    def send_offsets_to_transaction(self, offsets, group_metadata, _):
+        # The Python client offers the generation only in librdkafka's serialized form.
+        magic, generation = struct.unpack_from("=7si", group_metadata)
+        assert magic == b"CGMDv2:", group_metadata
+        group, member = group_metadata[11:].decode().split("\0")[:2]
+        fields = {"group_id": group, "generation_id": generation, "member_id": member} | self.identity
+        for one in offsets:
+            topics = [{"name": one.topic, "partitions": [{"partition_index": one.partition, "committed_offset": one.offset}]}]
+            self.call("TxnOffsetCommit", 5, lambda response: response.topics[0].partitions[0], topics=topics, **fields)
 
     def flush(self, _):
         pass

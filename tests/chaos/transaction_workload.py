@@ -26,6 +26,8 @@ PRODUCER = {"transaction.timeout.ms": TIMEOUT_SECONDS * 1000, "socket.timeout.ms
 PRODUCER["metadata.recovery.strategy"] = "none"
 # The history has the errors, and fenced producers would fill the output with them.
 PRODUCER["logger"] = logging.Logger("transactions", logging.CRITICAL + 1)
+# A RoamingProducer sends one record at a time, so it could not copy a backlog within the timeout.
+ROAMING_RECORDS_MAX = 5
 READER = CONSUMER | {"group.id": "kafka-copiers", "isolation.level": "read_committed"}
 COPIER = READER | {"partition.assignment.strategy": "roundrobin", "session.timeout.ms": 6000, "heartbeat.interval.ms": 500}
 
@@ -89,9 +91,10 @@ class TransactionWorkload:
         """Starts again from the committed offsets after an error."""
         while True:
             with self.kafka.call("transaction_copier", datacenter):
-                producer = self.initialize(rng, f"copier-{datacenter}", datacenter)
+                local = self.initialize(rng, f"copier-{datacenter}", datacenter)
+                roaming = self.initialize(rng, f"roaming-copier-{datacenter}", None)
                 with contextlib.closing(self.kafka.connect(Consumer, datacenter, COPIER)) as consumer:
-                    yield from copy(rng, consumer, producer)
+                    yield from copy(rng, consumer, local, roaming)
             yield False
 
     def follow(self, datacenter):
@@ -177,7 +180,7 @@ def commit(producer):
     return ABORTED
 
 
-def copy(rng, consumer, producer):
+def copy(rng, consumer, local, roaming):
     """Copies records and commits their offsets in one transaction, sometimes after an aborted attempt. Yields whether it had any."""
     batch, generation = [], None
 
@@ -192,6 +195,7 @@ def copy(rng, consumer, producer):
             batch.append(record)
         ends = {(one.topic(), one.partition()): one.offset() + 1 for one in batch}
         while batch:
+            producer = rng.choice([local, roaming]) if len(batch) <= ROAMING_RECORDS_MAX else local
             producer.begin_transaction()
             for one in batch:
                 send(producer, COPIES, one.value())
