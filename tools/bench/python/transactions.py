@@ -50,7 +50,8 @@ def measure(arguments):
         yield f"{name}: transactions per second", statistics.mean(rates)
     if arguments.bulk:
         names = ["Java: records per second, without transactions", "Java: records per second, a commit every 100 ms"]
-        yield from zip(names, java(arguments, arguments.servers[0], "plain", "bulk"))
+        # The JVM is still compiling during its first load, which would lower the rate without transactions.
+        yield from zip(names, java(arguments, arguments.servers[0], "bulk", "plain", "bulk")[1:])
 
 
 def main():
