@@ -106,6 +106,21 @@ def test_commit_that_has_waited_at_the_gateway_does_not_end_the_next_transaction
     assert (broker.receive().error_code, producer.abort(), log(broker, topic)) == ("NOT_COORDINATOR", "NONE", [b"first"])
 
 
+@only(1)
+@pytest.mark.parametrize("records", [[b"a"], [b"a", b"b"], [b"a", b"b", b"c"]], ids=len)
+def test_sequence_numbers_of_an_aborted_batch_can_be_used_again(broker, producer, topic, records):
+    """librdkafka does that if it aborts while the batch waits for a retry."""
+    assert producer.write(topic, b"first").commit() == "NONE"
+    before = dict(producer.sequences)
+    assert producer.write(topic, b"x", b"y").abort() == "NONE"
+    # The second write is a retry.
+    for producer.datacenter in "sea", "mci":
+        producer.sequences = dict(before)
+        producer.write(topic, *records)
+    assert producer.write(topic, b"last").commit() == "NONE"
+    assert log(broker, topic) == [b"first", *records, b"last"]
+
+
 def test_end_can_be_repeated_but_not_reversed(producer, topic):
     before = producer.write(topic, b"x").copy()
     assert producer.commit() == "NONE"

@@ -138,6 +138,9 @@ impl TransactionTable {
     /// Ends a transaction, and admits the next. If that has another epoch, no record of the old one can follow, so its
     /// deduplication state is dropped. Under KIP-890, each transaction has its own epoch.
     ///
+    /// **Invariant** (I14): no record counts as a duplicate of an aborted one, so an abort drops the state in its partitions.
+    /// After an abort, librdkafka reuses the sequence numbers of the batches whose responses it has missed.
+    ///
     /// The state of an idle producer is dropped with its slot only if room is short, as when Flink takes a transactional ID
     /// for each checkpoint. Otherwise it still rejects the copies of batches that were delayed before they got a stamp.
     pub(super) fn advance(
@@ -148,8 +151,15 @@ impl TransactionTable {
     ) -> Result<(), Outdated> {
         if let Some(ended) = self.slots.advance(advance)? {
             let (mut kept, has_new_epoch) = (ended.writes.producers, ended.producer != advance.producer);
+            let aborted = (!ended.is_committed).then_some(&ended.writes.partitions);
+            // `kept` may have had no room for a partition. An epoch has the same producer ID in all of them.
+            if let Some((aborted, id)) = aborted.zip(kept.values().next().copied()) {
+                kept.extend(aborted.keys().map(|topic| (*topic, id)));
+            }
             kept.retain(|&topic, &mut id| {
-                let is_dropped = has_new_epoch || (!advance.admits && producers.is_crowded(topic, &id));
+                let is_dropped = has_new_epoch
+                    || aborted.is_some_and(|aborted| aborted.contains_key(&topic))
+                    || (!advance.admits && producers.is_crowded(topic, &id));
                 if is_dropped && producers.remove(topic, id).is_some() {
                     events.push(OrderEvent::ProducersForgotten { topic, producers: vec![id] });
                 }

@@ -37,6 +37,10 @@ fn open_from(first: Option<u64>) -> OrderEvent {
     OrderEvent::OpenFrom { topic: TOPIC, first: first.map(MessageId) }
 }
 
+fn forgotten() -> OrderEvent {
+    OrderEvent::ProducersForgotten { topic: TOPIC, producers: vec![ProducerId::of_transactional(1, 0)] }
+}
+
 fn aborted(first: u64, end: u64) -> OrderEvent {
     OrderEvent::Aborted { topic: TOPIC, ids: MessageId(first)..MessageId(end) }
 }
@@ -58,7 +62,10 @@ fn oldest_open_transaction_holds_the_partition_back() {
         assert_eq!(group.last_events().len(), 1);
     }
     assert!(advance(&mut group, 21, 20, 0).is_empty());
-    assert_eq!(advance(&mut group, 11, 0, 0), [aborted(5, 6), aborted(1, 3), open_from(Some(4))]);
+    assert_eq!(
+        advance(&mut group, 11, 0, 0),
+        [forgotten(), aborted(5, 6), aborted(1, 3), open_from(Some(4))]
+    );
     assert_eq!(stable_end(&group.state), 4);
     assert_eq!(advance(&mut group, 31, 30, 0), [open_from(None)]);
     assert_eq!(stable_end(&group.state), 6);
@@ -85,10 +92,17 @@ fn deduplication_lasts_as_long_as_the_epoch() {
     advance(&mut group, 11, 10, 0);
     assert_eq!((write(&mut group, 11, 1), group.state.transactions().open_records().count()), (0, 0));
     assert_eq!((write(&mut group, 11, 2), group.state.transactions().open_records().count()), (2, 1));
-    let forgotten =
-        OrderEvent::ProducersForgotten { topic: TOPIC, producers: vec![ProducerId::of_transactional(1, 0)] };
-    assert_eq!(advance(&mut group, 12, 11, 1), [forgotten, open_from(None)]);
+    assert_eq!(advance(&mut group, 12, 11, 1), [forgotten(), open_from(None)]);
     assert!(group.state.producers().topics().all(|(_, table)| *table == TopicProducers::default()));
+}
+
+#[test]
+fn sequence_number_of_an_aborted_record_can_be_used_again() {
+    let mut group = Group::new();
+    advance(&mut group, 10, 0, 0);
+    write(&mut group, 10, 1);
+    advance(&mut group, 11, 0, 0);
+    assert_eq!([10, 11, 11].map(|number| write(&mut group, number, 1)), [0, 2, 0]);
 }
 
 #[test]
