@@ -82,7 +82,7 @@ pub enum OrderEvent {
         /// The position after the log's last record.
         end: Sequence,
     },
-    /// The group has dropped the deduplication state of some producers.
+    /// The group has dropped the deduplication state of some producers, or a part of it after an abort. Stores drop all of it.
     ProducersForgotten {
         /// The topic of the producers.
         topic: TopicId,

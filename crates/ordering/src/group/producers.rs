@@ -261,6 +261,21 @@ impl ProducerTable {
         Some(id)
     }
 
+    /// Frees a producer's sequence numbers from `from` on, and returns whether the topic has that producer. Only the last range
+    /// below stays, because each abort can leave a gap.
+    pub(super) fn rewind(&mut self, topic: TopicId, id: ProducerId, from: u64) -> bool {
+        let table = self.topics.get_mut(&topic);
+        let Some(state) = table.and_then(|table| table.by_number.get_mut(table.numbers.get(&id)?)) else {
+            return false;
+        };
+        let last = state.sequences.iter().rfind(|range| range.start < from);
+        state.sequences = last.map(|range| range.start..range.end.min(from)).into_iter().collect();
+        if state.sequences.is_empty() {
+            self.remove(topic, id);
+        }
+        true
+    }
+
     /// Removes all producers of a deleted topic.
     pub(super) fn delete(&mut self, topic: TopicId) {
         for id in self.topics.remove(&topic).unwrap_or_default().numbers.keys() {

@@ -564,8 +564,7 @@ impl GroupState {
             topic.last_writer.record(log, MessageId(next_id));
             let ids = MessageId(next_id)..topic.next_id;
             if let Some((number, first)) = transaction
-                && let Some(event) =
-                    self.transactions.add(number, run.topic, first.producer, ids, now.retention_ms)
+                && let Some(event) = self.transactions.add(number, run.topic, first, ids, now.retention_ms)
             {
                 events.push(event);
                 sequenced.max -= 1;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{TRANSACTION_PARTITIONS_MAX, TRANSACTION_RANGES_MAX};
 use trunkline_types::transactions::{Advance, Outdated, Slots, TransactionNumber, TransactionalProducer};
-use trunkline_types::{MessageId, ProducerId, ProducerOwner, TopicId};
+use trunkline_types::{MessageId, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
 use super::event::OrderEvent;
 use super::producers::ProducerTable;
@@ -42,6 +42,8 @@ struct PartitionWrites {
     since_ms: u64,
     first: MessageId,
     ids: Vec<Range<MessageId>>,
+    producer: ProducerId,
+    lowest_sequence: u64,
 }
 
 /// The transactions that may write to the partitions of one Raft group.
@@ -113,7 +115,7 @@ impl TransactionTable {
         &mut self,
         number: TransactionNumber,
         topic: TopicId,
-        producer: ProducerId,
+        ProducerSeq { producer, sequence }: ProducerSeq,
         ids: Range<MessageId>,
         now_ms: u64,
     ) -> Option<OrderEvent> {
@@ -123,8 +125,9 @@ impl TransactionTable {
             if slot.writes.producers.len() < TRANSACTION_PARTITIONS_MAX {
                 slot.writes.producers.insert(topic, producer);
             }
-            PartitionWrites { since_ms: now_ms, first, ids: Vec::new() }
+            PartitionWrites { since_ms: now_ms, first, ids: Vec::new(), producer, lowest_sequence: sequence }
         });
+        writes.lowest_sequence = writes.lowest_sequence.min(sequence);
         match writes.ids.last_mut() {
             Some(last) if last.end == first => last.end = ids.end,
             _ => {
@@ -138,8 +141,8 @@ impl TransactionTable {
     /// Ends a transaction, and admits the next. If that has another epoch, no record of the old one can follow, so its
     /// deduplication state is dropped. Under KIP-890, each transaction has its own epoch.
     ///
-    /// **Invariant** (I14): no record counts as a duplicate of an aborted one, so an abort drops the state in its partitions.
-    /// After an abort, librdkafka reuses the sequence numbers of the batches whose responses it has missed.
+    /// **Invariant** (I14): no record counts as a duplicate of an aborted one, so an abort frees its sequence numbers.
+    /// librdkafka reuses those of the batches whose responses it has missed.
     ///
     /// The state of an idle producer is dropped with its slot only if room is short, as when Flink takes a transactional ID
     /// for each checkpoint. Otherwise it still rejects the copies of batches that were delayed before they got a stamp.
@@ -151,15 +154,8 @@ impl TransactionTable {
     ) -> Result<(), Outdated> {
         if let Some(ended) = self.slots.advance(advance)? {
             let (mut kept, has_new_epoch) = (ended.writes.producers, ended.producer != advance.producer);
-            let aborted = (!ended.is_committed).then_some(&ended.writes.partitions);
-            // `kept` may have had no room for a partition. An epoch has the same producer ID in all of them.
-            if let Some((aborted, id)) = aborted.zip(kept.values().next().copied()) {
-                kept.extend(aborted.keys().map(|topic| (*topic, id)));
-            }
             kept.retain(|&topic, &mut id| {
-                let is_dropped = has_new_epoch
-                    || aborted.is_some_and(|aborted| aborted.contains_key(&topic))
-                    || (!advance.admits && producers.is_crowded(topic, &id));
+                let is_dropped = has_new_epoch || (!advance.admits && producers.is_crowded(topic, &id));
                 if is_dropped && producers.remove(topic, id).is_some() {
                     events.push(OrderEvent::ProducersForgotten { topic, producers: vec![id] });
                 }
@@ -174,6 +170,10 @@ impl TransactionTable {
                 if ended.is_committed {
                     events.extend(self.close(topic, writes.first));
                 } else {
+                    if producers.rewind(topic, writes.producer, writes.lowest_sequence) {
+                        events
+                            .push(OrderEvent::ProducersForgotten { topic, producers: vec![writes.producer] });
+                    }
                     self.aborting.push((topic, writes));
                 }
             }
@@ -233,7 +233,8 @@ mod tests {
         let (mut table, producer) = (TransactionTable::default(), ProducerId::of_transactional(1, 0));
         advance(&mut table, 1);
         for nth in 0..=ENTRY_EVENT_RUNS_MAX as u64 {
-            table.add(NUMBER, TOPIC, producer, MessageId(2 * nth + 1)..MessageId(2 * nth + 2), 0);
+            let key = ProducerSeq { producer, sequence: nth + 1 };
+            table.add(NUMBER, TOPIC, key, MessageId(2 * nth + 1)..MessageId(2 * nth + 2), 0);
         }
         let (events, is_applied) = advance(&mut table, 2);
         assert_eq!(
@@ -253,7 +254,8 @@ mod tests {
         let (mut table, producer) = (TransactionTable::default(), ProducerId::of_transactional(1, 0));
         advance(&mut table, 1);
         for counter in 1..=TRANSACTION_PARTITIONS_MAX as u64 {
-            table.add(NUMBER, TopicId(counter << 16), producer, MessageId(1)..MessageId(2), 0);
+            let key = ProducerSeq { producer, sequence: 1 };
+            table.add(NUMBER, TopicId(counter << 16), key, MessageId(1)..MessageId(2), 0);
         }
         let topics = [TOPIC, TopicId(TOPIC.0 + 1), TOPIC];
         assert_eq!(topics.map(|topic| table.admit(NUMBER, topic, producer)), [true, false, false]);

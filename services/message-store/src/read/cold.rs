@@ -24,6 +24,9 @@ const INDEX_ATTEMPTS_MAX: usize = 10;
 /// A reader that is at most this many messages behind is merely late, and is not limited like a replay. At the planned
 /// load, an average topic receives them in seven minutes.
 const LATE_MESSAGES_MAX: u64 = 64;
+/// The number of rows in which a transactional producer's sequence number is looked up. The rows of aborted batches stay, and
+/// the producer can reuse the numbers of the five that it had in flight.
+const TRANSACTIONAL_ROWS_MAX: usize = 64;
 
 /// Fills `response` with messages from disk, from its `first_id` up to its watermark. `cached_runs` are the
 /// index runs that the worker had in memory.
@@ -218,7 +221,8 @@ async fn resolve_duplicates(
 ) -> Result<(), StoreError> {
     (response.duplicate, response.expired) = (true, false);
     let (mut originals, mut had_ids) = (find_originals(storage, topic, key).await?, 0);
-    if originals.is_none() && is_topic_live {
+    // The row may not be written yet, and that of an aborted batch may be in its place.
+    if (originals.is_none() || key.producer.is_transactional()) && is_topic_live {
         had_ids = handle.request(|reply| ReadInput::CountSequenced { topic, key, reply }).await?;
         originals = find_originals(storage, topic, key).await?;
     }
@@ -265,13 +269,16 @@ async fn find_originals(
     for topic in [topic.base(), topic.delay_log()] {
         let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
         let to = keys::sequence_key(topic, &of.plus(1));
-        let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
-        let Some((key, value)) = rows.first() else { continue };
-        let (_, first) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
-        let (first_id, count) = keys::decode_pair(value).ok_or_else(|| rows::corrupt("sequences"))?;
-        let nth = of.sequence - first.sequence;
-        if nth < count {
-            return Ok(Some(Originals { topic, id: MessageId(first_id) + nth, count: count - nth }));
+        let limit = ScanLimit::rows(if of.producer.is_transactional() { TRANSACTIONAL_ROWS_MAX } else { 1 });
+        let mut latest = None;
+        for (key, value) in &storage.scan_reverse(keys::SEQUENCES, from, to, limit).await? {
+            let (_, first) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
+            let (first_id, count) = keys::decode_pair(value).ok_or_else(|| rows::corrupt("sequences"))?;
+            let nth = of.sequence - first.sequence;
+            latest = latest.max((nth < count).then(|| (MessageId(first_id) + nth, count - nth)));
+        }
+        if let Some((id, count)) = latest {
+            return Ok(Some(Originals { topic, id, count }));
         }
     }
     Ok(None)
@@ -310,7 +317,29 @@ async fn read_ordered_run(
 
 #[cfg(test)]
 mod tests {
+    use trunkline_ports::Batch;
+    use trunkline_testkit::MemoryStorage;
+    use trunkline_types::ProducerId;
+
     use super::*;
+
+    #[tokio::test]
+    async fn original_of_a_reused_sequence_number_is_the_latest_message() {
+        let (storage, mut rows, topic) = (MemoryStorage::new(), Batch::new(), TopicId(1 << 16));
+        let key = |sequence| ProducerSeq { producer: ProducerId::of_transactional(1, 0), sequence };
+        for (sequence, first_id, count) in [(2, 10, 1), (1, 20, 3)] {
+            rows.put(
+                keys::SEQUENCES,
+                keys::sequence_key(topic, &key(sequence)),
+                keys::pair_value(first_id, count),
+            );
+        }
+        storage.write(rows).await.unwrap();
+        for (sequence, expected) in [(2, Some((21, 2))), (3, Some((22, 1))), (4, None)] {
+            let found = find_originals(&storage, topic, key(sequence)).await.unwrap();
+            assert_eq!(found.map(|found| (found.id.0, found.count)), expected);
+        }
+    }
 
     #[test]
     fn record_ranges_stop_at_gaps() {

@@ -97,12 +97,15 @@ fn deduplication_lasts_as_long_as_the_epoch() {
 }
 
 #[test]
-fn sequence_number_of_an_aborted_record_can_be_used_again() {
+fn abort_frees_its_sequence_numbers_and_keeps_the_last_committed_range() {
     let mut group = Group::new();
     advance(&mut group, 10, 0, 0);
-    write(&mut group, 10, 1);
-    advance(&mut group, 11, 0, 0);
-    assert_eq!([10, 11, 11].map(|number| write(&mut group, number, 1)), [0, 2, 0]);
+    assert_eq!([1, 3].map(|sequence| write(&mut group, 10, sequence)), [1, 2]);
+    advance(&mut group, 11, 10, 0);
+    assert_eq!([5, 4].map(|sequence| write(&mut group, 11, sequence)), [3, 4]);
+    advance(&mut group, 12, 10, 0);
+    assert_eq!([3, 4, 4, 5].map(|sequence| write(&mut group, 12, sequence)), [0, 5, 0, 6]);
+    assert_eq!(group.state.producers().in_topic(TOPIC).next().unwrap().1.sequences.range_count(), 1);
 }
 
 #[test]
