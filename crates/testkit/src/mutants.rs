@@ -339,6 +339,8 @@ crate::named_enum! {
         CommitMissesOffsets = "transactions: commit only the records",
         /// A stranded record becomes part of its producer's current transaction.
         StrandedRecordJoins = "transactions: add a stranded record to the next",
+        /// A record that reuses the sequence number of an aborted one is acknowledged as a duplicate.
+        AbortKeepsSequences = "transactions: deduplicate against aborted records",
         /// A late EndTxn ends its producer's current transaction.
         LateEndStampedAgain = "transactions: apply a late EndTxn to the next",
         /// The transaction coordinator accepts the requests of an earlier epoch.
@@ -517,6 +519,7 @@ impl PortHooks for MutantHooks {
             Mutant::DedupeByPrimary => OrderingBug::Duplicates(Dedupe::ByPrimary),
             Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
             Mutant::TrimForgetsProducers => OrderingBug::Duplicates(Dedupe::ForgetsAtTrim),
+            Mutant::AbortKeepsSequences => OrderingBug::Duplicates(Dedupe::KeepsAborted),
             Mutant::LeaverLogsStayOpen => OrderingBug::CutoverClosesNoLogs,
             Mutant::LeaverRetiredAsReplaced => OrderingBug::CutoverRetiresLeavers,
             Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,

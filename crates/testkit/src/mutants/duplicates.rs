@@ -20,17 +20,27 @@ pub(super) enum Dedupe {
     Forgets,
     /// Each trim of a topic forgets its producers.
     ForgetsAtTrim,
+    /// The sequence numbers of aborted records stay used. Assumes a single transactional ID, whose first transaction commits.
+    KeepsAborted,
 }
 
 impl Dedupe {
-    /// Rewrites the entry at `index` to produce the bug. `state` is the result of applying the earlier
-    /// rewritten entries.
-    pub(super) fn rewrite_entry(self, index: u64, entry: Entry, state: &GroupState) -> Entry {
-        let Entry::Assign(mut assignment) = entry else { return entry };
-        for part in &mut assignment.logs {
-            self.rewrite_part(index, part, state);
+    /// Rewrites the entry at `index` to produce the bug, and applies it to `state`, the mutant's copy of the group's state.
+    pub(super) fn rewrite_entry(self, index: u64, mut entry: Entry, state: &mut GroupState) -> Entry {
+        if let Entry::Assign(assignment) = &mut entry {
+            for part in &mut assignment.logs {
+                self.rewrite_part(index, part, state);
+            }
         }
-        Entry::Assign(assignment)
+        let mut copy = entry.clone();
+        // The copy commits every transaction, and so keeps all sequence numbers.
+        if let (Self::KeepsAborted, Entry::AdvanceTransaction(advance)) = (self, &mut copy)
+            && let Some(open) = state.transactions().open_records().next()
+        {
+            advance.committed = open.number;
+        }
+        state.apply(index, &copy);
+        entry
     }
 
     fn rewrite_part(self, index: u64, part: &mut LogPart, state: &GroupState) {
@@ -75,6 +85,8 @@ impl Dedupe {
 
     fn rewrite_run(self, index: u64, origin: NodeId, run: Run, state: &GroupState) -> Vec<Run> {
         let Some(producer_seq) = run.producer_seq else { return vec![run] };
+        let number = state.producers().number(run.topic, &producer_seq.producer);
+        let producer = number.and_then(|number| state.producers().get(run.topic, number));
         match self {
             Self::ByPrimary => vec![with_salted_producer(run, producer_seq, origin.0)],
             Self::Forgets => vec![with_salted_producer(run, producer_seq, index / FORGOTTEN_AFTER)],
@@ -82,9 +94,13 @@ impl Dedupe {
                 let trimmed = state.topics().get(run.topic).map_or(0, |topic| topic.earliest_id.0 - 1);
                 vec![with_salted_producer(run, producer_seq, trimmed)]
             }
+            Self::KeepsAborted => {
+                let used = producer.filter(|producer| producer.sequences.contains(producer_seq.sequence));
+                let first = used.and_then(|producer| producer.sequences.iter().next());
+                let sequence = first.map_or(producer_seq.sequence, |range| range.start);
+                vec![Run { producer_seq: Some(ProducerSeq { sequence, ..producer_seq }), ..run }]
+            }
             Self::HighWater => {
-                let number = state.producers().number(run.topic, &producer_seq.producer);
-                let producer = number.and_then(|number| state.producers().get(run.topic, number));
                 let Some(highest) = producer.and_then(|producer| producer.sequences.last()) else {
                     return vec![run];
                 };

@@ -173,8 +173,7 @@ impl StateMachine for BrokenMachine {
         self.history.applied.store(index, Ordering::Relaxed);
         let Ok(mut written) = Entry::decode(entry) else { return self.inner.apply(index, entry) };
         if let OrderingBug::Duplicates(dedupe) = self.bug {
-            let changed = dedupe.rewrite_entry(index, written, &self.state);
-            self.state.apply(index, &changed);
+            let changed = dedupe.rewrite_entry(index, written, &mut self.state);
             return self.inner.apply(index, &changed.encode());
         }
         if self.bug == OrderingBug::AcceptsStaleRounds {

@@ -8,14 +8,15 @@ use trunkline_wire::internal::change_transaction_request::Change;
 use trunkline_wire::internal::order_event::Kind;
 use trunkline_wire::internal::order_service::{ADVANCE_TRANSACTION, SESSION};
 use trunkline_wire::internal::replication_service::COPY_INDEX;
+use trunkline_wire::internal::store_service::RESOLVE;
 use trunkline_wire::internal::transaction_coordinator_service::{ADVANCE_OFFSETS, CHANGE_TRANSACTION};
 use trunkline_wire::internal::{
-    AdvanceTransactionRequest, ChangeTransactionRequest, CopyIndexResponse, SessionResponses,
-    session_response,
+    AdvanceTransactionRequest, ChangeTransactionRequest, CopyIndexResponse, ResolveResponse,
+    SessionResponses, session_response,
 };
 
 use super::Mutant;
-use super::tamper::{Tamper, TamperStream, edit, edits_unary_requests};
+use super::tamper::{Tamper, TamperStream, edit, edits_responses, edits_unary_requests};
 
 /// Returns the interceptor of a mutant of this module, or `None` for any other. Some assume a single transactional ID.
 pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
@@ -25,6 +26,10 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
         Mutant::CommitMissesRecords => edits_unary_requests(ADVANCE_TRANSACTION.path(), forget_commit),
         Mutant::CommitMissesOffsets => edits_unary_requests(ADVANCE_OFFSETS.path(), forget_commit),
+        // Complements `Dedupe::KeepsAborted`. The comparison with the original would turn the loss into an error.
+        Mutant::AbortKeepsSequences => {
+            edits_responses(RESOLVE.path(), |found: &mut ResolveResponse| found.differs = false)
+        }
         Mutant::LateEndStampedAgain => {
             let latest = AtomicU64::new(0);
             edits_unary_requests(CHANGE_TRANSACTION.path(), move |request: &mut ChangeTransactionRequest| {

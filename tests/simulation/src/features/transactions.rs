@@ -19,8 +19,9 @@ use trunkline_types::invariants::{ATOMIC_TRANSACTIONS, PRODUCER_FENCING};
 pub(crate) use self::ledger::Ledger;
 use self::ledger::{Api, Reader};
 pub(crate) use self::link::Protocol;
-pub(crate) use self::producer::{Producer, ProducerPlan};
+pub(crate) use self::producer::{Producer, ProducerPlan, TOPIC_RECORDS};
 use crate::oracle::Feature;
+use crate::plan::index;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 const PLANS: [ProducerPlan; 2] = [
@@ -82,7 +83,8 @@ async fn produce(ledger: &Ledger, plan: ProducerPlan) {
         let is_in_time = began.elapsed() < TIMEOUT;
         match result {
             Ok(Ok(())) if is_last => return,
-            Ok(Ok(())) if is_in_time => clients.cover(Feature::Transaction, commit),
+            Ok(Ok(())) if is_in_time && commit => clients.cover(Feature::Transaction, true),
+            Ok(Ok(())) if is_in_time => producer.reuse_sequences([0, 1, TOPIC_RECORDS][index(random, 3)]),
             Ok(Err(code)) if is_in_time => {
                 let name = plan.transactional_id;
                 return clients.report(

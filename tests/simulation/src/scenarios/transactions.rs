@@ -27,7 +27,7 @@ use crate::calls::{CALL_TIMEOUT, text};
 use crate::cluster::{Cluster, desired_cluster};
 use crate::features::Clients;
 use crate::features::compaction::create_request;
-use crate::features::transactions::{Ledger, Producer, ProducerPlan, Protocol};
+use crate::features::transactions::{Ledger, Producer, ProducerPlan, Protocol, TOPIC_RECORDS};
 use crate::plan::index;
 use crate::services::{Options, PortHooks};
 
@@ -42,6 +42,7 @@ const FORGOTTEN: Duration = Duration::from_secs(70);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Script {
     /// A batch of an aborted or committed transaction returns with its datacenter: during the next transaction, and long after the last.
+    /// The producer reuses the aborted sequence numbers.
     StrandedRecord,
     /// An EndTxn or a Produce waits in a paused gateway until the next transaction is open.
     PausedGateway,
@@ -132,6 +133,9 @@ impl<'a> Stage<'a> {
                 producer.write_last().await?;
             }
             producer.end(commit).await?;
+            if !commit {
+                producer.reuse_sequences(TOPIC_RECORDS);
+            }
             if is_next_open {
                 producer.begin().await?;
             } else {

@@ -151,7 +151,7 @@ fn scripted_scenario(mutant: Mutant) -> Option<Scenario> {
 fn transaction_script(mutant: Mutant) -> Option<transactions::Script> {
     use transactions::Script::{Compaction, Fencing, LateRequests, Resizing, StrandedRecord, Trims};
     match mutant {
-        Mutant::StrandedRecordJoins => Some(StrandedRecord),
+        Mutant::StrandedRecordJoins | Mutant::AbortKeepsSequences => Some(StrandedRecord),
         Mutant::LateEndStampedAgain => Some(LateRequests),
         Mutant::ProducerEpochIgnored => Some(Fencing),
         Mutant::OpenRecordsRead => Some(Trims),

@@ -15,7 +15,7 @@ use crate::features::kafka_client::{BatchHeader, PRODUCE_TIMEOUT_MS};
 use crate::oracle::{TRANSACTION_RECORDS, Transaction, TransactionCommit};
 
 /// The first topic gets a transaction's records 0 and 1, the second 2 and 3, and so on.
-const TOPIC_RECORDS: u32 = 2;
+pub(crate) const TOPIC_RECORDS: u32 = 2;
 const FIRST_BATCHES: [Range<u32>; TOPICS] = [0..1, 2..4, 4..TRANSACTION_RECORDS];
 const LAST_BATCH: Range<u32> = 1..2;
 
@@ -37,7 +37,9 @@ pub(crate) struct Producer<'a> {
     /// The index of its latest transaction in the history.
     current: u32,
     /// The sequence number of the first record of that transaction, in every topic. A batch that is not sent leaves a gap.
-    sequence: Option<u32>,
+    sequence: u32,
+    /// The same for the next transaction.
+    next_sequence: u32,
 }
 
 impl<'a> Producer<'a> {
@@ -70,7 +72,8 @@ impl<'a> Producer<'a> {
             id: started.producer_id,
             epoch: started.producer_epoch,
             current: 0,
-            sequence: None,
+            sequence: 0,
+            next_sequence: 0,
         }
     }
 
@@ -98,7 +101,7 @@ impl<'a> Producer<'a> {
             history.all.push(Transaction { transactional_id, ..Transaction::default() });
             u32::try_from(history.all.len() - 1).expect("a run is short")
         });
-        self.sequence = Some(self.sequence.map_or(0, |previous| previous + TOPIC_RECORDS));
+        (self.sequence, self.next_sequence) = (self.next_sequence, self.next_sequence + TOPIC_RECORDS);
         if self.plan.protocol == Protocol::V1 {
             let request = AddPartitionsToTxnRequest {
                 transactional_id: transactional_id.to_owned(),
@@ -121,7 +124,7 @@ impl<'a> Producer<'a> {
 
     async fn write(&mut self, batch: Range<u32>) -> Result<(), ErrorCode> {
         let topic = (batch.start / TOPIC_RECORDS) as usize;
-        let sequence = self.sequence.unwrap_or(0) + batch.start % TOPIC_RECORDS;
+        let sequence = self.sequence + batch.start % TOPIC_RECORDS;
         let header =
             BatchHeader { producer_id: self.id, epoch: self.epoch, sequence, is_transactional: true };
         let records = header.encode(batch.map(|number| (self.current, number)));
@@ -173,9 +176,15 @@ impl<'a> Producer<'a> {
             EndTxnRequest { transactional_id, producer_id: self.id, producer_epoch: self.epoch, committed };
         let ended = self.call(&request, |ended| ended.error_code).await?;
         if self.plan.protocol == Protocol::V2 {
-            (self.id, self.epoch, self.sequence) = (ended.producer_id, ended.producer_epoch, None);
+            (self.id, self.epoch, self.next_sequence) = (ended.producer_id, ended.producer_epoch, 0);
         }
         Ok(())
+    }
+
+    /// Gives the last `count` sequence numbers of the aborted transaction to the next one, as librdkafka does if it has missed
+    /// their responses. This has no effect under version 2, where each transaction starts at 0.
+    pub(crate) fn reuse_sequences(&mut self, count: u32) {
+        self.next_sequence = self.next_sequence.saturating_sub(count);
     }
 
     /// Sends each kind of request, whatever the results are, as a producer that does not know that it is fenced.
