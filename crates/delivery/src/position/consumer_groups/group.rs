@@ -31,6 +31,10 @@ impl PendingOffsets {
     fn iter(&self) -> impl Iterator<Item = (&OffsetKey, &StoredOffset)> {
         self.0.values().flatten()
     }
+
+    fn keys(&self) -> BTreeSet<OffsetKey> {
+        self.iter().map(|(key, _)| *key).collect()
+    }
 }
 
 /// The committed state of a consumer group.
@@ -200,14 +204,19 @@ impl ConsumerGroup {
     }
 
     fn decide_pending(&self, transaction: TransactionNumber, offsets: &Offsets, index_seen: u64) -> Decision {
-        let mut bytes = self.offsets_bytes;
+        let (mut bytes, written) = (self.offsets_bytes, self.pending.0.get(&transaction));
         for (key, offset) in offsets {
             bytes += offset.0.counted_bytes();
-            match self.pending.0.get(&transaction).and_then(|earlier| earlier.get(key)) {
+            match written.and_then(|earlier| earlier.get(key)) {
                 Some(earlier) if earlier.written_index > index_seen => {
                     return Decision::Answer(Outcome::Conflict);
                 }
                 Some(earlier) => bytes -= earlier.value.0.counted_bytes(),
+                // This may be a delayed copy of a write whose offset was deleted. A transaction's first write is exempt,
+                // because its server may not have seen any index yet.
+                None if written.is_some() && self.deletion_index > index_seen => {
+                    return Decision::Answer(Outcome::Conflict);
+                }
                 None => {}
             }
         }
@@ -283,7 +292,7 @@ impl ConsumerGroup {
     /// Returns the stored and pending offsets in `topics` that may be deleted, and the topics to which a member subscribes.
     fn deletable(&self, topics: &PartitionsByTopic) -> (BTreeSet<OffsetKey>, Vec<TopicId>) {
         let is_subscribed = subscribed(&self.header.membership);
-        let pending = BTreeSet::from_iter(self.pending.iter().map(|(key, _)| *key));
+        let pending = self.pending.keys();
         let (mut keys, mut kept) = (BTreeSet::new(), Vec::new());
         for (&topic, (name, partitions)) in topics {
             if is_subscribed(name.as_str()) {
@@ -370,14 +379,18 @@ impl ConsumerGroup {
     }
 
     /// Renews the offsets in subscribed topics at the start of `hour`, and deletes those that have expired (KIP-211).
+    /// As in Kafka, an offset stays while its partition has a pending one, whose transaction may abort.
     pub(super) fn expire_offsets(&mut self, index: u64, hour: u64, by_offset: &mut OffsetIndex) {
         let mut expired = Vec::new();
         {
             let is_subscribed = subscribed(&self.header.membership);
+            let pending = self.pending.keys();
             for (key, stored) in &mut self.offsets {
                 if is_subscribed(&stored.value.0.topic) {
                     stored.used_hour = hour;
-                } else if hour.saturating_sub(stored.used_hour) > OFFSET_EXPIRY_HOURS {
+                } else if hour.saturating_sub(stored.used_hour) > OFFSET_EXPIRY_HOURS
+                    && !pending.contains(key)
+                {
                     expired.push(*key);
                 }
             }

@@ -410,11 +410,26 @@ fn deletion_of_offsets_includes_pending_ones() {
     log.run(commit(B, 6));
     let (bytes, late) = (log.groups().counted_bytes(), log.change(delete_offsets(&[A])));
     log.append(advance(1, None));
-    log.run(pending(1, identity("", -1), 4));
+    let copy = log.change(pending(1, identity("", -1), 4));
+    log.send(copy.clone());
     assert_eq!(log.send(late), Outcome::Conflict);
     assert_eq!(log.run(delete_offsets(&[A])), Outcome::OffsetsDeleted(vec![]));
+    assert_eq!(log.send(copy), Outcome::Conflict);
     log.append(advance(1, Some(true)));
     assert_eq!((log.offsets(), log.groups().counted_bytes()), (vec![(6, true)], bytes));
+}
+
+#[test]
+fn offset_does_not_expire_while_its_partition_has_a_pending_one() {
+    let mut log = Log::new();
+    log.run(commit(A, 5));
+    log.run(commit(B, 6));
+    log.pass_hours(OFFSET_EXPIRY_HOURS);
+    log.append(advance(1, None));
+    log.run(pending(1, identity("", -1), 7));
+    log.pass_hours(1);
+    log.append(advance(1, Some(false)));
+    assert_eq!(log.offsets(), [(5, false)]);
 }
 
 #[test]
