@@ -16,11 +16,11 @@ impl Client {
         &self,
         request: &v1::ListConsumerGroupsRequest,
     ) -> Result<v1::ListConsumerGroupsResponse, Status> {
-        self.skip_empty_pages(
+        self.list_until(
             consumer_group_service::LIST_CONSUMER_GROUPS,
             request,
             |request| &mut request.page_token,
-            |page| (page.consumer_groups.len(), &page.next_page_token),
+            |page| (!page.consumer_groups.is_empty(), &page.next_page_token),
         )
         .await
     }

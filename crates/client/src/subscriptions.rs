@@ -294,11 +294,11 @@ impl Client {
         &self,
         request: &ListDeadLettersRequest,
     ) -> Result<ListDeadLettersResponse, Status> {
-        self.skip_empty_pages(
+        self.list_until(
             pop_service::LIST_DEAD_LETTERS,
             request,
             |request| &mut request.page_token,
-            |page| (page.dead_letters.len(), &page.next_page_token),
+            |page| (!page.dead_letters.is_empty(), &page.next_page_token),
         )
         .await
     }

@@ -185,20 +185,20 @@ impl Client {
         self.call(method, request, self.idempotent(TrafficClass::Calls, Duration::ZERO)).await
     }
 
-    /// Repeats a list call until a page has items or is the last one. `contents` returns a page's number of items and its
-    /// `next_page_token`.
-    pub(crate) async fn skip_empty_pages<Q: Message + Clone, A: Message + Default>(
+    /// Repeats a list call until `visit` accepts a page or the page is the last one, and returns that page. `visit` also
+    /// returns the page's `next_page_token`.
+    pub(crate) async fn list_until<Q: Message + Clone, A: Message + Default>(
         &self,
         method: Unary<Q, A>,
         request: &Q,
         page_token: fn(&mut Q) -> &mut String,
-        contents: fn(&A) -> (usize, &String),
+        mut visit: impl FnMut(&A) -> (bool, &String),
     ) -> Result<A, Status> {
         let mut request = request.clone();
         loop {
             let page = self.call_idempotent(method, &request).await?;
-            let (items, next_page_token) = contents(&page);
-            if items > 0 || next_page_token.is_empty() {
+            let (is_accepted, next_page_token) = visit(&page);
+            if is_accepted || next_page_token.is_empty() {
                 return Ok(page);
             }
             page_token(&mut request).clone_from(next_page_token);
@@ -214,11 +214,11 @@ impl Client {
         &self,
         request: &ListDelayedMessagesRequest,
     ) -> Result<ListDelayedMessagesResponse, Status> {
-        self.skip_empty_pages(
+        self.list_until(
             pop_service::LIST_DELAYED_MESSAGES,
             request,
             |request| &mut request.page_token,
-            |page| (page.messages.len(), &page.next_page_token),
+            |page| (!page.messages.is_empty(), &page.next_page_token),
         )
         .await
     }

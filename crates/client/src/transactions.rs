@@ -22,16 +22,19 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call: `PERMISSION_DENIED` without the `transaction` or the `monitor` permission.
     pub async fn open_transactions(&self) -> Result<Vec<v1::TransactionSummary>, Status> {
-        let mut request = v1::ListTransactionsRequest { open_only: true, ..Default::default() };
+        let request = v1::ListTransactionsRequest { open_only: true, ..Default::default() };
         let mut all = Vec::new();
-        loop {
-            let page = self.call_idempotent(transaction_service::LIST_TRANSACTIONS, &request).await?;
-            all.extend(page.transactions);
-            if page.next_page_token.is_empty() {
-                return Ok(all);
-            }
-            request.page_token = page.next_page_token;
-        }
+        self.list_until(
+            transaction_service::LIST_TRANSACTIONS,
+            &request,
+            |request| &mut request.page_token,
+            |page| {
+                all.extend_from_slice(&page.transactions);
+                (false, &page.next_page_token)
+            },
+        )
+        .await?;
+        Ok(all)
     }
 
     /// Returns the latest transaction of a transactional ID.
