@@ -48,16 +48,23 @@ impl Client {
         response.transactions.pop().ok_or_else(|| not_found(format!("there is no transactional ID {id:?}")))
     }
 
-    /// Aborts the open transaction of a producer that [`Self::transaction`] has returned. A later epoch is not affected.
+    /// Aborts the transaction that [`Self::transaction`] has returned, if it is still open.
+    ///
+    /// Under transaction protocol 1, the transactions of a producer share an epoch, so this call first compares the start times.
+    /// If the next transaction opens during the call, that one can be aborted, as with Kafka's transactions tool (KIP-664).
     ///
     /// # Errors
-    /// Returns the status of the failed call, or `FAILED_PRECONDITION` if that epoch has no open transaction.
+    /// Returns the status of the failed call, or `FAILED_PRECONDITION` if the transaction has ended.
     pub async fn abort_transaction(&self, found: &v1::TransactionSummary) -> Result<(), Status> {
         let id = &found.transactional_id;
+        let ended = || Status::failed_precondition(format!("the transaction of {id:?} has already ended"));
+        if found.start_time.is_none() || self.transaction(id).await?.start_time != found.start_time {
+            return Err(ended());
+        }
         let request = v1::AbortTransactionRequest { transactional_id: id.clone(), producer: found.producer };
         match self.call_idempotent(transaction_service::ABORT_TRANSACTION, &request).await?.error() {
             TransactionError::Unspecified | TransactionError::Aborted => Ok(()),
-            _ => Err(Status::failed_precondition(format!("the transaction of {id:?} has already ended"))),
+            _ => Err(ended()),
         }
     }
 }

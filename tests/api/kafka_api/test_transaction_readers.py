@@ -194,16 +194,16 @@ def test_operator_finds_and_aborts_a_long_transaction(secured, topic):
 
 
 @pytest.mark.slow
-def test_console_aborts_only_the_epoch_that_it_has_shown(secured, topic):
+def test_console_aborts_only_the_transaction_that_it_has_shown(secured, topic):
     client = secured.client(topic=topic)
     client.CreateTopic()
     secured.change_policy(f"acl grant {topic} monitor")
     admin, monitor = (Console(secured.admins["nyc"], user) for user in (secured.admin(), secured.principal(topic)))
-    links = []
-    for _ in range(2):
-        Writer(secured, topic).open(b"stuck")
-        links.append(admin.wait_for(f"{topic}-job", "/topic", topic=topic).link("Abort"))
-    old, current = links
+    writer = Writer(secured, topic).open(b"slow")
+    old = admin.wait_for(f"{topic}-job", "/topic", topic=topic).link("Abort")
+    writer.abort()
+    writer.open(b"stuck")
+    current = admin.wait_for(f"{topic}-job", "/topic", topic=topic).link("Abort")
     client.push(b"held")
     assert "has already ended" in admin.post(old).text
     assert monitor.post(current).status == 403

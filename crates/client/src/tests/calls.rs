@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::Code;
+use trunkline_api::convert::timestamp;
 use trunkline_api::status::{
     failed_precondition, is_not_stored, not_stored, overloaded, reason, reason_of, unavailable,
 };
 use trunkline_api::v1::{
-    AckLevel, DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse, ListTopicsRequest,
-    ListTransactionsResponse, Message, StartPosition, TransactionSummary, pop_service, transaction_service,
+    AbortTransactionResponse, AckLevel, DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse,
+    ListTopicsRequest, ListTransactionsResponse, Message, StartPosition, TransactionSummary, pop_service,
+    transaction_service,
 };
 use trunkline_rpc::Router;
 
@@ -334,6 +336,21 @@ async fn open_transactions_come_from_all_pages() {
     let fixture = Fixture::new();
     fixture.server("nyc").add_routes(&fixture.network, router);
     assert_eq!(fixture.client.open_transactions().await.unwrap().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn abort_spares_a_later_transaction_of_the_same_epoch() {
+    let since =
+        |ms: u64| TransactionSummary { start_time: Some(timestamp::from_ms(ms)), ..Default::default() };
+    let current = ListTransactionsResponse { transactions: vec![since(2)], ..Default::default() };
+    let router = Router::new()
+        .unary(transaction_service::LIST_TRANSACTIONS, move |_, _| ready(Ok(current.clone())))
+        .unary(transaction_service::ABORT_TRANSACTION, |_, _| ready(Ok(AbortTransactionResponse::default())));
+    let fixture = Fixture::new();
+    fixture.server("nyc").add_routes(&fixture.network, router);
+    let error = fixture.client.abort_transaction(&since(1)).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    fixture.client.abort_transaction(&since(2)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
