@@ -12,7 +12,9 @@ use trunkline_client::api::{
     TopicOptions,
 };
 use trunkline_client::{Client, Code, StartAt};
-use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, growth_warning};
+use trunkline_health::{
+    COMPACTION_WARNING, MOVED_KEYS_WARNING, at_most, growth_warning, messages_below, retained_messages,
+};
 use trunkline_types::{ByteSize, NodeId, Partition, Role};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus};
@@ -43,30 +45,11 @@ async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Fa
     }
 }
 
-/// Returns the number of a partition's retained messages whose IDs are below `end`.
-fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u64 {
-    let (earliest, watermark) = match topic.partitions.get(partition) {
-        Some(info) => (info.earliest, info.watermark),
-        None if partition == 0 => (topic.earliest, topic.watermark),
-        None => return 0,
-    };
-    end.min(watermark + 1).saturating_sub(earliest.max(1))
-}
-
-/// Returns the prefix for a number of messages that was computed from IDs, which compaction leaves unused.
-fn at_most(topic: &GetTopicResponse) -> &'static str {
-    if topic.partitions.iter().any(|info| info.compacted_below > 0) { "at most " } else { "" }
-}
-
-/// Returns the number of the retained messages of all partitions, or that of the readable IDs if there are no statistics.
+/// Like [`retained_messages`], but exact for a compacted topic that has statistics.
 fn message_count(topic: &GetTopicResponse) -> u64 {
-    let partitions = 0..topic.partitions.len().max(1);
-    let readable = partitions.map(|partition| messages_below(topic, partition, u64::MAX)).sum();
     match topic.stats {
         Some(stats) if !at_most(topic).is_empty() => stats.retained_messages,
-        // The statistics can lag, and the readable IDs end before an open transaction.
-        Some(stats) => stats.retained_messages.max(readable),
-        None => readable,
+        _ => retained_messages(topic),
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod backup;
 mod compaction;
+mod message_counts;
 mod problems;
 mod resize;
 mod stores;
@@ -20,6 +21,7 @@ use trunkline_wire::internal::{DiskStatus, PollStoreResponse, ProblemSeverity, S
 
 pub use crate::backup::LastBackup;
 pub use crate::compaction::{COMPACTION_WARNING, MOVED_KEYS_WARNING, unconditional_warning};
+pub use crate::message_counts::{at_most, messages_below, retained_messages};
 pub use crate::problems::{
     ABORT_WARNING, DISK_TIME_LEFT_MIN, LAG_MS, LONG_TRANSACTION_ADVICE, disk_severity,
 };

@@ -12,7 +12,7 @@ use trunkline_client::api::{
     ListSubscriptionsRequest, SubscriptionOptions, TopicOptions, UpdateSubscriptionRequest,
 };
 use trunkline_client::prost_types::FieldMask;
-use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, growth_warning};
+use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, at_most, growth_warning, retained_messages};
 use trunkline_wire::convert::duration::to_std;
 
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
@@ -290,13 +290,10 @@ pub(super) async fn confirm_topic_deletion(
     let found = client.topic(&topic).await?;
     let request = ListSubscriptionsRequest { topic: topic.clone(), ..ListSubscriptionsRequest::default() };
     let listed = client.list_subscriptions(&request).await?;
-    let ids = found.partitions.iter().map(|one| (one.watermark + 1).saturating_sub(one.earliest.max(1)));
-    // The watermarks end before an open transaction.
-    let messages = ids.sum::<u64>().max(found.stats.map_or(0, |stats| stats.retained_messages));
     let loss = format!(
         "This deletes {}{}, {} and {}{}",
-        if found.partitions.iter().any(|one| one.compacted_below > 0) { "at most " } else { "" },
-        format::plural(messages, "message"),
+        at_most(&found),
+        format::plural(retained_messages(&found), "message"),
         format::plural(found.stats.map_or(0, |stats| stats.delayed_messages), "delayed message"),
         if listed.next_page_token.is_empty() { "" } else { "more than " },
         format::plural(listed.subscriptions.len() as u64, "subscription"),
