@@ -59,6 +59,7 @@ use recovery::copy_limit::CopyLimit;
 use recovery::repair::Repairer;
 use recovery::scrub::Scrubber;
 use retention::usage::TopicUsage;
+use shared::aborted_runs::AbortedRuns;
 use shared::diverged::DivergedGroups;
 use shared::handle::WorkerHandle;
 use shared::layout::Layout;
@@ -113,6 +114,7 @@ pub fn start(
             cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
             finished_reads: Arc::default(),
             batch_spans: BatchSpans::default(),
+            aborted_runs: AbortedRuns::default(),
             scrubber: scrubber.clone(),
             ctx,
             handle,

@@ -3,6 +3,7 @@
 //! Inside the worker, they share [`state`], which holds the catalog and the [`layout`]. Their tasks share [`rpc_context`]. These
 //! send [`input`] to the worker through its [`handle`], and receive its messages from a [`stream_queue`].
 
+pub(crate) mod aborted_runs;
 pub(crate) mod convert;
 pub(crate) mod diverged;
 pub(crate) mod error;

@@ -16,7 +16,7 @@ use crate::shared::rpc_context::RpcContext;
 
 /// The number of adjacent ranges that one read can skip.
 const SKIPPED_RANGES_MAX: usize = 32;
-/// The number of reads after which a search for a committed message assumes that there is one.
+/// The number of reads after which a search for a committed message assumes that there is one. The next search continues it.
 const SEARCH_READS_MAX: u32 = 64;
 
 impl RpcContext {
@@ -69,10 +69,13 @@ impl RpcContext {
     /// Returns whether all records with these `ids` are aborted, or placeholders of aborted ones. The caller must hold no disk
     /// permit.
     pub(super) async fn has_only_aborted(&self, topic: TopicId, ids: Range<u64>) -> Result<bool, StoreError> {
+        let from = self.aborted_runs.end(topic, ids.start);
         // The first batch normally decides it, so the reads start small.
-        let mut request =
-            ReadRequest { topic_id: topic.0, from: ids.start, max_messages: 1, ..ReadRequest::default() };
+        let mut request = ReadRequest { topic_id: topic.0, from, max_messages: 1, ..ReadRequest::default() };
         for _ in 0..SEARCH_READS_MAX {
+            if request.from >= ids.end {
+                break;
+            }
             let response = self.read_local(request).await?;
             for selected in &response.batches {
                 let runs = selected.batch.as_ref().ok_or(StoreError::RecordUnreadable)?.property_runs()?;
@@ -87,12 +90,10 @@ impl RpcContext {
             if response.lost || next == request.from {
                 break;
             }
-            if next >= ids.end {
-                return Ok(true);
-            }
+            self.aborted_runs.insert(topic, ids.start..next);
             (request.from, request.max_messages) = (next, request.max_messages.saturating_mul(16));
         }
-        Ok(false)
+        Ok(request.from >= ids.end)
     }
 
     /// Fails with [`StoreError::MessageNotFound`] if a read would hide the message `id`. The caller must then check that it has

@@ -19,6 +19,7 @@ use crate::read::compacted::spans::BatchSpans;
 use crate::recovery::copy_limit::CopyLimit;
 use crate::recovery::repair::Repairer;
 use crate::recovery::scrub::Scrubber;
+use crate::shared::aborted_runs::AbortedRuns;
 use crate::shared::diverged::DivergedGroups;
 use crate::shared::error::{StoreError, WorkerStopped};
 use crate::shared::handle::WorkerHandle;
@@ -40,6 +41,7 @@ pub(crate) struct RpcContext {
     /// The number of disk reads that all `Reads` streams have finished.
     pub(crate) finished_reads: Arc<AtomicU64>,
     pub(crate) batch_spans: BatchSpans,
+    pub(crate) aborted_runs: AbortedRuns,
     pub(crate) copy_limit: CopyLimit,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,

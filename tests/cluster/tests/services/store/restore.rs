@@ -80,6 +80,16 @@ async fn aborted_end_is_reported_until_a_message_follows() {
     for (from, expected) in [(1, false), (2, false), (3, true), (4, true)] {
         assert_eq!(cluster.describe(NYC, topic, from).await.only_aborted, expected, "from {from}");
     }
+    let reads = || cluster.stat(NYC, "cache_reads") + cluster.stat(NYC, "disk_reads");
+    let reads_of = async |from: u64| {
+        let before = reads();
+        (cluster.describe(NYC, topic, from).await.only_aborted, reads() > before)
+    };
+    assert_eq!(
+        [reads_of(2).await, reads_of(3).await],
+        [(false, true), (true, false)],
+        "an aborted end is read once"
+    );
     cluster.pusher(NYC).await.push(topic, &bodies("new", 0..1)).await;
     wait_for(&cluster, NYC, topic, 5).await;
     assert!(!cluster.describe(NYC, topic, 3).await.only_aborted);
