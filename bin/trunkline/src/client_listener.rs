@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, TopicNames};
 use trunkline_rpc::Router;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
@@ -126,13 +126,14 @@ impl ClientRoutes {
         &self,
         node: &NodeContext,
         public: Router,
+        topic_names: Option<Arc<dyn TopicNames>>,
         ready: ReadyCheck,
     ) -> Result<(), StartupError> {
         assert_eq!(public.undeclared(), None, "a public method needs a declaration");
         let (role, process) = (node.identity.role, &node.process);
         self.policies.add_node(role, node.map.clone());
         if let Some(kafka) = &self.kafka {
-            kafka.register(node, public.clone(), ready.clone())?;
+            kafka.register(node, public.clone(), topic_names, ready.clone())?;
         }
         let public = trace_public(public, &node.traces, &node.identity.name);
         self.ready.locked().insert(role, ready);

@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_kafka::{Brokers, Gateway};
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, TopicNames};
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::admission::Connection;
 use trunkline_transport::{BoundSocket, BoundSockets, ClientLimits, Listener, Protection, Socket};
@@ -142,6 +142,7 @@ struct State {
 struct Registered {
     ctx: NodeContext,
     public: Router,
+    topic_names: Option<Arc<dyn TopicNames>>,
     ready: ReadyCheck,
     stopped: CancellationToken,
 }
@@ -160,6 +161,7 @@ impl KafkaNodes {
         &self,
         ctx: &NodeContext,
         public: Router,
+        topic_names: Option<Arc<dyn TopicNames>>,
         ready: ReadyCheck,
     ) -> Result<(), StartupError> {
         let stopped = CancellationToken::new();
@@ -172,7 +174,9 @@ impl KafkaNodes {
         let mut state = self.state.locked();
         state.running = None;
         state.nodes.retain(|_, node| !node.stopped.is_cancelled());
-        state.nodes.insert(ctx.identity.role, Registered { ctx: ctx.clone(), public, ready, stopped });
+        state
+            .nodes
+            .insert(ctx.identity.role, Registered { ctx: ctx.clone(), public, topic_names, ready, stopped });
         if let (Some(push), Some(pop)) = (state.nodes.get(&Role::Push), state.nodes.get(&Role::Pop)) {
             let running = self.start_gateway(push, pop)?;
             state.running = Some(running);
@@ -190,8 +194,16 @@ impl KafkaNodes {
         self.limits.register(registry.sub_registry_with_prefix("kafka"));
         let public = push.public.clone().merge(pop.public.clone());
         let (options, auto_create) = (&self.options.kafka, self.options.push.auto_create_topics);
-        let gateway = Gateway::start(pop.ctx.clone(), public, is_ready, options, auto_create, &mut registry)
-            .map_err(StartupError::new)?;
+        let gateway = Gateway::start(
+            pop.ctx.clone(),
+            public,
+            push.topic_names.clone(),
+            is_ready,
+            options,
+            auto_create,
+            &mut registry,
+        )
+        .map_err(StartupError::new)?;
         self.metrics.put(format!("kafka of {datacenter}"), registry);
         Ok(Running { gateway, stopped: [push.stopped.clone(), pop.stopped.clone()] })
     }

@@ -21,6 +21,7 @@ pub mod load;
 pub mod pacer;
 pub mod services;
 pub mod storage;
+mod topic_names;
 pub mod webhooks;
 
 pub use batching::{Batching, FlushSchedule, GroupSchedules};
@@ -31,4 +32,5 @@ pub use pacer::Pacer;
 pub use storage::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
 };
+pub use topic_names::TopicNames;
 pub use trunkline_rpc::{Span, Traces};

@@ -40,6 +40,6 @@ pub use network::{
 pub use pauses::PauseDetector;
 pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
-pub use router::{CallContext, Handler, Route, Router, TopicNames};
+pub use router::{CallContext, Handler, Route, Router};
 pub use seen_set::SeenSet;
 pub use spans::{CallTrace, Span, Traces};

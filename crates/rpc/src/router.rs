@@ -17,7 +17,6 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, status};
 use trunkline_types::access::Permission;
-use trunkline_types::{TopicId, TopicName};
 
 use crate::budget::{Reservation, ResponseMeter};
 use crate::caller::Caller;
@@ -125,12 +124,6 @@ impl Debug for Route {
     }
 }
 
-/// A service's cache of topic names. A gateway reads it in every request, for which a call would cost too much.
-pub trait TopicNames: Debug + Send + Sync {
-    /// Returns the name of the topic `id`, or `None` if the topic is deleted or needs a lookup. Checks no permission.
-    fn cached_name(&self, id: TopicId) -> Option<TopicName>;
-}
-
 /// Maps gRPC method paths to handlers and their declarations. Each service builds one router, and a listener merges the
 /// routers of the services that it hosts. Handlers run with their call's [trace context](crate::trace).
 ///
@@ -139,7 +132,6 @@ pub trait TopicNames: Debug + Send + Sync {
 pub struct Router {
     routes: BTreeMap<&'static str, Arc<Route>>,
     guard: Option<Arc<dyn Guard>>,
-    topic_names: Option<Arc<dyn TopicNames>>,
 }
 
 impl Router {
@@ -151,12 +143,6 @@ impl Router {
     /// Creates a router without handlers. `guard` checks the calls of the methods that are then registered in it.
     pub fn guarded(guard: Arc<dyn Guard>) -> Self {
         Self { guard: Some(guard), ..Self::default() }
-    }
-
-    /// Sets the cache that [`Self::cached_topic_name`] reads.
-    #[must_use]
-    pub fn with_topic_names(self, names: Arc<dyn TopicNames>) -> Self {
-        Self { topic_names: Some(names), ..self }
     }
 
     /// Registers a unary method.
@@ -369,11 +355,6 @@ impl Router {
     /// See [`Guard::is_rate_limited`].
     pub fn is_rate_limited(&self, caller: &Caller) -> bool {
         self.guard.as_ref().is_some_and(|guard| guard.is_rate_limited(caller))
-    }
-
-    /// See [`TopicNames::cached_name`].
-    pub fn cached_topic_name(&self, id: TopicId) -> Option<TopicName> {
-        self.topic_names.as_ref()?.cached_name(id)
     }
 
     /// Returns the paths of all registered methods.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use trunkline_ports::TopicNames;
 use trunkline_rpc::Router;
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -14,6 +15,8 @@ pub struct Service {
     pub internal: Router,
     /// The handlers for the client listener. Empty if the service has no public API.
     pub public: Router,
+    /// The cache for the Kafka gateway. Only a push node has one.
+    pub topic_names: Option<Arc<dyn TopicNames>>,
     /// Returns the service's Raft groups and replication state. The node adds its identity, its map version
     /// and the values of its metrics.
     pub status: Arc<dyn Fn() -> GetStatusResponse + Send + Sync>,

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::Broker;
+use trunkline_ports::TopicNames;
 use trunkline_rpc::{CallContext, PauseDetector, Process, Router};
 use trunkline_types::MutexExt as _;
 use trunkline_types::access::Permission;
@@ -26,6 +27,7 @@ const CONCURRENT_CALLS_MAX: usize = 16;
 pub(crate) struct Backend {
     /// The public methods of the push node and of the pop node.
     pub(crate) router: Router,
+    pub(crate) topic_names: Option<Arc<dyn TopicNames>>,
     pub(crate) process: Process,
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) read_ahead: ReadAhead,
@@ -237,7 +239,8 @@ impl Call {
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
         let pauses = PauseDetector::new(trunkline_types::limits::GATEWAY_STATE_LIFETIME);
-        let backend = Backend { router, process, pauses, read_ahead: ReadAhead::default() };
+        let backend =
+            Backend { router, topic_names: None, process, pauses, read_ahead: ReadAhead::default() };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, TopicNames};
 use trunkline_rpc::Router;
 use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
@@ -39,12 +39,14 @@ impl Gateway {
     ///
     /// `ctx` is the pop node's context. `public` has the typed public methods of the push node and of the pop node, and
     /// `is_ready` reports whether both accept clients. `auto_create` allows `Metadata` requests to create topics.
+    /// Without `topic_names`, the push node's cache, each topic ID in a request takes a call.
     ///
     /// # Errors
     /// Returns a message that names the key, if `options` are invalid or lack this datacenter.
     pub fn start(
         ctx: NodeContext,
         public: Router,
+        topic_names: Option<Arc<dyn TopicNames>>,
         is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
         options: &Options,
         auto_create: bool,
@@ -58,6 +60,7 @@ impl Gateway {
         let pauses = ctx.process.detect_pauses(GATEWAY_STATE_LIFETIME);
         let backend = Arc::new(Backend {
             router: public,
+            topic_names,
             process: ctx.process.clone(),
             pauses,
             read_ahead: ReadAhead::default(),

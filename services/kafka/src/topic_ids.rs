@@ -94,7 +94,7 @@ fn set_cached_names<P>(call: &Call, topics: &mut [Topic<P>]) -> Option<()> {
     let cluster = kafka_id(call, 0);
     for topic in topics {
         let id = TopicId(u64::try_from(topic.id ^ cluster).ok()?);
-        let name = call.backend.router.cached_topic_name(id)?;
+        let name = call.backend.topic_names.as_ref()?.cached_name(id)?;
         if !VISIBLE_WITH.iter().any(|permission| call.allows(*permission, name.as_str())) {
             return None;
         }
@@ -211,7 +211,8 @@ mod tests {
 
     use futures::future::join_all;
     use trunkline_api::v1;
-    use trunkline_rpc::{Router, TopicNames};
+    use trunkline_ports::TopicNames;
+    use trunkline_rpc::Router;
     use trunkline_types::TopicName;
 
     use super::*;
@@ -227,7 +228,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cached_id_of_this_cluster_needs_no_call() {
-        let call = Call::for_test(Router::new().with_topic_names(Arc::new(Cache)), 13);
+        let mut call = Call::for_test(Router::new(), 13);
+        Arc::get_mut(&mut call.backend).unwrap().topic_names = Some(Arc::new(Cache));
         for (id, expected) in [(kafka_id(&call, 1), Some("cached")), (1, None)] {
             let mut topics = vec![Topic { id, ..Topic::<i32>::default() }];
             set_names(&call, &mut topics, |index| index, Operation::Read, call.context.deadline).await;

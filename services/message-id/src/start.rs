@@ -110,6 +110,7 @@ pub fn start(
                 .merge(BrokerService::into_router(Arc::new(GatewayServer::new(ctx.clone()))))
                 .merge(feed.router(&ctx)),
             public: Router::new(),
+            topic_names: None,
             status: Arc::new(move || status(&status_members, map_group.as_ref())),
             ready: Arc::new(move || is_ready(&ctx, &members, &shutdown)),
             drained: Box::pin(async move { consensus.transfer_all().await }),

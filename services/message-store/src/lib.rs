@@ -142,6 +142,7 @@ pub fn start(
         Ok(Service {
             internal: service::router(rpc, compaction),
             public: Router::new(),
+            topic_names: None,
             status: Arc::new(move || GetStatusResponse { scrub: Some(scrubber.status()), ..status.status() }),
             ready: Arc::new(move || ready.is_ready()),
             drained: Box::pin(drained(stats)),

@@ -127,6 +127,7 @@ pub fn start(
                 .merge(consumer_groups.into_router(shared.guard.clone()))
                 .merge(transactions.into_router(shared.guard.clone()))
                 .merge(log.into_router(shared.guard.clone())),
+            topic_names: None,
             status: Arc::new(GetStatusResponse::default),
             ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),
             drained: Box::pin(async move {

@@ -80,6 +80,7 @@ pub fn start(
         Ok(Service {
             internal: Router::new(),
             public: Router::new(),
+            topic_names: None,
             status: Arc::new(status),
             ready: Arc::new(|| true),
             drained: Box::pin(task.join()),

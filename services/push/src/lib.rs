@@ -115,7 +115,8 @@ pub fn start(
         let push_methods = Arc::new(PushHandlers(context.clone())).into_router(guard);
         Ok(Service {
             internal: Router::new(),
-            public: push_methods.merge(topic_methods).with_topic_names(context.topics.clone()),
+            public: push_methods.merge(topic_methods),
+            topic_names: Some(context.topics.clone()),
             status: Arc::new(GetStatusResponse::default),
             ready: Arc::new(move || {
                 !ready.admission.is_draining()

@@ -69,6 +69,7 @@ pub fn start(
                 .merge(Arc::new(TransactionServer::start(&ctx, groups.clone())).into_router())
                 .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
             public: Router::new(),
+            topic_names: None,
             status: Arc::new(move || status.status(process.wall_clock_ms())),
             ready: Arc::new(move || ready.all_have_leaders(&ctx)),
             drained: Box::pin(async move { consensus.transfer_all().await }),

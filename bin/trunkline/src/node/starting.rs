@@ -204,7 +204,7 @@ impl ServiceStarter {
         if let Some(client_routes) = self.client_routes {
             let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
             let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));
-            client_routes.register(&self.ctx, service.public, ready)?;
+            client_routes.register(&self.ctx, service.public, service.topic_names, ready)?;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use trunkline_kafka::{Brokers, Gateway};
 use trunkline_kafka_wire::Client;
 use trunkline_kafka_wire::messages::MetadataRequest;
-use trunkline_ports::NodeContext;
+use trunkline_ports::{NodeContext, TopicNames};
 use trunkline_rpc::Router;
 use trunkline_runtime::Service;
 use trunkline_testkit::{Random, SimulatedProcess, fixture};
@@ -40,6 +40,7 @@ struct PublicNode {
     ctx: NodeContext,
     process: SimulatedProcess,
     router: Router,
+    topic_names: Option<Arc<dyn TopicNames>>,
     ready: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -64,8 +65,13 @@ impl Gateways {
         move |service: &Service| {
             if ctx.identity.role.serves_clients() {
                 let name = ctx.identity.name.clone();
-                let node =
-                    PublicNode { ctx, process, router: service.public.clone(), ready: service.ready.clone() };
+                let node = PublicNode {
+                    ctx,
+                    process,
+                    router: service.public.clone(),
+                    topic_names: service.topic_names.clone(),
+                    ready: service.ready.clone(),
+                };
                 nodes.locked().insert(name, node);
             }
         }
@@ -132,9 +138,16 @@ async fn serve(
 ) {
     let (router, checks) = (push.router.merge(pop.router), [push.ready, pop.ready]);
     let is_ready = Arc::new(move || checks.iter().all(|is_ready| is_ready()));
-    let gateway =
-        Gateway::start(pop.ctx.clone(), router, is_ready, &options, false, &mut Registry::default())
-            .expect("the options are valid");
+    let gateway = Gateway::start(
+        pop.ctx.clone(),
+        router,
+        push.topic_names,
+        is_ready,
+        &options,
+        false,
+        &mut Registry::default(),
+    )
+    .expect("the options are valid");
     let mut listeners = Vec::new();
     for (home, address) in (0..).zip(&addresses) {
         let (gateway, push_process) = (gateway.clone(), push.process.clone());

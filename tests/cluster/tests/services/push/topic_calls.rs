@@ -196,9 +196,10 @@ async fn get_and_list_cover_all_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn router_has_the_name_of_an_id_until_its_topic_is_deleted() {
+async fn cache_has_the_name_of_an_id_until_its_topic_is_deleted() {
     let cluster = Cluster::start().await;
-    let (router, id) = (cluster.server.public(), cluster.topics.create("orders"));
+    let names = cluster.server.with_service(|started| started.service.topic_names.clone()).expect("a cache");
+    let id = cluster.topics.create("orders");
     let push = async || {
         sleep(Duration::from_millis(5)).await;
         cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await.expect("stored");
@@ -206,11 +207,11 @@ async fn router_has_the_name_of_an_id_until_its_topic_is_deleted() {
     push().await;
     let list = ListTopicsRequest { topic_id: id.0, ..Default::default() };
     cluster.call(topic_service::LIST_TOPICS, &list).await.expect("a page");
-    assert_eq!(router.cached_topic_name(id), TopicName::new("orders").ok());
+    assert_eq!(names.cached_name(id), TopicName::new("orders").ok());
     cluster.topics.delete("orders");
     cluster.topics.create("orders");
     push().await;
-    assert_eq!(router.cached_topic_name(id), None);
+    assert_eq!(names.cached_name(id), None);
 }
 
 /// Returns a resolver with an empty cache on the push server's node, and the name `orders`.
