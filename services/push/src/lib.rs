@@ -44,7 +44,7 @@ use trunkline_wire::internal::GetStatusResponse;
 
 use overload::admission::Admission;
 use push_service::PushHandlers;
-use request::sequences::Gaps;
+use request::sequences::{FirstBatches, Gaps};
 use shared::context::PushContext;
 use shared::metrics::Metrics;
 use stores::lanes::LaneBarriers;
@@ -90,6 +90,7 @@ pub fn start(
             writers: Writers::new(ctx.clone(), primaries.clone(), metrics.clone()),
             lanes: LaneBarriers::new(primaries.clone()),
             gaps: Gaps::new(),
+            first_batches: FirstBatches::new(),
             replicas: Replicas::new(&ctx),
             metrics,
             authorizer: Authorizer::new(ctx.map.clone()),

@@ -10,7 +10,7 @@ from cluster import DATACENTERS
 from trunkline.v1 import log_pb2, log_pb2_grpc
 
 from kafka_api.libraries import Producer
-from kafka_api.wire import NO_OFFSET, batch, connect, values
+from kafka_api.wire import NO_OFFSET, Record, batch, connect, values
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +65,16 @@ def test_retry_in_another_datacenter_is_stored_once(wan, broker, topic):
             assert sea.produce(topic, batch(retry, sequence=0, **producer)).base_offset == 0
         assert sea.produce(topic, batch([b"d"], sequence=3, **producer)).base_offset == 3
         assert values(sea.read(topic, 4)) == [b"a", b"b", b"c", b"d"]
+
+
+def test_producer_that_restarts_its_sequence_numbers_needs_a_new_epoch(wan, broker, topic):
+    """franz-go restarts them after it has purged a topic, and raises its epoch after this error."""
+    assert broker.create(topic) == "NONE"
+    for sequence in 0, 2:
+        assert broker.produce(topic, batch([Record(b"old", timestamp=1)] * 2, "none", 7, 0, sequence)).base_offset == sequence
+    with connect(wan) as other:
+        errors = [other.produce(topic, batch([b"new"], "none", 7, epoch, 0)).error_code for epoch in (0, 1)]
+    assert (errors, values(broker.read(topic, 5))[4:]) == (["OUT_OF_ORDER_SEQUENCE_NUMBER", "NONE"], [b"new"])
 
 
 def write_time(producer, topic, count):

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 use lru::LruCache;
 use tokio::time::Instant;
-use trunkline_api::status::{invalid, reason, unavailable};
+use trunkline_api::status::{invalid, reason, unavailable, with_metadata};
 use trunkline_cluster::topics::{LookupError, TopicClient};
 use trunkline_types::{MutexExt as _, ProducerId, ProducerOwner, TopicId};
 
@@ -20,8 +20,10 @@ use crate::shared::error::PushError;
 
 const PERIOD: u64 = 1 << 31;
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
-/// Maximum number of entries in [`Gaps`]. Each takes about 100 bytes.
-const GAPS_MAX: usize = 262_144;
+/// Maximum number of entries in a [`ProducerCache`]. Each takes about 100 bytes.
+const PRODUCERS_MAX: usize = 262_144;
+/// Kafka recognizes the retries of this many latest batches of a producer.
+const IN_FLIGHT_MAX: u64 = 5;
 
 /// A partition, and a producer's ID as the stores see it.
 pub(crate) type Key = (TopicId, ProducerId);
@@ -88,31 +90,89 @@ impl Sequences {
     }
 }
 
-/// For each producer of a push server, the number of its last batch that was rejected because of a gap.
-///
-/// A batch whose entry was evicted is rejected again, so a full table evicts from the principal that has the most entries.
+/// A value for each recent producer of a push server. A full table evicts from the principal that has the most entries.
 #[derive(Debug)]
-pub(crate) struct Gaps {
-    by_owner: Mutex<BTreeMap<Option<ProducerOwner>, LruCache<Key, u64>>>,
+pub(crate) struct ProducerCache<V> {
+    by_owner: Mutex<BTreeMap<Option<ProducerOwner>, LruCache<Key, V>>>,
     entries_max: usize,
 }
 
-impl Gaps {
+impl<V> ProducerCache<V> {
     pub(crate) fn new() -> Self {
-        Self { by_owner: Mutex::default(), entries_max: GAPS_MAX }
+        Self { by_owner: Mutex::default(), entries_max: PRODUCERS_MAX }
     }
 
-    /// Records a batch, and returns whether it was the last one too.
-    fn is_retry(&self, key: Key, sequence: u64) -> bool {
+    /// Calls `update` with the value of `key`. If there is none, inserts `initial` and returns `None`.
+    fn update<R>(&self, key: Key, initial: V, update: impl FnOnce(&mut V) -> R) -> Option<R> {
         let mut by_owner = self.by_owner.locked();
-        let last = by_owner.entry(key.1.owner()).or_insert_with(LruCache::unbounded).put(key, sequence);
+        let entries = by_owner.entry(key.1.owner()).or_insert_with(LruCache::unbounded);
+        if let Some(value) = entries.get_mut(&key) {
+            return Some(update(value));
+        }
+        entries.put(key, initial);
         if by_owner.values().map(LruCache::len).sum::<usize>() > self.entries_max
             && let Some(largest) = by_owner.values_mut().max_by_key(|entries| entries.len())
         {
             largest.pop_lru();
             by_owner.retain(|_, entries| !entries.is_empty());
         }
-        last == Some(sequence)
+        None
+    }
+}
+
+/// The number of each producer's last batch that was rejected because of a gap. After an eviction, it is rejected again.
+pub(crate) type Gaps = ProducerCache<u64>;
+
+impl Gaps {
+    /// Records a batch, and returns whether it was the last one too.
+    fn is_retry(&self, key: Key, sequence: u64) -> bool {
+        self.update(key, sequence, |last| std::mem::replace(last, sequence)) == Some(sequence)
+    }
+}
+
+/// The batch with the lowest numbers that a push server has received from a producer.
+#[derive(Clone, Debug)]
+pub(crate) struct FirstBatch {
+    numbers: Range<u64>,
+    timestamp_ms: Option<u64>,
+    later_batches: u64,
+}
+
+/// Detects a producer that starts its numbers again in the same epoch, as franz-go does after it has purged a topic. Its new
+/// records would count as duplicates until it has reached its previous number.
+pub(crate) type FirstBatches = ProducerCache<FirstBatch>;
+
+impl FirstBatches {
+    /// Records a batch with these full numbers, and the timestamp that its producer has set.
+    ///
+    /// # Errors
+    /// [`PushError::Invalid`] if the batch restarts the numbers, is newer than the first batch, and is no retry by Kafka's rule.
+    /// The timestamp alone proves nothing, because some clients renew it in a retry.
+    pub(crate) fn check(
+        &self,
+        key: Key,
+        numbers: Range<u64>,
+        timestamp_ms: Option<u64>,
+    ) -> Result<(), PushError> {
+        let Range { start, end } = numbers;
+        let batch = FirstBatch { numbers, timestamp_ms, later_batches: 0 };
+        let checked = self.update(key, batch.clone(), |first| {
+            let is_resized = start == first.numbers.start && end != first.numbers.end;
+            // sarama can add records to the retry of its latest batch.
+            let may_be_retry = first.later_batches < if is_resized { 1 } else { IN_FLIGHT_MAX };
+            if start > first.numbers.start {
+                first.later_batches += 1;
+            } else if start % PERIOD != 1 || may_be_retry || timestamp_ms <= first.timestamp_ms {
+                *first = batch;
+            } else {
+                let problem =
+                    "has restarted, so new records would count as duplicates; use a new producer ID or epoch";
+                let error = invalid("batch.producer_sequence", problem);
+                return Err(PushError::Invalid(with_metadata(&error, "problem", "restart")));
+            }
+            Ok(())
+        });
+        checked.unwrap_or(Ok(()))
     }
 }
 
@@ -161,6 +221,29 @@ mod tests {
             (2, 3 * PERIOD - 1, 3 * PERIOD + 2),
         ] {
             assert_eq!(nearest(sequence, highest), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_restart_with_newer_records_is_rejected() {
+        let key = (TopicId(1), ProducerId::of_kafka(1, 0));
+        for (received, numbers, timestamp_ms, is_accepted) in [
+            (1..7, 1..2, 11, false),
+            (1..3, 1..3, 11, false),
+            (20..26, 1..2, 11, false),
+            (1..7, 1..2, 10, true),
+            (1..6, 1..2, 11, true),
+            (1..2, 1..3, 11, true),
+            (2..4, 1..2, 11, true),
+            (20..26, 19..20, 11, true),
+            (1..7, PERIOD + 1..PERIOD + 2, 11, true),
+        ] {
+            let batches = FirstBatches::new();
+            for number in received.clone() {
+                batches.check(key, number..number + 1, Some(10)).unwrap();
+            }
+            let attempts = [(); 2].map(|()| batches.check(key, numbers.clone(), Some(timestamp_ms)).is_ok());
+            assert_eq!(attempts, [is_accepted; 2], "{numbers:?} after {received:?}");
         }
     }
 

@@ -18,7 +18,7 @@ use trunkline_types::{NodeId, Partition, TopicId, TopicName};
 use crate::overload::admission::Admission;
 use crate::overload::throttle::Throttle;
 use crate::request::batch::PushTime;
-use crate::request::sequences::Gaps;
+use crate::request::sequences::{FirstBatches, Gaps};
 use crate::shared::error::{PushError, Rejection};
 use crate::shared::metrics::Metrics;
 use crate::shared::options::Options;
@@ -48,6 +48,7 @@ pub(crate) struct PushContext {
     pub(crate) writers: Writers,
     pub(crate) lanes: LaneBarriers,
     pub(crate) gaps: Gaps,
+    pub(crate) first_batches: FirstBatches,
     pub(crate) replicas: Replicas,
     pub(crate) metrics: Metrics,
     pub(crate) started_at: Instant,

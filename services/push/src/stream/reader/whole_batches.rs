@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::batch::header_timestamp_ms;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, EncodedBatch, Message, PayloadChunk, PushStreamRequest};
 use trunkline_cluster::storage_quotas::NewMessage;
@@ -170,7 +171,13 @@ impl WholeBatchReader {
                 self.announced_bytes += checked.uncompressed_bytes();
             }
             if let Some(key) = key {
-                self.sequences.record(key, batch.producer_sequence + checked.count() as u64);
+                let (start, end) =
+                    (batch.producer_sequence, batch.producer_sequence + checked.count() as u64);
+                // An abort frees the numbers of a transaction.
+                if transaction == 0 {
+                    ctx.first_batches.check(key, start..end, header_timestamp_ms(&batch.records))?;
+                }
+                self.sequences.record(key, end);
             }
             let mut whole = whole.clone();
             if batch.rules.is_some_and(|rules| rules.use_push_time) {
