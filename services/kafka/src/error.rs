@@ -67,7 +67,7 @@ fn invalid(error: &Status, field: &str) -> ErrorCode {
         (Some("corrupt"), _) => ErrorCode::CORRUPT_MESSAGE,
         (Some("size"), _) => ErrorCode::MESSAGE_TOO_LARGE,
         (Some("timestamp"), _) => ErrorCode::INVALID_TIMESTAMP,
-        (Some("restart"), _) => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        (Some("sequence"), _) => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
         (_, "topic") => ErrorCode::INVALID_TOPIC_EXCEPTION,
         (_, "consumer_group") => ErrorCode::INVALID_GROUP_ID,
         (_, "options.partitions") => ErrorCode::INVALID_PARTITIONS,

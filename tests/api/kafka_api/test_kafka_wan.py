@@ -67,11 +67,20 @@ def test_retry_in_another_datacenter_is_stored_once(wan, broker, topic):
         assert values(sea.read(topic, 4)) == [b"a", b"b", b"c", b"d"]
 
 
+def test_new_record_with_a_used_sequence_number_is_rejected(wan, broker, topic):
+    """KafkaJS reuses the numbers of all partitions of a failed request."""
+    assert broker.create(topic) == broker.produce(topic, batch([b"a", b"b"], "none", 7, 0, 0)).error_code == "NONE"
+    with connect(wan, "sea") as sea:
+        sea.read(topic, 2)
+        errors = [sea.produce(topic, batch([record], "none", 7, 0, 1)).error_code for record in (b"new", Record(b"b", b"key"), b"b")]
+    assert errors == ["OUT_OF_ORDER_SEQUENCE_NUMBER", "OUT_OF_ORDER_SEQUENCE_NUMBER", "NONE"]
+
+
 def test_producer_that_restarts_its_sequence_numbers_needs_a_new_epoch(wan, broker, topic):
     """franz-go restarts them after it has purged a topic, and raises its epoch after this error."""
-    assert broker.create(topic) == "NONE"
+    assert broker.create(topic, settings={"trunkline.local.acks": "true"}) == "NONE"
     for sequence in 0, 2:
-        assert broker.produce(topic, batch([Record(b"old", timestamp=1)] * 2, "none", 7, 0, sequence)).base_offset == sequence
+        assert broker.produce(topic, batch([Record(b"old", timestamp=1)] * 2, "none", 7, 0, sequence)).error_code == "NONE"
     with connect(wan) as other:
         errors = [other.produce(topic, batch([b"new"], "none", 7, epoch, 0)).error_code for epoch in (0, 1)]
     assert (errors, values(broker.read(topic, 5))[4:]) == (["OUT_OF_ORDER_SEQUENCE_NUMBER", "NONE"], [b"new"])

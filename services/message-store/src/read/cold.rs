@@ -12,6 +12,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, Resolv
 
 use crate::disk::selection::IndexPage;
 use crate::disk::{keys, rows};
+use crate::read::duplicates::{self, Location};
 use crate::read::lookup::{cold_rows, read_limits};
 use crate::recovery::repair::Repairer;
 use crate::shared::error::{RepairError, StoreError};
@@ -185,7 +186,18 @@ pub(crate) async fn resolve(
             check_expiry(&mut response, run.first_id, earliest);
         }
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-            resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response).await?;
+            let original =
+                resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response)
+                    .await?;
+            if let Some(original) = original.filter(|_| key.producer.is_kafka() && !response.expired) {
+                if response.on_disk && seq < location.durable {
+                    response.differs =
+                        duplicates::differ(storage, (location.log, seq), original, response.count).await?;
+                } else {
+                    // The caller must wait for a replica that can compare them.
+                    response.message_id = 0;
+                }
+            }
         }
     }
     if seq < location.durable && !response.duplicate {
@@ -210,7 +222,8 @@ fn check_expiry(response: &mut ResolveResponse, id: MessageId, earliest: Option<
     }
 }
 
-/// Makes `response` describe the originals of the duplicates whose deduplication keys start at `key`.
+/// Makes `response` describe the originals of the duplicates whose deduplication keys start at `key`. Returns the location
+/// of the first original, if it is certain.
 async fn resolve_duplicates(
     storage: &dyn Storage,
     handle: &WorkerHandle,
@@ -218,7 +231,7 @@ async fn resolve_duplicates(
     key: ProducerSeq,
     is_topic_live: bool,
     response: &mut ResolveResponse,
-) -> Result<(), StoreError> {
+) -> Result<Option<Location>, StoreError> {
     (response.duplicate, response.expired) = (true, false);
     let (mut originals, mut had_ids) = (find_originals(storage, topic, key).await?, 0);
     // The row may not be written yet, and that of an aborted batch may be in its place.
@@ -235,20 +248,20 @@ async fn resolve_duplicates(
             let without_rows = count_without_rows(storage, topic, key, response.count.into()).await?;
             limit_count(response, without_rows);
         }
-        return Ok(());
+        return Ok(None);
     };
     limit_count(response, count);
     check_expiry(response, id, handle.request(|reply| ReadInput::Earliest { topic, reply }).await?);
     response.original_is_delayed = topic.is_delay_log();
     response.message_id = if topic.is_delay_log() { 0 } else { id.0 };
     let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
-    if let Some(run) = runs.first().filter(|run| run.first <= id && id < run.end()) {
-        limit_count(response, run.end() - id);
-        // A log is durable up to some sequence, so the last original stands for all.
-        let (log, seq) = (run.log, run.seq_of(id + u64::from(response.count - 1)));
-        response.on_disk = handle.request(|reply| ReadInput::IsDurable { log, seq, reply }).await?;
-    }
-    Ok(())
+    let Some(run) = runs.first().filter(|run| run.first <= id && id < run.end()) else { return Ok(None) };
+    limit_count(response, run.end() - id);
+    // A log is durable up to some sequence, so the last original stands for all.
+    let (log, seq) = (run.log, run.seq_of(id + u64::from(response.count - 1)));
+    response.on_disk = handle.request(|reply| ReadInput::IsDurable { log, seq, reply }).await?;
+    // During an index copy, `had_ids` is 0, and the only row can be that of an aborted batch.
+    Ok((had_ids > 0 || !key.producer.is_transactional()).then(|| (log, run.seq_of(id))))
 }
 
 /// Messages that have consecutive deduplication keys and consecutive IDs.

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 use lru::LruCache;
 use tokio::time::Instant;
-use trunkline_api::status::{invalid, reason, unavailable, with_metadata};
+use trunkline_api::status::{invalid, reason, unavailable};
 use trunkline_cluster::topics::{LookupError, TopicClient};
 use trunkline_types::{MutexExt as _, ProducerId, ProducerOwner, TopicId};
 
@@ -139,14 +139,15 @@ pub(crate) struct FirstBatch {
 }
 
 /// Detects a producer that starts its numbers again in the same epoch, as franz-go does after it has purged a topic. Its new
-/// records would count as duplicates until it has reached its previous number.
+/// records would count as duplicates until it has reached its previous number. Stores compare duplicates with their originals,
+/// but cannot with local acks, or once those have expired or been compacted.
 pub(crate) type FirstBatches = ProducerCache<FirstBatch>;
 
 impl FirstBatches {
     /// Records a batch with these full numbers, and the timestamp that its producer has set.
     ///
     /// # Errors
-    /// [`PushError::Invalid`] if the batch restarts the numbers, is newer than the first batch, and is no retry by Kafka's rule.
+    /// [`PushError::SequenceReused`] if the batch restarts the numbers, is newer than the first batch, and is no retry by Kafka's rule.
     /// The timestamp alone proves nothing, because some clients renew it in a retry.
     pub(crate) fn check(
         &self,
@@ -165,10 +166,7 @@ impl FirstBatches {
             } else if start % PERIOD != 1 || may_be_retry || timestamp_ms <= first.timestamp_ms {
                 *first = batch;
             } else {
-                let problem =
-                    "has restarted, so new records would count as duplicates; use a new producer ID or epoch";
-                let error = invalid("batch.producer_sequence", problem);
-                return Err(PushError::Invalid(with_metadata(&error, "problem", "restart")));
+                return Err(PushError::SequenceReused);
             }
             Ok(())
         });

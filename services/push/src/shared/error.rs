@@ -71,6 +71,9 @@ pub(crate) enum PushError {
     /// The message will never be delivered.
     #[error("the topic was deleted before the message got its ID")]
     TopicDeleted,
+    /// Only the records with unused sequence numbers may have been stored.
+    #[error("was already used for other records; use a new producer ID or epoch")]
+    SequenceReused,
 
     // The stream ends. Its messages from index `accepted` on were certainly not stored.
     #[error("the primary has changed, so later messages could overtake earlier ones; open a new stream")]
@@ -143,6 +146,7 @@ impl PushError {
             | Self::PayloadNotSent
             | Self::Rejected(..) => true,
             Self::PrimaryLost
+            | Self::SequenceReused
             | Self::LevelNotReached { .. }
             | Self::TopicDeleted
             | Self::OrderNotKept { .. }
@@ -209,6 +213,10 @@ impl From<PushError> for Status {
             ),
             PushError::Rejected(_, status) | PushError::Topic(LookupError::Failed(status)) => {
                 with_markable_code(status)
+            }
+            PushError::SequenceReused => {
+                let error = status::invalid("batch.producer_sequence", message);
+                status::maybe_stored(&status::with_metadata(&error, "problem", "sequence"))
             }
             PushError::PartitionsChanged => unavailable(reason::STALE),
             PushError::CutOff => unavailable(reason::CUT_OFF),

@@ -40,6 +40,8 @@ pub(crate) struct RecordStatus {
     /// the original has expired or is delayed.
     pub(crate) sequenced: Option<MessageId>,
     pub(crate) duplicate: bool,
+    /// See `ResolveResponse.differs`.
+    pub(crate) differs: bool,
     /// The record's log was closed before the record's sequence, or a write conflict has discarded the record.
     pub(crate) never_stored: bool,
     /// The record had an ID and has since been trimmed.
@@ -64,6 +66,7 @@ impl RecordStatus {
             self.count = self.count.min(response.count.max(1));
         }
         self.duplicate |= response.duplicate;
+        self.differs |= response.differs;
         if response.on_disk {
             let datacenters = if response.duplicate { &mut self.original_on_disk } else { &mut self.on_disk };
             datacenters.insert(datacenter);
@@ -237,6 +240,9 @@ fn outcomes(status: &RecordStatus, level: AckLevel, datacenters: usize) -> Optio
         let message = "the connection to the primary was lost, and the message was discarded; retry";
         let error = PushError::rejected(unavailable(reason::UNREACHABLE, message));
         return Some(vec![AppendOutcome::Rejected(error)]);
+    }
+    if status.differs {
+        return Some(vec![AppendOutcome::Rejected(PushError::SequenceReused)]);
     }
     let id = status.sequenced?;
     let ordered =

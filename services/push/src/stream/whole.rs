@@ -51,6 +51,7 @@ impl WholeBatch {
             // The ack level is too low, because the gateway had not learned that the topic is compacted.
             PushError::Invalid(status) if status.code() == Code::FailedPrecondition => self.stop(),
             PushError::Invalid(_)
+            | PushError::SequenceReused
             | PushError::Denied(_)
             | PushError::StorageFull(_)
             | PushError::WrongPartition(_)
