@@ -314,8 +314,9 @@ impl Tamper for AcksLastResponse {
             return request;
         }
         edit(request, |pop: &mut PopRequest| {
-            if let Some(last) = lock(&self.last).get(&caller(pop)) {
-                pop.ack_tokens.clone_from(last);
+            // Only once, because the tokens fail the pop of another principal with this client ID.
+            if let Some(last) = lock(&self.last).remove(&caller(pop)) {
+                pop.ack_tokens = last;
             }
         })
     }
