@@ -3,7 +3,7 @@
 //! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
 //! and the subscription-position service tracks acknowledgements.
 //!
-//! A store writes, replicates, repairs and returns whole batches of records. Only `hidden_logs` opens them.
+//! A store writes, replicates, repairs and returns whole batches of records. Only `hidden_logs` and `read::duplicates` open them.
 //!
 //! One task, the `worker`, owns all mutable state. It is divided into components, each of which has its own
 //! inputs and its own network tasks.
