@@ -7,7 +7,8 @@ import time
 from pathlib import Path
 
 import pytest
-from client import wait_until
+from client import payloads, wait_until
+from kafka_api.transactional import Transactional
 from kafka_programs import PATIENCE, Program, Tools, run
 
 LINES = [f"line {number}" for number in range(10)]
@@ -82,6 +83,26 @@ def test_consumer_groups(cluster, tools, topic):
     assert tools.committed(group) == {}
     tools.groups(f"--delete --group {group}")
     assert group not in tools.groups("--list")
+
+
+def test_transactions(secured, topic):
+    tools, client = Tools(secured.kafka(), secured), secured.client(topic=topic)
+    client.CreateTopic()
+    first, second = (Transactional(secured, f"{topic}-{protocol}", protocol, secured.admin()).start().write(topic, b"stuck") for protocol in (1, 2))
+    client.push(b"held")
+    partition = f"--topic {topic} --partition 0"
+
+    def columns(arguments, *names):
+        header, *rows = (line.split() for line in tools("TransactionsCommand", arguments).splitlines())
+        return {tuple(row[header.index(name)] for name in names) for row in rows}
+
+    assert columns("list", "TransactionalId", "TransactionState") >= {(first.name, "Ongoing"), (second.name, "Ongoing")}
+    assert columns(f"describe --transactional-id {first.name}", "TopicPartitions") == {(f"{topic}-0",)}
+    tools("TransactionsCommand", f"abort {partition} --start-offset 0")
+    assert columns(f"describe-producers {partition}", "ProducerId", "CurrentTransactionStartOffset") == {(str(second.epoch[0]), "1")}
+    tools("TransactionsCommand", f"forceTerminateTransaction --transactionalId {second.name}")
+    assert payloads(client.read(1)) == [b"held"]
+    assert first.commit() == second.commit() == "PRODUCER_FENCED"
 
 
 def test_performance_tools(tools, topic):
