@@ -272,6 +272,12 @@ impl CopyValidator {
         self.local.next_ids.get(&topic).copied().unwrap_or(MessageId::FIRST)
     }
 
+    /// Returns a producer's sequence numbers in the local index, unless an abort can have freed them. The rows of a
+    /// transactional producer are never outdated, because a lookup takes the latest ID of a number.
+    fn lasting_sequences(&self, key: (TopicId, ProducerId)) -> Option<&IntervalSet> {
+        self.local.producers.get(&key).filter(|_| !key.1.is_transactional())
+    }
+
     fn is_complete(&self) -> bool {
         let lacks_ids = self.ids.values().any(IdCounts::lacks_retained)
             || self.ids.values().map(IdCounts::missing).fold(0, u64::saturating_add) > self.trimmed_records;
@@ -369,8 +375,7 @@ impl CopyValidator {
         }
         // A known number gets a new ID only after its producer was forgotten. The local rows are outdated then.
         let numbers = first.sequence..first.sequence + count;
-        let known =
-            self.local.producers.get(&(topic.base(), first.producer)).filter(|_| first_id > ids.known);
+        let known = self.lasting_sequences((topic.base(), first.producer)).filter(|_| first_id > ids.known);
         if known.is_some_and(|known| known.missing(numbers.clone()) != [numbers]) {
             return Err(Malformed("sequences.producer_sequence"));
         }
@@ -387,7 +392,7 @@ impl CopyValidator {
         }
         let numbers = convert::ranges(&copied.ranges, "producers.ranges")?;
         // A producer loses numbers only if it was forgotten and has returned. The local rows are outdated then.
-        let mut known = self.local.producers.get(&key).into_iter().flat_map(IntervalSet::iter);
+        let mut known = self.lasting_sequences(key).into_iter().flat_map(IntervalSet::iter);
         if !known.all(|range| numbers.contains_range(range)) {
             return Err(Malformed("producers.ranges"));
         }
@@ -572,6 +577,7 @@ mod tests {
 
     #[test]
     fn incremental_copy_must_continue_the_local_index() {
+        let producers = [ProducerId([7; 16]), ProducerId::of_transactional(1, 0)];
         let local = || LocalIndex {
             buckets: [Bucket(3)].into(),
             cursors: Some(internal::IndexCursors {
@@ -579,7 +585,10 @@ mod tests {
                 ..internal::IndexCursors::default()
             }),
             next_ids: [(topic(1), MessageId(3))].into(),
-            producers: [((topic(1), ProducerId([7; 16])), std::iter::once(3..5).collect())].into(),
+            producers: producers
+                .into_iter()
+                .map(|id| ((topic(1), id), std::iter::once(3..5).collect()))
+                .collect(),
             is_resumed: false,
         };
         let valid = || CopyIndexResponse {
@@ -597,7 +606,7 @@ mod tests {
             ..CopyIndexResponse::default()
         };
         type Change = fn(&mut CopyIndexResponse);
-        let cases: [(&str, Option<&str>, Change); 6] = [
+        let cases: [(&str, Option<&str>, Change); 7] = [
             ("the rest", None, |_| {}),
             ("a copy from the start", None, |frame| {
                 frame.incremental = false;
@@ -609,6 +618,11 @@ mod tests {
                 frame.sequences[0].producer_sequence = 4;
             }),
             ("a number is gone", Some("producers.ranges"), |frame| frame.producers[0].ranges[0] = 4),
+            ("both after an abort", None, |frame| {
+                let id = bytes::Bytes::copy_from_slice(&ProducerId::of_transactional(1, 0).0);
+                (frame.sequences[0].producer_id, frame.sequences[0].producer_sequence) = (id.clone(), 4);
+                (frame.producers[0].producer_id, frame.producers[0].ranges) = (id, vec![4, 5]);
+            }),
         ];
         for (name, expected, change) in cases {
             let mut frame = valid();
