@@ -27,7 +27,9 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
         }
         Mutant::KafkaRetriesStored => edits_appended(|messages| {
             for message in messages {
-                message.producer_seq.take_if(|producer| producer.sequence >= EXTENDED_SEQUENCE_MIN);
+                message
+                    .producer_seq
+                    .take_if(|key| key.sequence >= EXTENDED_SEQUENCE_MIN && !key.producer.is_transactional());
             }
         }),
         Mutant::LaterBatchOvertakes => Arc::new(SwapsWholeBatches),

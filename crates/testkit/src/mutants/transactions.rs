@@ -26,8 +26,8 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
         Mutant::CommitMissesRecords => edits_unary_requests(ADVANCE_TRANSACTION.path(), forget_commit),
         Mutant::CommitMissesOffsets => edits_unary_requests(ADVANCE_OFFSETS.path(), forget_commit),
-        // Complements `Dedupe::KeepsAborted`. The comparison with the original would turn the loss into an error.
-        Mutant::AbortKeepsSequences => {
+        // These bugs are in the ordering groups. The comparison with the original would turn their losses into errors.
+        Mutant::AbortKeepsSequences | Mutant::StrandedRecordJoins => {
             edits_responses(RESOLVE.path(), |found: &mut ResolveResponse| found.differs = false)
         }
         Mutant::LateEndStampedAgain => {
