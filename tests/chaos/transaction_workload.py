@@ -193,6 +193,8 @@ def copy(rng, consumer, local, roaming):
         # Unlike `consume`, `poll` returns no record from before a rebalance that it has handled.
         while (record := consumer.poll(0.05)) is not None and not record.error():
             batch.append(record)
+        if record is not None:
+            print(f"A copier's consumer reports: {record.error()}")
         ends = {(one.topic(), one.partition()): one.offset() + 1 for one in batch}
         while batch:
             producer = rng.choice([local, roaming]) if len(batch) <= ROAMING_RECORDS_MAX else local

@@ -6,6 +6,7 @@ import re
 import signal
 import time
 
+import confluent_kafka
 import pytest
 from client import TIMEOUT, stays, wait_until
 from cluster import DATACENTERS
@@ -65,6 +66,29 @@ def test_cut_off_broker_does_not_go_silent(dev, request_name):
     with Connection(dev.kafka("sea")) as sea:
         wait_until(lambda: sea.leader() != "sea")
     assert time.monotonic() - began < FAILOVER
+
+
+def test_consumer_starts_after_offsets_were_unavailable(processes, library):
+    with connect(processes.launch(["nyc"], kafka=True)) as nyc:
+        assert nyc.create("t") == nyc.produce("t", batch([b"old", b"new"])).error_code == nyc.commit("t", "t", 1) == "NONE"
+        processes.kill("nyc-position")
+        with Consumer(library, processes.kafka(), "t", partitions=[0]) as consumer:
+            # The consumer's request begins during the first of these, so it fails before the second.
+            assert "NONE" not in [nyc.fetch_offsets("t").error_code for _ in range(2)]
+            processes.restart("nyc-position")
+            assert values(consumer.read(1)) == [b"new"]
+
+
+def test_librdkafka_starts_after_its_idle_coordinator_was_cut_off(dev):
+    with connect(dev) as nyc:
+        assert nyc.create("t") == nyc.produce("t", batch([b"old", b"new"])).error_code == nyc.commit("g", "t", 1) == "NONE"
+    partitions = [confluent_kafka.TopicPartition("t", 0)]
+    with contextlib.closing(confluent_kafka.Consumer({"bootstrap.servers": dev.kafka("sea"), "group.id": "g"})) as consumer:
+        assert consumer.committed(partitions, TIMEOUT)[0].offset == 1
+        dev.cli("cut", "sea")
+        wait_until(lambda: "sea" not in leaders_for(dev, "sea"))
+        consumer.assign(partitions)
+        assert consumer.poll(2 * TIMEOUT).value() == b"new"
 
 
 @pytest.mark.parametrize("stopped", [["nyc-id"], ["nyc-store1", "nyc-store2"]], ids=["voter", "stores"])

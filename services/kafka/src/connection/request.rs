@@ -18,6 +18,7 @@ use trunkline_transport::admission::InFlight;
 use super::admit::limits;
 use super::{GRACE, Reply, Session, write_failed};
 use crate::call::{Call, Outcome};
+use crate::fetch::not_leader;
 
 /// The deadline of the native calls that do not wait. It is below the request timeout of clients, which is 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,8 +52,9 @@ impl AdmittedRequest {
         let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
         let (service, started) = (&session.service, Instant::now());
         let mut view = service.view.borrow().clone();
+        let is_librdkafka = session.is_librdkafka.load(Ordering::Relaxed);
         // Works around a hang of its transactional producer (confluentinc/librdkafka#5511).
-        if api == ApiKey::Metadata && session.is_librdkafka.load(Ordering::Relaxed) {
+        if api == ApiKey::Metadata && is_librdkafka {
             Arc::make_mut(&mut view).redirect_omitted();
         }
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
@@ -81,6 +83,9 @@ impl AdmittedRequest {
         let chunks = response.and_then(|response| {
             if is_silent {
                 return check_silent(&response).map(|()| Vec::new());
+            }
+            if is_librdkafka && stalls_librdkafka(&response) {
+                return Err(not_leader());
             }
             let chunks = response.encode(head.version, head.correlation_id);
             if limits(api).backpressure == Backpressure::Discard
@@ -130,6 +135,14 @@ async fn handle(
     };
     // Unlike `tokio::select!`, this never yields before it has polled the handler.
     select(pin!(async { Ok(handler.await) }), pin!(cancelled)).await.factor_first().0
+}
+
+/// Returns whether librdkafka's consumer would never start after `response` (confluentinc/librdkafka#5586). It does repeat
+/// the request if the connection closes instead.
+fn stalls_librdkafka(response: &AnyResponse) -> bool {
+    let AnyResponse::OffsetFetch(response) = response else { return false };
+    response.groups.first().map_or(response.error_code, |group| group.error_code)
+        == ErrorCode::NOT_COORDINATOR
 }
 
 /// Fails if a write with `acks=0` has. Only a closed connection makes its producer fetch new metadata.

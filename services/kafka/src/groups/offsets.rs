@@ -69,7 +69,11 @@ impl OffsetReader<'_> {
             named.as_ref().filter(|_| self.call.version < REQUEST_ERROR_VERSION).cloned().unwrap_or_default();
         match self.try_read(group_id.clone(), named).await {
             Ok((topics, held)) => (GroupOffsets { group_id, topics, error_code: ErrorCode::NONE }, held),
-            Err(error_code) => {
+            Err(mut error_code) => {
+                // See `stalls_librdkafka`. A lookup of the coordinator would lead to this broker again anyway.
+                if error_code == ErrorCode::NOT_COORDINATOR && self.call.view.is_leader {
+                    error_code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
+                }
                 drop_repeats(&mut failed, |index| *index);
                 let topics =
                     failed.into_iter().map(|topic| topic.map(|_, index| no_offset(index, error_code)));

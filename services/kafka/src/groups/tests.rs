@@ -216,14 +216,14 @@ async fn fetch_separates_missing_denied_and_unreadable_offsets() {
         ..Default::default()
     });
     let named = Some(vec![topic("t", vec![0, 1, 1]), topic("d", vec![0])]);
-    let (none, moved) = (ErrorCode::NONE, ErrorCode::NOT_COORDINATOR);
+    let (none, loading) = (ErrorCode::NONE, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
     let denied = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
     for (version, topics, native, expected) in [
         (5, named.clone(), found.clone(), (none, vec![(-1, none), (0, none), (-1, denied)])),
         (5, None, found.clone(), (none, vec![(0, none)])),
         (5, Some(vec![]), found, (none, vec![])),
-        (2, named.clone(), Err(status::deadline_exceeded()), (moved, vec![])),
-        (1, named, Err(status::deadline_exceeded()), (moved, vec![(-1, moved); 3])),
+        (2, named.clone(), Err(status::deadline_exceeded()), (loading, vec![])),
+        (1, named, Err(status::deadline_exceeded()), (loading, vec![(-1, loading); 3])),
     ] {
         let call = Call::for_test(script(service::GET_OFFSETS, vec![native]).0, version);
         let request = OffsetFetchRequest { topics, ..Default::default() };
