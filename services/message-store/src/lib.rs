@@ -114,7 +114,7 @@ pub fn start(
             cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
             finished_reads: Arc::default(),
             batch_spans: BatchSpans::default(),
-            aborted_runs: AbortedRuns::default(),
+            aborted_runs: AbortedRuns::new(),
             scrubber: scrubber.clone(),
             ctx,
             handle,
