@@ -55,6 +55,7 @@ use disk::space::MessageSpace;
 use hidden_logs::compaction;
 use hidden_logs::delay::Schedulers;
 use read::compacted::spans::BatchSpans;
+use read::duplicates::Comparisons;
 use recovery::copy_limit::CopyLimit;
 use recovery::repair::Repairer;
 use recovery::scrub::Scrubber;
@@ -115,6 +116,7 @@ pub fn start(
             finished_reads: Arc::default(),
             batch_spans: BatchSpans::default(),
             aborted_runs: AbortedRuns::new(),
+            comparisons: Arc::new(Comparisons::new()),
             scrubber: scrubber.clone(),
             ctx,
             handle,

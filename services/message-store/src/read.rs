@@ -14,7 +14,7 @@ pub(crate) mod cold;
 pub(crate) mod compacted;
 pub(crate) mod describe;
 pub(crate) mod disk_permits;
-mod duplicates;
+pub(crate) mod duplicates;
 mod lookup;
 pub(crate) mod stream;
 pub(crate) mod times;

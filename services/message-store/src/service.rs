@@ -97,7 +97,8 @@ impl StoreService for Server {
         match self.rpc.locate(log).await? {
             Some(location) => {
                 let earliest = self.rpc.repairer.earliest(TopicId(request.topic_id)).await;
-                cold::resolve(&*self.rpc.storage, &self.rpc.handle, &request, location, earliest).await
+                let RpcContext { storage, handle, comparisons, .. } = &self.rpc;
+                cold::resolve(&**storage, handle, comparisons, &request, location, earliest).await
             }
             None => Ok(ResolveResponse::default()),
         }

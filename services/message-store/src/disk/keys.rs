@@ -48,8 +48,8 @@ pub(crate) const INDEX: ColumnFamily = ColumnFamily::new("index").with_prefix(8)
 /// deduplication key, and later the ID until whose trim they are kept. Adjacent trimmed runs are merged.
 pub(crate) const ORDERS: ColumnFamily = ColumnFamily::new("orders").with_access(BY_SEQUENCE);
 /// (topic, producer, first sequence number, first ID) → (first ID, count). Gives the original of a duplicate.
-/// The ID is part of the key because a forgotten producer can use its sequence numbers again, and the trim of the old
-/// messages must not delete the new rows.
+/// The ID is part of the key because a producer can use its sequence numbers again after an abort or once it is forgotten,
+/// and the trim of the old messages must not delete the new rows.
 pub(crate) const SEQUENCES: ColumnFamily = ColumnFamily::new("sequences");
 /// (topic, first ID) → (producer, first sequence number, count). Finds the rows of [`SEQUENCES`] by ID, so that they
 /// can be trimmed with their messages. Also has the rows of forgotten producers until then.

@@ -12,7 +12,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, Resolv
 
 use crate::disk::selection::IndexPage;
 use crate::disk::{keys, rows};
-use crate::read::duplicates::{self, Location};
+use crate::read::duplicates::{Comparisons, Location};
 use crate::read::lookup::{cold_rows, read_limits};
 use crate::recovery::repair::Repairer;
 use crate::shared::error::{RepairError, StoreError};
@@ -145,6 +145,7 @@ pub(crate) async fn locate_closed(
 pub(crate) async fn resolve(
     storage: &dyn Storage,
     handle: &WorkerHandle,
+    comparisons: &Comparisons,
     request: &ResolveRequest,
     location: LogLocation,
     earliest: Option<MessageId>,
@@ -192,7 +193,7 @@ pub(crate) async fn resolve(
             if let Some(original) = original.filter(|_| key.producer.is_kafka() && !response.expired) {
                 if response.on_disk && seq < location.durable {
                     response.differs =
-                        duplicates::differ(storage, (location.log, seq), original, response.count).await?;
+                        comparisons.differ(storage, (location.log, seq), original, response.count).await?;
                 } else {
                     // The caller must wait for a replica that can compare them.
                     response.message_id = 0;
@@ -233,9 +234,12 @@ async fn resolve_duplicates(
     response: &mut ResolveResponse,
 ) -> Result<Option<Location>, StoreError> {
     (response.duplicate, response.expired) = (true, false);
-    let (mut originals, mut had_ids) = (find_originals(storage, topic, key).await?, 0);
-    // The row may not be written yet, and that of an aborted batch may be in its place.
-    if (originals.is_none() || key.producer.is_transactional()) && is_topic_live {
+    let (mut originals, mut had_ids) = (None, 0);
+    // The row may not be written before `CountSequenced` returns. Until then, a lookup could find that of an aborted batch.
+    if !key.producer.is_transactional() || !is_topic_live {
+        originals = find_originals(storage, topic, key).await?;
+    }
+    if originals.is_none() && is_topic_live {
         had_ids = handle.request(|reply| ReadInput::CountSequenced { topic, key, reply }).await?;
         originals = find_originals(storage, topic, key).await?;
     }
@@ -340,12 +344,9 @@ mod tests {
     async fn original_of_a_reused_sequence_number_is_the_latest_message() {
         let (storage, mut rows, topic) = (MemoryStorage::new(), Batch::new(), TopicId(1 << 16));
         let key = |sequence| ProducerSeq { producer: ProducerId::of_transactional(1, 0), sequence };
-        for (sequence, first_id, count) in [(2, 10, 1), (1, 20, 3)] {
-            rows.put(
-                keys::SEQUENCES,
-                keys::sequence_key(topic, &key(sequence)),
-                keys::pair_value(first_id, count),
-            );
+        for (sequence, first_id, count) in [(1, 20, 3), (1, 9, 1), (2, 10, 1)] {
+            let row = keys::SequenceRow { first: key(sequence), first_id: MessageId(first_id), count };
+            rows.put(keys::SEQUENCES, row.key(topic), keys::pair_value(first_id, count));
         }
         storage.write(rows).await.unwrap();
         for (sequence, expected) in [(2, Some((21, 2))), (3, Some((22, 1))), (4, None)] {

@@ -1,22 +1,63 @@
 //! Compares a Kafka producer's duplicates with their originals. Some clients give used sequence numbers to new records, as
 //! KafkaJS does after a failed request. Acknowledging those as duplicates would lose them.
 
+use std::num::NonZeroUsize;
+use std::sync::Mutex;
+
+use lru::LruCache;
+use tokio::sync::Semaphore;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::Storage;
-use trunkline_types::Sequence;
+use trunkline_types::{MutexExt as _, Sequence};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::StoredBatch;
 
 use crate::disk::rows;
 use crate::shared::error::StoreError;
 
+/// The maximum number of concurrent comparisons. Each holds two batches in memory.
+const RUNNING_MAX: usize = 8;
+/// The maximum number of cached results. They take about 2 MiB.
+const RESULTS_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
+
 /// A record's log, and its sequence there.
 pub(super) type Location = (LogNo, Sequence);
 
-/// Returns whether the `count` records from `duplicate` on are known to differ from those from `original` on.
-///
+/// Limits a store's comparisons, and caches their results, because a push server repeats `Resolve` while replicas are slow.
+pub(crate) struct Comparisons {
+    /// Separate from the permits of other disk reads, because replays hold those while they yield to other work.
+    permits: Semaphore,
+    results: Mutex<LruCache<(Location, Location, u32), bool>>,
+}
+
+impl Comparisons {
+    pub(crate) fn new() -> Self {
+        Self { permits: Semaphore::new(RUNNING_MAX), results: Mutex::new(LruCache::sparse(RESULTS_MAX)) }
+    }
+
+    /// Returns whether the `count` records from `duplicate` on are known to differ from those from `original` on. All must be
+    /// durable.
+    pub(super) async fn differ(
+        &self,
+        storage: &dyn Storage,
+        duplicate: Location,
+        original: Location,
+        count: u32,
+    ) -> Result<bool, StoreError> {
+        let key = (duplicate, original, count);
+        let cached = self.results.locked().get(&key).copied();
+        if let Some(differs) = cached {
+            return Ok(differs);
+        }
+        let _permit = self.permits.acquire().await.expect("never closed");
+        let differs = differ_on_disk(storage, duplicate, original, count).await?;
+        self.results.locked().put(key, differs);
+        Ok(differs)
+    }
+}
+
 /// Compares only from the start of a batch to the end of its first original's batch, so that each is decompressed once.
-pub(super) async fn differ(
+async fn differ_on_disk(
     storage: &dyn Storage,
     duplicate: Location,
     original: Location,
@@ -54,11 +95,14 @@ fn large_checksum(batch: &StoredBatch) -> Result<Option<u64>, Malformed> {
 #[cfg(test)]
 mod tests {
     use trunkline_api::v1::{Compression, Message};
+    use trunkline_ports::Batch;
+    use trunkline_testkit::MemoryStorage;
     use trunkline_types::TopicId;
     use trunkline_wire::convert::StoredMessage;
     use trunkline_wire::internal::{ChunkedPayload, RecordProperties};
 
     use super::*;
+    use crate::disk::keys;
 
     fn batch(values: &str, large_checksum: Option<u64>) -> StoredBatch {
         let messages = values.bytes().map(|value| StoredMessage {
@@ -70,6 +114,24 @@ mod tests {
             producer_seq: None,
         });
         StoredBatch::encode(TopicId(1 << 16), &Vec::from_iter(messages), Compression::Unspecified)
+    }
+
+    #[tokio::test]
+    async fn repeated_comparison_needs_no_disk() {
+        let (storage, mut rows, comparisons) = (MemoryStorage::new(), Batch::new(), Comparisons::new());
+        let (old, new) = ((LogNo(1), Sequence(1)), (LogNo(2), Sequence(1)));
+        for ((log, first), values) in [(old, "ab"), (new, "ax")] {
+            rows.put(
+                keys::RECORDS,
+                keys::record_key(log, first + 1),
+                keys::batch_value(&batch(values, None)),
+            );
+        }
+        storage.write(rows).await.unwrap();
+        for storage in [storage, MemoryStorage::new()] {
+            assert!(!comparisons.differ(&storage, new, old, 1).await.unwrap());
+            assert!(comparisons.differ(&storage, new, old, 2).await.unwrap());
+        }
     }
 
     #[test]

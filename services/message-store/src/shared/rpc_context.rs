@@ -16,6 +16,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse};
 use crate::disk::space::MessageSpace;
 use crate::read::cold;
 use crate::read::compacted::spans::BatchSpans;
+use crate::read::duplicates::Comparisons;
 use crate::recovery::copy_limit::CopyLimit;
 use crate::recovery::repair::Repairer;
 use crate::recovery::scrub::Scrubber;
@@ -42,6 +43,7 @@ pub(crate) struct RpcContext {
     pub(crate) finished_reads: Arc<AtomicU64>,
     pub(crate) batch_spans: BatchSpans,
     pub(crate) aborted_runs: AbortedRuns,
+    pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) copy_limit: CopyLimit,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,
