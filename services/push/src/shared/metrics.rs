@@ -34,6 +34,7 @@ struct PushLabels {
 pub(crate) struct Metrics {
     messages: Family<PushLabels, Counter>,
     seconds: Family<Label, Histogram>,
+    duplicates: Family<Label, Counter>,
     bytes: Counter,
     streams: Gauge,
     quota_rejections: Counter,
@@ -48,6 +49,7 @@ impl Metrics {
         let metrics = Self {
             messages: Family::default(),
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
+            duplicates: Family::default(),
             bytes: Counter::default(),
             streams: Gauge::default(),
             quota_rejections: Counter::default(),
@@ -60,6 +62,7 @@ impl Metrics {
         for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
             let level = level_name(level);
             drop(metrics.seconds.get_or_create(&[("level", level)]));
+            metrics.duplicates.get_or_create(&[("level", level)]).inc_by(0);
             for outcome in ["ok", "not_stored", "level_not_reached", "unknown"] {
                 metrics.messages.get_or_create(&PushLabels { level, outcome }).inc_by(0);
             }
@@ -85,6 +88,8 @@ impl Metrics {
             "Bytes of accepted messages, without compression",
             metrics.bytes.clone(),
         );
+        let help = "Messages that were acknowledged as duplicates. Without retries, a producer is reusing sequence numbers";
+        registry.register("push_duplicates", help, metrics.duplicates.clone());
         registry.register("push_streams", "Open PushStream calls", metrics.streams.clone());
         registry.register(
             "push_quota_rejections",
@@ -136,6 +141,9 @@ impl Metrics {
             let (histogram, seconds) =
                 (self.seconds.get_or_create(&[("level", level)]), since.elapsed().as_secs_f64());
             (0..count).for_each(|_| histogram.observe(seconds));
+            if result.duplicate {
+                self.duplicates.get_or_create(&[("level", level)]).inc_by(count as u64);
+            }
         }
     }
 

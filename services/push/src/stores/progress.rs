@@ -20,7 +20,7 @@ pub(crate) struct MessageResult {
     reached: AckLevel,
     message_id: Option<MessageId>,
     datacenters: Vec<String>,
-    duplicate: bool,
+    pub(crate) duplicate: bool,
 }
 
 impl MessageResult {
