@@ -67,6 +67,19 @@ def test_retry_in_another_datacenter_is_stored_once(wan, broker, topic):
         assert values(sea.read(topic, 4)) == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.parametrize("count, size", [(3, 1_000), (1, 1_500_000)])
+def test_rebuilt_retry_is_a_duplicate(wan, broker, topic, count, size):
+    def duplicates():
+        return sum(value for name, value in wan.metrics(wan.admins["nyc"]).items() if name.startswith("trunkline_push_duplicates_total"))
+
+    assert broker.create(topic, settings={"max.message.bytes": "2000000"}) == "NONE"
+    before = duplicates()
+    for timestamp, codec in enumerate(["none", "none", "gzip", "lz4"], 1):
+        result = broker.produce(topic, batch([Record(b"v" * size, b"key", [("h", b"1")], timestamp)] * count, codec, 7, 0, 0))
+        assert (result.error_code, result.base_offset) == ("NONE", 0)
+    assert duplicates() - before == 3 * count
+
+
 def test_new_record_with_a_used_sequence_number_is_rejected(wan, broker, topic):
     """KafkaJS reuses the numbers of all partitions of a failed request."""
     assert broker.create(topic) == broker.produce(topic, batch([b"a", b"b"], "none", 7, 0, 0)).error_code == "NONE"
