@@ -19,8 +19,6 @@ use crate::fetch::{bounded, drop_repeats};
 use crate::topic_ids::{is_temporary, kafka_id, set_names};
 use crate::topics::Topics;
 
-/// The first version of OffsetFetch that has an error for the whole request.
-const REQUEST_ERROR_VERSION: i16 = 2;
 /// The first version of OffsetFetch that has a list of consumer groups (KIP-709).
 const GROUP_LIST_VERSION: i16 = 8;
 
@@ -65,8 +63,10 @@ impl OffsetReader<'_> {
         group_id: String,
         named: Option<Vec<Topic<i32>>>,
     ) -> (GroupOffsets, Option<Reservation>) {
+        // Kafka repeats an error in each partition only up to version 1. aiokafka 0.15 reads no other, and would take the
+        // response for "no offset" and skip records.
         let mut failed =
-            named.as_ref().filter(|_| self.call.version < REQUEST_ERROR_VERSION).cloned().unwrap_or_default();
+            named.as_ref().filter(|_| self.call.version < GROUP_LIST_VERSION).cloned().unwrap_or_default();
         match self.try_read(group_id.clone(), named).await {
             Ok((topics, held)) => (GroupOffsets { group_id, topics, error_code: ErrorCode::NONE }, held),
             Err(mut error_code) => {

@@ -222,8 +222,7 @@ async fn fetch_separates_missing_denied_and_unreadable_offsets() {
         (5, named.clone(), found.clone(), (none, vec![(-1, none), (0, none), (-1, denied)])),
         (5, None, found.clone(), (none, vec![(0, none)])),
         (5, Some(vec![]), found, (none, vec![])),
-        (2, named.clone(), Err(status::deadline_exceeded()), (loading, vec![])),
-        (1, named, Err(status::deadline_exceeded()), (loading, vec![(-1, loading); 3])),
+        (3, named, Err(status::deadline_exceeded()), (loading, vec![(-1, loading); 3])),
     ] {
         let call = Call::for_test(script(service::GET_OFFSETS, vec![native]).0, version);
         let request = OffsetFetchRequest { topics, ..Default::default() };
