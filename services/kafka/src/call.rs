@@ -82,6 +82,8 @@ pub(crate) struct Call {
     /// The version of the request and of its response.
     pub(crate) version: i16,
     pub(crate) client_id: String,
+    /// Whether the client needs the workarounds for librdkafka.
+    pub(crate) is_librdkafka: bool,
     /// The caller, with its address, and the deadline for calls that do not wait.
     pub(crate) context: CallContext,
     /// The view when the request arrived.
@@ -111,6 +113,7 @@ impl Call {
         Self {
             version,
             client_id,
+            is_librdkafka: false,
             context,
             view,
             backend,

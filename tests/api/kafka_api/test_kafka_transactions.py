@@ -1,5 +1,6 @@
 """Transactions in both versions of the protocol. The transactional ID and the consumer group are named like the topic."""
 
+import contextlib
 import os
 import threading
 import time
@@ -171,6 +172,20 @@ def test_pending_offset_is_unstable_and_the_one_written_last_wins(broker, produc
     assert (producer.abort(), offsets()) == ("NONE", [1, -1])
     assert producer.send_offset(topic, topic, 3) == broker.commit(topic, topic, 1) == producer.commit() == "NONE"
     assert offsets() == [1, -1]
+
+
+@only(2)
+def test_librdkafka_waits_for_a_pending_offset_while_its_assignment_changes(shared, broker, producer, topic):
+    assert broker.produce(topic, batch([b"old", b"new"])).error_code == producer.send_offset(topic, topic, 1) == "NONE"
+    settings = {"bootstrap.servers": shared.kafka(), "group.id": topic, "auto.offset.reset": "earliest"}
+    with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
+        # This finds the coordinator, so that the first assignment sends its request at once.
+        consumer.committed([confluent_kafka.TopicPartition(topic, 1)], TIMEOUT)
+        for partition in 0, 1:
+            consumer.incremental_assign([confluent_kafka.TopicPartition(topic, partition)])
+        assert consumer.poll(2) is None
+        assert producer.commit() == "NONE"
+        assert consumer.poll(TIMEOUT).value() == b"new"
 
 
 @only(2)

@@ -18,7 +18,6 @@ use trunkline_transport::admission::InFlight;
 use super::admit::limits;
 use super::{GRACE, Reply, Session, write_failed};
 use crate::call::{Call, Outcome};
-use crate::fetch::not_leader;
 
 /// The deadline of the native calls that do not wait. It is below the request timeout of clients, which is 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,8 +61,9 @@ impl AdmittedRequest {
             (!outlives_connection(&decoded.request)).then(|| session.state.subscribe());
         context.caller.must_flush = (api == ApiKey::Produce).then(|| session.must_flush.subscribe());
         context.caller.received_at = Some(received_at);
-        let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
+        let mut call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
             .with_read_ahead(read_ahead);
+        call.is_librdkafka = is_librdkafka;
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
 
         let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
@@ -83,9 +83,6 @@ impl AdmittedRequest {
         let chunks = response.and_then(|response| {
             if is_silent {
                 return check_silent(&response).map(|()| Vec::new());
-            }
-            if is_librdkafka && stalls_librdkafka(&response) {
-                return Err(not_leader());
             }
             let chunks = response.encode(head.version, head.correlation_id);
             if limits(api).backpressure == Backpressure::Discard
@@ -135,14 +132,6 @@ async fn handle(
     };
     // Unlike `tokio::select!`, this never yields before it has polled the handler.
     select(pin!(async { Ok(handler.await) }), pin!(cancelled)).await.factor_first().0
-}
-
-/// Returns whether librdkafka's consumer would never start after `response` (confluentinc/librdkafka#5586). It does repeat
-/// the request if the connection closes instead.
-fn stalls_librdkafka(response: &AnyResponse) -> bool {
-    let AnyResponse::OffsetFetch(response) = response else { return false };
-    response.groups.first().map_or(response.error_code, |group| group.error_code)
-        == ErrorCode::NOT_COORDINATOR
 }
 
 /// Fails if a write with `acks=0` has. Only a closed connection makes its producer fetch new metadata.

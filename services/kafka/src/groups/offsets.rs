@@ -21,6 +21,8 @@ use crate::topics::Topics;
 
 /// The first version of OffsetFetch that has a list of consumer groups (KIP-709).
 const GROUP_LIST_VERSION: i16 = 8;
+/// The offset that stands for the committed one in librdkafka (`RD_KAFKA_OFFSET_STORED`).
+const LIBRDKAFKA_STORED: i64 = -1000;
 
 type Offsets = Vec<Topic<OffsetFetchResult>>;
 
@@ -65,18 +67,19 @@ impl OffsetReader<'_> {
     ) -> (GroupOffsets, Option<Reservation>) {
         // Kafka repeats an error in each partition only up to version 1. aiokafka 0.15 reads no other, and would take the
         // response for "no offset" and skip records.
-        let mut failed =
-            named.as_ref().filter(|_| self.call.version < GROUP_LIST_VERSION).cloned().unwrap_or_default();
+        let repeats_error = self.call.version < GROUP_LIST_VERSION || self.call.is_librdkafka;
+        let mut failed = named.as_ref().filter(|_| repeats_error).cloned().unwrap_or_default();
         match self.try_read(group_id.clone(), named).await {
             Ok((topics, held)) => (GroupOffsets { group_id, topics, error_code: ErrorCode::NONE }, held),
             Err(mut error_code) => {
-                // See `stalls_librdkafka`. A lookup of the coordinator would lead to this broker again anyway.
+                // A lookup of the coordinator would lead to this broker again.
                 if error_code == ErrorCode::NOT_COORDINATOR && self.call.view.is_leader {
                     error_code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
                 }
                 drop_repeats(&mut failed, |index| *index);
-                let topics =
-                    failed.into_iter().map(|topic| topic.map(|_, index| no_offset(index, error_code)));
+                let topics = failed
+                    .into_iter()
+                    .map(|topic| topic.map(|_, index| unreadable(self.call, index, error_code)));
                 (GroupOffsets { group_id, topics: topics.collect(), error_code }, None)
             }
         }
@@ -118,7 +121,7 @@ impl OffsetReader<'_> {
             named_offsets(call, named, &found)
         });
         if self.require_stable {
-            reject_pending(&mut offsets, &found.pending);
+            reject_pending(call, &mut offsets, &found.pending);
         }
         Ok((offsets, held))
     }
@@ -141,13 +144,13 @@ impl OffsetReader<'_> {
     }
 }
 
-fn reject_pending(offsets: &mut Offsets, pending: &[v1::CommittedOffset]) {
+fn reject_pending(call: &Call, offsets: &mut Offsets, pending: &[v1::CommittedOffset]) {
     let pending =
         BTreeSet::from_iter(pending.iter().map(|one| (one.topic.as_str(), one.partition.cast_signed())));
     for Topic { name, partitions, .. } in offsets {
         for result in partitions.iter_mut().filter(|result| pending.contains(&(name.as_str(), result.index)))
         {
-            *result = no_offset(result.index, ErrorCode::UNSTABLE_OFFSET_COMMIT);
+            *result = unreadable(call, result.index, ErrorCode::UNSTABLE_OFFSET_COMMIT);
         }
     }
 }
@@ -190,6 +193,20 @@ fn to_result(offset: &v1::CommittedOffset) -> OffsetFetchResult {
 
 fn no_offset(index: i32, error_code: ErrorCode) -> OffsetFetchResult {
     OffsetFetchResult { index, error_code, ..Default::default() }
+}
+
+/// Returns the entry of a partition whose offset could not be read.
+///
+/// The consumer of librdkafka 2.16 survives only one form of a temporary error. After any code but `UNSTABLE_OFFSET_COMMIT`, it may
+/// never start the partition (confluentinc/librdkafka#5586). After that code, it starts at the entry's offset if its assignment
+/// has changed meanwhile. Kafka's -1 then makes it apply `auto.offset.reset`, whereas [`LIBRDKAFKA_STORED`] makes it ask again.
+fn unreadable(call: &Call, index: i32, code: ErrorCode) -> OffsetFetchResult {
+    let unstable = ErrorCode::UNSTABLE_OFFSET_COMMIT;
+    let temporary = [unstable, ErrorCode::NOT_COORDINATOR, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS];
+    if call.is_librdkafka && temporary.contains(&code) {
+        return OffsetFetchResult { offset: LIBRDKAFKA_STORED, ..no_offset(index, unstable) };
+    }
+    no_offset(index, code)
 }
 
 pub(crate) async fn offset_delete(call: &Call, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
