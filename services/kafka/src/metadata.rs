@@ -77,8 +77,8 @@ pub(crate) async fn metadata(
             None => match topics::list(call).await {
                 Ok(all) => all.into_iter().map(|(name, topic)| existing(name, topic)).collect(),
                 Err(error) => {
-                    // Older versions have no error code, and an empty list would mean that all topics are deleted. Clients
-                    // ignore a response without brokers, and retry.
+                    // Older versions have no error code, and an empty list would mean that all topics are deleted. The
+                    // connection closes instead of sending a response without brokers.
                     call.fail(&error, Operation::Admin);
                     brokers.clear();
                     Vec::new()
@@ -131,6 +131,14 @@ async fn find_or_create(
             Ok(()) => topics.load(call, &name, deadline).await,
             Err(error) => Err(error),
         };
+    }
+    // After an error, aiokafka gives up the topic's partitions until its next periodic refresh. Only a broker that gets the
+    // client's writes uses its cache, because those keep it current.
+    if found.is_err()
+        && call.view.accepts_writes()
+        && let Some(topic) = topics.last_summary(call, &name)
+    {
+        return Ok((name, topic));
     }
     match found {
         Ok(topic) => Ok((name, TopicSummary::new(&topic))),

@@ -1,4 +1,4 @@
-//! Looks up topics, and caches the facts that Produce needs.
+//! Looks up topics, and caches the facts that Produce and Metadata need.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -102,7 +102,7 @@ pub(crate) struct Topics {
     /// Whether a broker that is cut off may also lead the topics without local acks.
     pub(crate) lead_when_cut_off: bool,
     /// Each topic with the time at which its last lookup started or ended.
-    cache: Mutex<LruCache<String, (KnownTopic, Instant)>>,
+    cache: Mutex<LruCache<String, (KnownTopic, TopicSummary, Instant)>>,
     /// One lock for each topic whose settings are being changed.
     locks: CreationLocks,
 }
@@ -130,7 +130,7 @@ impl Topics {
     pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<KnownTopic, Status> {
         visible_name(call, name)?;
         let now = Instant::now();
-        let cached = self.cache.locked().get_mut(name).map(|(topic, checked_at)| {
+        let cached = self.cache.locked().get_mut(name).map(|(topic, _, checked_at)| {
             let is_fresh = now < *checked_at + REFRESH_AFTER;
             if !is_fresh {
                 *checked_at = now;
@@ -165,12 +165,19 @@ impl Topics {
         }
         match &result {
             Ok(topic) => {
-                self.cache.locked().put(name.to_owned(), (KnownTopic::new(topic), Instant::now()));
+                let entry = (KnownTopic::new(topic), TopicSummary::new(topic), Instant::now());
+                self.cache.locked().put(name.to_owned(), entry);
             }
             Err(error) if error.code() == Code::NotFound => self.evict(name),
             Err(_) => {}
         }
         result
+    }
+
+    /// Returns the result of the last successful lookup of a topic on which the client has any permission.
+    pub(crate) fn last_summary(&self, call: &Call, name: &str) -> Option<TopicSummary> {
+        visible_name(call, name).ok()?;
+        self.cache.locked().get(name).map(|(_, summary, _)| *summary)
     }
 
     /// Removes a topic from the cache. Call it after any attempt to change the topic.

@@ -79,6 +79,15 @@ def test_consumer_starts_after_offsets_were_unavailable(processes, library):
             assert values(consumer.read(1)) == [b"new"]
 
 
+def test_topics_do_not_seem_deleted_without_a_voter(processes):
+    with connect(processes.launch(["nyc"], kafka=True)) as nyc:
+        assert nyc.create("t") == nyc.describe("t").error_code == "NONE"
+        processes.kill("nyc-id")
+        assert len(nyc.describe("t").partitions) == 1
+        with pytest.raises(ConnectionError):
+            nyc.Metadata(topics=None)
+
+
 def test_librdkafka_starts_after_its_idle_coordinator_was_cut_off(dev):
     with connect(dev) as nyc:
         assert nyc.create("t") == nyc.produce("t", batch([b"old", b"new"])).error_code == nyc.commit("g", "t", 1) == "NONE"

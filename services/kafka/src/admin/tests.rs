@@ -145,6 +145,8 @@ async fn metadata_creates_topics_and_never_guesses_their_absence() {
         [(0, -1), (1, -1), (2, -1)]
     );
     cluster.lock().unwrap().is_down = true;
+    assert_eq!(lookup(&call, &topics, true).await.partitions, created);
+    topics.evict("t");
     assert_eq!(lookup(&call, &topics, true).await.error_code, ErrorCode::LEADER_NOT_AVAILABLE);
     assert!(metadata(&call, &topics, None, MetadataRequest::default()).await.brokers.is_empty());
 }

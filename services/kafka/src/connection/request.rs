@@ -84,6 +84,9 @@ impl AdmittedRequest {
             if is_silent {
                 return check_silent(&response).map(|()| Vec::new());
             }
+            if matches!(&response, AnyResponse::Metadata(metadata) if metadata.brokers.is_empty()) {
+                return Err(Status::unavailable("the topics could not be listed"));
+            }
             let chunks = response.encode(head.version, head.correlation_id);
             if limits(api).backpressure == Backpressure::Discard
                 && chunks.iter().map(Bytes::len).sum::<usize>() > SMALL_RESPONSE_BYTES_MAX

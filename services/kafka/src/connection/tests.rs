@@ -78,7 +78,8 @@ impl Handlers for Fake {
                     *self.unread.lock().unwrap() = call.context.meter.as_ref().unwrap().reserve(bytes);
                     let topic = TopicMetadata { name: Some("t".repeat(1_000)), ..TopicMetadata::default() };
                     let topics = vec![topic; request.topics.unwrap().len()];
-                    AnyResponse::Metadata(MetadataResponse { topics, ..MetadataResponse::default() })
+                    let brokers = vec![call.view.leader.clone()];
+                    AnyResponse::Metadata(MetadataResponse { brokers, topics, ..MetadataResponse::default() })
                 }
                 other => panic!("unexpected {other:?}"),
             }
