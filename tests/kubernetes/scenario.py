@@ -162,7 +162,8 @@ def delete_pods():
             ("sea", "datacenter=sea", ("--grace-period=1",)),
         ):
             before = {pod["metadata"]["uid"] for pod in pods(datacenter)}
-            run("kubectl", "delete", "pods", "--namespace", datacenter, "--selector", selector, *how)
+            # kubectl 1.34 can wait forever for a pod that its StatefulSet has already replaced (kubernetes/kubernetes#135562).
+            run("kubectl", "delete", "pods", "--wait=false", "--namespace", datacenter, "--selector", selector, *how)
             wait_until_healthy(datacenter)
             replaced = [pod["metadata"]["name"] for pod in pods(datacenter) if pod["metadata"]["uid"] not in before]
             check(replaced, f"deleted pods were replaced: {', '.join(replaced)}")
