@@ -1,6 +1,7 @@
 //! The context of one request.
 //!
-//! A handler is an `async fn(&Call, Request) -> Response`. It cannot fail, because Kafka's responses carry their errors.
+//! A handler is an `async fn(&Call, Request) -> Response`. Kafka's responses carry their errors, so no handler fails,
+//! except that of Metadata.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -63,16 +64,6 @@ impl ClusterView {
     /// Returns whether these clients should write to this broker.
     pub(crate) fn accepts_writes(&self) -> bool {
         self.is_leader || self.fallback_id.is_some()
-    }
-
-    /// Lists the omitted brokers at the address of one that serves but does not lead. That one sends clients on to the leader, and
-    /// adds nothing to their listings.
-    pub(crate) fn redirect_omitted(&mut self) {
-        let Some(other) = self.brokers.iter().find(|broker| **broker != self.leader).cloned() else { return };
-        for omitted in self.omitted.drain(..) {
-            // Older releases of librdkafka keep only the last ID of an address.
-            self.brokers.insert(0, Broker { host: other.host.clone(), port: other.port, ..omitted });
-        }
     }
 }
 

@@ -57,8 +57,12 @@ const CLOSING: &str = "the server is stopping, or the client's certificate is no
 
 /// Answers the requests of one connection, except `ApiVersions` and those of SASL.
 pub(crate) trait Handlers: Send + Sync {
-    /// Handles a request. The result is first polled before that of the next request.
-    fn handle<'a>(&'a self, call: &'a Call, request: AnyRequest) -> BoxFuture<'a, AnyResponse>;
+    /// Handles a request. The result is first polled before that of the next request. An error closes the connection.
+    fn handle<'a>(
+        &'a self,
+        call: &'a Call,
+        request: AnyRequest,
+    ) -> BoxFuture<'a, Result<AnyResponse, Status>>;
 
     /// Returns whether the connection must read no further `Produce`, and close after the pending responses.
     fn must_close(&self) -> bool;

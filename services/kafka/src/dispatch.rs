@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use trunkline_api::Status;
 use trunkline_kafka_wire::messages::{EndTxnResponse, ProduceRequest};
 use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A, ErrorCode};
 
@@ -40,7 +41,7 @@ impl ConnectionHandlers {
         }
     }
 
-    async fn dispatch(&self, call: &Call, request: Q) -> A {
+    async fn dispatch(&self, call: &Call, request: Q) -> Result<A, Status> {
         let topics = &*self.topics;
         let _write = is_transactional_write(&request).then(|| self.writes.clone());
         if follows_commits(&request) {
@@ -49,13 +50,13 @@ impl ConnectionHandlers {
         if matches!(request, Q::Produce(_) | Q::Fetch(_) | Q::ListOffsets(_)) {
             self.stray.record(&call.view);
         }
-        match request {
+        Ok(match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
             Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
                 let fallback_id = self.fallback.offer(call.view.fallback_id);
-                let response = metadata::metadata(call, topics, fallback_id, request).await;
+                let response = metadata::metadata(call, topics, fallback_id, request).await?;
                 A::Metadata(self.stray.apply(&call.view, response))
             }
             Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),
@@ -116,7 +117,7 @@ impl ConnectionHandlers {
             Q::ApiVersions(_) | Q::SaslHandshake(_) | Q::SaslAuthenticate(_) => {
                 unreachable!("the connection answers these itself")
             }
-        }
+        })
     }
 }
 
@@ -139,10 +140,10 @@ fn follows_commits(request: &Q) -> bool {
 }
 
 impl Handlers for ConnectionHandlers {
-    fn handle<'a>(&'a self, call: &'a Call, mut request: Q) -> BoxFuture<'a, A> {
+    fn handle<'a>(&'a self, call: &'a Call, mut request: Q) -> BoxFuture<'a, Result<A, Status>> {
         Box::pin(async move {
             let rejected = self.ids.resolve(call, &mut request).await;
-            add_rejected(self.dispatch(call, request).await, rejected)
+            Ok(add_rejected(self.dispatch(call, request).await?, rejected))
         })
     }
 
@@ -179,7 +180,10 @@ mod tests {
             let end = EndTxnRequest { committed, ..Default::default() };
             let requests = [Q::TxnOffsetCommit(Default::default()), Q::EndTxn(end)];
             let responses = join_all(requests.map(|request| handlers.handle(&call, request))).await;
-            assert!(matches!(&responses[1], A::EndTxn(end) if end.error_code == expected), "{responses:?}");
+            assert!(
+                matches!(&responses[1], Ok(A::EndTxn(end)) if end.error_code == expected),
+                "{responses:?}"
+            );
         }
     }
 }

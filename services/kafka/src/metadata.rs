@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use trunkline_api::v1::{CreateTopicRequest, TopicOptions, topic_service};
 use trunkline_api::{Code, Status};
 use trunkline_kafka_wire::messages::{
-    MetadataRequest, MetadataResponse, MetadataTopic, PartitionMetadata, TopicMetadata,
+    Broker, MetadataRequest, MetadataResponse, MetadataTopic, PartitionMetadata, TopicMetadata,
 };
 use trunkline_kafka_wire::{ErrorCode, Uuid};
 use trunkline_rpc::declaration::target;
@@ -31,73 +31,88 @@ const OPERATIONS: [(Permission, &[u8]); 4] = [
 ];
 
 /// `fallback_id` is the ID of this broker, if it is cut off and the client seems to reach no other.
+///
+/// # Errors
+/// If all topics are requested and cannot be listed. Older versions have no error code for that, and an empty list would mean
+/// that all topics are deleted.
 pub(crate) async fn metadata(
     call: &Call,
     topics: &Topics,
     fallback_id: Option<i32>,
     request: MetadataRequest,
-) -> MetadataResponse {
+) -> Result<MetadataResponse, Status> {
+    let brokers = brokers(call);
     let existing = |name: String, topic: TopicSummary| {
         let fallback_id = fallback_id.filter(|_| topic.local_acks || topics.lead_when_cut_off);
-        let first = first_partition(&call.view, topic, fallback_id);
+        let first = first_partition(&call.view, &brokers, topic, fallback_id);
         let partitions =
             (0..).take(topic.partitions as usize).map(|index| PartitionMetadata { index, ..first.clone() });
         let (name, id) = (Some(name), kafka_id(call, topic.id));
         TopicMetadata { name, id, partitions: partitions.collect(), ..TopicMetadata::default() }
     };
-    let mut brokers = call.view.brokers.clone();
-    let mut described: Vec<TopicMetadata> =
-        match request.topics.filter(|names| call.version > 0 || !names.is_empty()) {
-            Some(mut names) => {
-                let deadline = Instant::now() + LOOKUP_TIMEOUT;
-                let may_create = request.allow_auto_topic_creation && topics.auto_create;
-                let mut seen = BTreeSet::new();
-                // Only one field selects the topic, so the other must not tell repeats apart.
-                names.retain_mut(|one| {
-                    if call.version < TOPIC_ID_VERSION {
-                        one.id = 0;
-                    }
-                    seen.insert((one.id, (one.id == 0).then(|| one.name.clone())))
-                });
-                let find = move |one: MetadataTopic| async move {
-                    if one.id != 0 {
-                        find_by_id(call, topics, one.id, deadline).await
-                    } else {
-                        find_or_create(call, topics, one.name, may_create, deadline).await
-                    }
-                };
-                let found = run_all(names, find).await;
-                // No budget counts the entries of the partitions, so they must not exist while lookups wait.
-                let describe = |found: Lookup| match found {
-                    Ok((name, topic)) => existing(name, topic),
-                    Err(failed) => failed,
-                };
-                found.into_iter().map(describe).collect()
-            }
-            None => match topics::list(call).await {
-                Ok(all) => all.into_iter().map(|(name, topic)| existing(name, topic)).collect(),
-                Err(error) => {
-                    // Older versions have no error code, and an empty list would mean that all topics are deleted. The
-                    // connection closes instead of sending a response without brokers.
-                    call.fail(&error, Operation::Admin);
-                    brokers.clear();
-                    Vec::new()
+    let mut described: Vec<TopicMetadata> = match request
+        .topics
+        .filter(|names| call.version > 0 || !names.is_empty())
+    {
+        Some(mut names) => {
+            let deadline = Instant::now() + LOOKUP_TIMEOUT;
+            let may_create = request.allow_auto_topic_creation && topics.auto_create;
+            let mut seen = BTreeSet::new();
+            // Only one field selects the topic, so the other must not tell repeats apart.
+            names.retain_mut(|one| {
+                if call.version < TOPIC_ID_VERSION {
+                    one.id = 0;
                 }
-            },
-        };
+                seen.insert((one.id, (one.id == 0).then(|| one.name.clone())))
+            });
+            let find = move |one: MetadataTopic| async move {
+                if one.id != 0 {
+                    find_by_id(call, topics, one.id, deadline).await
+                } else {
+                    find_or_create(call, topics, one.name, may_create, deadline).await
+                }
+            };
+            let found = run_all(names, find).await;
+            // No budget counts the entries of the partitions, so they must not exist while lookups wait.
+            let describe = |found: Lookup| match found {
+                Ok((name, topic)) => existing(name, topic),
+                Err(failed) => failed,
+            };
+            found.into_iter().map(describe).collect()
+        }
+        None => topics::list(call).await?.into_iter().map(|(name, topic)| existing(name, topic)).collect(),
+    };
     if request.include_topic_authorized_operations {
         for topic in &mut described {
             topic.topic_authorized_operations = operations(call, topic.name.as_deref().unwrap_or_default());
         }
     }
-    MetadataResponse {
+    Ok(MetadataResponse {
         throttle_time_ms: call.throttle_time_ms(),
         brokers,
         cluster_id: Some(call.view.cluster_id.clone()),
         controller_id: call.view.leader.node_id,
         topics: described,
         ..MetadataResponse::default()
+    })
+}
+
+/// Returns the brokers to list.
+///
+/// The transactional producer of librdkafka can hang if a broker disappears (confluentinc/librdkafka#5511). So it gets the
+/// omitted brokers too, at the address of one that serves but does not lead. That one sends clients on to the leader, and adds
+/// nothing to their listings.
+fn brokers(call: &Call) -> Vec<Broker> {
+    let mut brokers = call.view.brokers.clone();
+    if call.is_librdkafka
+        && let Some(other) = call.view.brokers.iter().find(|broker| **broker != call.view.leader)
+    {
+        for omitted in call.view.omitted.iter().cloned() {
+            // Older releases of librdkafka keep only the last ID of an address.
+            brokers.insert(0, Broker { host: other.host.clone(), port: other.port, ..omitted });
+        }
     }
+    brokers
 }
 
 /// A topic with its name, or the entry that reports the error.
@@ -176,7 +191,12 @@ async fn create(call: &Call, name: &str, partitions: u32, deadline: Instant) -> 
 ///
 /// The number of replicas is always the topic's replication factor, because Terraform deletes a topic for which it differs.
 /// Every datacenter stores every partition, so the replicas are simply the nearest brokers, repeated if there are too few.
-fn first_partition(view: &ClusterView, topic: TopicSummary, fallback_id: Option<i32>) -> PartitionMetadata {
+fn first_partition(
+    view: &ClusterView,
+    brokers: &[Broker],
+    topic: TopicSummary,
+    fallback_id: Option<i32>,
+) -> PartitionMetadata {
     let leader_id = fallback_id.unwrap_or(view.leader.node_id);
     let factor = topic.replication_factor.unwrap_or(view.default_replication_factor);
     let mut replica_nodes = Vec::from_iter(view.replicas.iter().copied().cycle().take(factor));
@@ -185,7 +205,7 @@ fn first_partition(view: &ClusterView, topic: TopicSummary, fallback_id: Option<
         replica_nodes.push(leader_id);
     }
     let is_in_sync = |id: &i32| *id == leader_id || (fallback_id.is_none() && !view.out_of_sync.contains(id));
-    let is_offline = |id: &i32| view.brokers.iter().all(|broker| broker.node_id != *id);
+    let is_offline = |id: &i32| brokers.iter().all(|broker| broker.node_id != *id);
     let partition = PartitionMetadata {
         leader_id,
         isr_nodes: replica_nodes.iter().copied().filter(is_in_sync).collect(),

@@ -317,15 +317,15 @@ impl KnownTopic {
     /// Returns the error of a batch that was not sent. As in Kafka, a missing partition takes precedence over the size, the
     /// codec and an earlier failure. Only the push server can confirm that it is missing, so this alone rejects no batch.
     fn refine(self, partition: i32, failure: Failure) -> Failure {
-        let is_missing = i64::from(partition) >= i64::from(self.partitions);
+        let count = self.summary.partitions;
+        let is_missing = i64::from(partition) >= i64::from(count);
         let later = [
             ErrorCode::MESSAGE_TOO_LARGE,
             ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
             ErrorCode::NOT_ENOUGH_REPLICAS,
         ];
         if is_missing && later.contains(&failure.code) {
-            let message =
-                format!("partition is {partition}, but the topic has {} partitions", self.partitions);
+            let message = format!("partition is {partition}, but the topic has {count} partitions");
             return Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, message);
         }
         failure
@@ -368,7 +368,8 @@ impl KnownTopic {
         }
         // A transactional batch can be discarded until it has its IDs.
         let transactional = summary.filter(|summary| summary.is_transactional);
-        let level = if transactional.is_none() && ((acks == 0 && !self.conditional) || self.local_acks) {
+        let wants_local = (acks == 0 && !self.conditional) || self.summary.local_acks;
+        let level = if transactional.is_none() && wants_local {
             AckLevel::Local
         } else if acks == -1 && self.everywhere {
             AckLevel::Everywhere

@@ -35,11 +35,9 @@ pub(crate) const VISIBLE_WITH: [Permission; 4] =
     [Permission::Push, Permission::Consume, Permission::Manage, Permission::Monitor];
 
 /// A topic as it was at most a few seconds ago, unless lookups fail.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct KnownTopic {
-    pub(crate) partitions: u32,
-    /// Whether producers are acknowledged at LOCAL.
-    pub(crate) local_acks: bool,
+    pub(crate) summary: TopicSummary,
     /// Whether the default ack level is EVERYWHERE.
     pub(crate) everywhere: bool,
     /// Whether pushes are conditional (I13), and so need the level ORDERED.
@@ -55,8 +53,7 @@ impl KnownTopic {
         let options = topic.options.as_ref().unwrap_or(&none);
         let settings = Settings::of(options);
         Self {
-            partitions: topic.partition_count().get(),
-            local_acks: options.kafka_local_acks,
+            summary: TopicSummary::new(topic),
             everywhere: options.default_ack_level() == AckLevel::Everywhere,
             conditional: options.has_conditional_pushes(),
             batch_bytes_max: settings.batch_bytes_max(),
@@ -66,13 +63,14 @@ impl KnownTopic {
 }
 
 /// The facts about a topic that Metadata needs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TopicSummary {
     /// The native ID.
     pub(crate) id: u64,
     pub(crate) partitions: u32,
     /// `None` unless the topic was created with CreateTopics.
     pub(crate) replication_factor: Option<usize>,
+    /// Whether producers are acknowledged at LOCAL.
     pub(crate) local_acks: bool,
     pub(crate) is_restoring: bool,
 }
@@ -102,7 +100,7 @@ pub(crate) struct Topics {
     /// Whether a broker that is cut off may also lead the topics without local acks.
     pub(crate) lead_when_cut_off: bool,
     /// Each topic with the time at which its last lookup started or ended.
-    cache: Mutex<LruCache<String, (KnownTopic, TopicSummary, Instant)>>,
+    cache: Mutex<LruCache<String, (KnownTopic, Instant)>>,
     /// One lock for each topic whose settings are being changed.
     locks: CreationLocks,
 }
@@ -130,7 +128,7 @@ impl Topics {
     pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<KnownTopic, Status> {
         visible_name(call, name)?;
         let now = Instant::now();
-        let cached = self.cache.locked().get_mut(name).map(|(topic, _, checked_at)| {
+        let cached = self.cache.locked().get_mut(name).map(|(topic, checked_at)| {
             let is_fresh = now < *checked_at + REFRESH_AFTER;
             if !is_fresh {
                 *checked_at = now;
@@ -165,8 +163,7 @@ impl Topics {
         }
         match &result {
             Ok(topic) => {
-                let entry = (KnownTopic::new(topic), TopicSummary::new(topic), Instant::now());
-                self.cache.locked().put(name.to_owned(), entry);
+                self.cache.locked().put(name.to_owned(), (KnownTopic::new(topic), Instant::now()));
             }
             Err(error) if error.code() == Code::NotFound => self.evict(name),
             Err(_) => {}
@@ -177,7 +174,7 @@ impl Topics {
     /// Returns the result of the last successful lookup of a topic on which the client has any permission.
     pub(crate) fn last_summary(&self, call: &Call, name: &str) -> Option<TopicSummary> {
         visible_name(call, name).ok()?;
-        self.cache.locked().get(name).map(|(_, summary, _)| *summary)
+        self.cache.locked().get(name).map(|(topic, _)| topic.summary)
     }
 
     /// Removes a topic from the cache. Call it after any attempt to change the topic.

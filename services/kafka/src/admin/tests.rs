@@ -102,7 +102,7 @@ async fn create(call: &Call, topics: &Topics, new: Vec<NewTopic>, validate_only:
 async fn lookup(call: &Call, topics: &Topics, allow_auto_topic_creation: bool) -> TopicMetadata {
     let names = Some([0, 1].map(|id| MetadataTopic { id, name: "t".to_owned() }).to_vec());
     let request = MetadataRequest { topics: names, allow_auto_topic_creation, ..Default::default() };
-    let [topic] = metadata(call, topics, None, request).await.topics.try_into().unwrap();
+    let [topic] = metadata(call, topics, None, request).await.unwrap().topics.try_into().unwrap();
     topic
 }
 
@@ -148,7 +148,7 @@ async fn metadata_creates_topics_and_never_guesses_their_absence() {
     assert_eq!(lookup(&call, &topics, true).await.partitions, created);
     topics.evict("t");
     assert_eq!(lookup(&call, &topics, true).await.error_code, ErrorCode::LEADER_NOT_AVAILABLE);
-    assert!(metadata(&call, &topics, None, MetadataRequest::default()).await.brokers.is_empty());
+    assert!(metadata(&call, &topics, None, MetadataRequest::default()).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,7 +180,7 @@ async fn broker_that_is_cut_off_leads_only_with_local_acks_or_the_setting() {
         let (call, mut topics, _) = start();
         topics.lead_when_cut_off = lead_when_cut_off;
         create(&call, &topics, vec![new_topic(&[("trunkline.local.acks", local_acks)])], false).await;
-        let response = metadata(&call, &topics, Some(2), MetadataRequest::default()).await;
+        let response = metadata(&call, &topics, Some(2), MetadataRequest::default()).await.unwrap();
         assert_eq!(response.topics[0].partitions[0].leader_id, leader_id);
     }
 }

@@ -50,12 +50,7 @@ impl AdmittedRequest {
     pub(super) async fn run(self, session: Arc<Session>) -> Reply {
         let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
         let (service, started) = (&session.service, Instant::now());
-        let mut view = service.view.borrow().clone();
-        let is_librdkafka = session.is_librdkafka.load(Ordering::Relaxed);
-        // Works around a hang of its transactional producer (confluentinc/librdkafka#5511).
-        if api == ApiKey::Metadata && is_librdkafka {
-            Arc::make_mut(&mut view).redirect_omitted();
-        }
+        let view = service.view.borrow().clone();
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
         context.caller.connection =
             (!outlives_connection(&decoded.request)).then(|| session.state.subscribe());
@@ -63,7 +58,7 @@ impl AdmittedRequest {
         context.caller.received_at = Some(received_at);
         let mut call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
             .with_read_ahead(read_ahead);
-        call.is_librdkafka = is_librdkafka;
+        call.is_librdkafka = session.is_librdkafka.load(Ordering::Relaxed);
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
 
         let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
@@ -83,9 +78,6 @@ impl AdmittedRequest {
         let chunks = response.and_then(|response| {
             if is_silent {
                 return check_silent(&response).map(|()| Vec::new());
-            }
-            if matches!(&response, AnyResponse::Metadata(metadata) if metadata.brokers.is_empty()) {
-                return Err(Status::unavailable("the topics could not be listed"));
             }
             let chunks = response.encode(head.version, head.correlation_id);
             if limits(api).backpressure == Backpressure::Discard
@@ -126,7 +118,7 @@ async fn handle(
 ) -> Result<AnyResponse, Status> {
     let handler = session.service.handlers.handle(call, request);
     if limits(api).class != CallClass::Poll {
-        return Ok(handler.await);
+        return handler.await;
     }
     let cancelled = async {
         session.stopped().await;
@@ -134,7 +126,7 @@ async fn handle(
         Err(status::cancelled())
     };
     // Unlike `tokio::select!`, this never yields before it has polled the handler.
-    select(pin!(async { Ok(handler.await) }), pin!(cancelled)).await.factor_first().0
+    select(handler, pin!(cancelled)).await.factor_first().0
 }
 
 /// Fails if a write with `acks=0` has. Only a closed connection makes its producer fetch new metadata.

@@ -59,9 +59,13 @@ impl Fake {
 }
 
 impl Handlers for Fake {
-    fn handle<'a>(&'a self, call: &'a Call, request: AnyRequest) -> BoxFuture<'a, AnyResponse> {
+    fn handle<'a>(
+        &'a self,
+        call: &'a Call,
+        request: AnyRequest,
+    ) -> BoxFuture<'a, Result<AnyResponse, Status>> {
         Box::pin(async move {
-            match request {
+            Ok(match request {
                 AnyRequest::Produce(request) => AnyResponse::Produce(self.produce(call, request).await),
                 AnyRequest::Fetch(request) => {
                     sleep(millis(request.max_wait_ms)).await;
@@ -78,11 +82,10 @@ impl Handlers for Fake {
                     *self.unread.lock().unwrap() = call.context.meter.as_ref().unwrap().reserve(bytes);
                     let topic = TopicMetadata { name: Some("t".repeat(1_000)), ..TopicMetadata::default() };
                     let topics = vec![topic; request.topics.unwrap().len()];
-                    let brokers = vec![call.view.leader.clone()];
-                    AnyResponse::Metadata(MetadataResponse { brokers, topics, ..MetadataResponse::default() })
+                    AnyResponse::Metadata(MetadataResponse { topics, ..MetadataResponse::default() })
                 }
                 other => panic!("unexpected {other:?}"),
-            }
+            })
         })
     }
 

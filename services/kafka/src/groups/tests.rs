@@ -12,7 +12,7 @@ use trunkline_api::v1::{self, ConsumerGroupState, consumer_group_service as serv
 use trunkline_kafka_wire::messages::{
     DeleteGroupsRequest, DescribeGroupsRequest, GroupProtocol, HeartbeatRequest, JoinGroupRequest,
     LeaveGroupRequest, LeavingMember, ListGroupsRequest, MemberAssignment, OffsetCommitPartition,
-    OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest,
+    OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchGroup, OffsetFetchRequest, SyncGroupRequest,
 };
 use trunkline_kafka_wire::{AnyRequest, AnyResponse};
 use trunkline_rpc::Router;
@@ -195,7 +195,8 @@ async fn commits_share_the_next_call_and_only_heartbeats_pass_them() {
         AnyRequest::Heartbeat(HeartbeatRequest::default()),
         AnyRequest::LeaveGroup(LeaveGroupRequest::default()),
     ]);
-    let handle = move |request| async move { (handlers.handle(call, request).await, started.elapsed()) };
+    let handle =
+        move |request| async move { (handlers.handle(call, request).await.unwrap(), started.elapsed()) };
     let responses = join_all(requests.into_iter().map(handle)).await;
 
     assert_eq!(*received.lock().unwrap(), [vec![0], Vec::from_iter(1..50), vec![50]]);
@@ -222,7 +223,7 @@ async fn fetch_separates_missing_denied_and_unreadable_offsets() {
         (5, named.clone(), found.clone(), (none, vec![(-1, none), (0, none), (-1, denied)])),
         (5, None, found.clone(), (none, vec![(0, none)])),
         (5, Some(vec![]), found, (none, vec![])),
-        (3, named, Err(status::deadline_exceeded()), (loading, vec![(-1, loading); 3])),
+        (3, named.clone(), Err(status::deadline_exceeded()), (loading, vec![(-1, loading); 3])),
     ] {
         let call = Call::for_test(script(service::GET_OFFSETS, vec![native]).0, version);
         let request = OffsetFetchRequest { topics, ..Default::default() };
@@ -232,6 +233,12 @@ async fn fetch_separates_missing_denied_and_unreadable_offsets() {
         let results = Vec::from_iter(results.iter().map(|one| (one.offset, one.error_code)));
         assert_eq!((response.error_code, results), expected);
     }
+
+    let call = Call::for_test(script(service::GET_OFFSETS, vec![Err(status::deadline_exceeded())]).0, 8);
+    let groups = vec![OffsetFetchGroup { topics: named, ..Default::default() }];
+    let request = OffsetFetchRequest { groups, ..Default::default() };
+    let group = offset_fetch(&call, &Topics::new(1, false), request).await.groups.remove(0);
+    assert_eq!((group.error_code, group.topics.len()), (loading, 0));
 }
 
 #[tokio::test]

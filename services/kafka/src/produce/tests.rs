@@ -14,6 +14,7 @@ use trunkline_rpc::{ConnectionState, Router};
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use super::*;
+use crate::topics::TopicSummary;
 
 const LATENCY: Duration = Duration::from_millis(100);
 
@@ -85,8 +86,7 @@ impl Fixture {
         let find = move |name: String| async move {
             sleep(lookup).await;
             let destination = KnownTopic {
-                partitions: 1,
-                local_acks: name == "local",
+                summary: TopicSummary { partitions: 1, local_acks: name == "local", ..Default::default() },
                 everywhere: name == "everywhere",
                 conditional: name == "compacted",
                 batch_bytes_max: 500,

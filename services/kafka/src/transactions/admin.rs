@@ -139,7 +139,7 @@ struct OpenTransactions {
 
 impl OpenTransactions {
     async fn read(call: &Call, topics: &Topics, topic: &str) -> Result<Self, Status> {
-        let count = topics.find(call, topic).await?.partitions.cast_signed();
+        let count = topics.find(call, topic).await?.summary.partitions.cast_signed();
         let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned() };
         let (found, reservation) = read_part(call, service::LIST_HELD_PARTITIONS, request).await?;
         let mut by_partition = BTreeMap::from_iter((0..count).map(|index| (index, Vec::new())));
