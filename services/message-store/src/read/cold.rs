@@ -191,9 +191,12 @@ pub(crate) async fn resolve(
                 resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response)
                     .await?;
             if let Some(original) = original.filter(|_| key.producer.is_kafka() && !response.expired) {
-                if response.on_disk && seq < location.durable {
-                    response.differs =
-                        comparisons.differ(storage, (location.log, seq), original, response.count).await?;
+                if response.on_disk
+                    && seq < location.durable
+                    && let Some(differs) =
+                        comparisons.differ(storage, (location.log, seq), original, response.count).await?
+                {
+                    response.differs = differs;
                 } else {
                     // The caller must wait for a replica that can compare them.
                     response.message_id = 0;

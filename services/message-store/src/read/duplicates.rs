@@ -36,22 +36,24 @@ impl Comparisons {
     }
 
     /// Returns whether the `count` records from `duplicate` on are known to differ from those from `original` on. All must be
-    /// durable.
+    /// durable. Returns `None` if a batch is corrupt.
     pub(super) async fn differ(
         &self,
         storage: &dyn Storage,
         duplicate: Location,
         original: Location,
         count: u32,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<Option<bool>, StoreError> {
         let key = (duplicate, original, count);
-        let cached = self.results.locked().get(&key).copied();
-        if let Some(differs) = cached {
-            return Ok(differs);
-        }
         let _permit = self.permits.acquire().await.expect("never closed");
+        let cached = self.results.locked().get(&key).copied();
+        if cached.is_some() {
+            return Ok(cached);
+        }
         let differs = differ_on_disk(storage, duplicate, original, count).await?;
-        self.results.locked().put(key, differs);
+        if let Some(differs) = differs {
+            self.results.locked().put(key, differs);
+        }
         Ok(differs)
     }
 }
@@ -62,11 +64,14 @@ async fn differ_on_disk(
     duplicate: Location,
     original: Location,
     count: u32,
-) -> Result<bool, StoreError> {
-    let new = rows::read_intact(storage, duplicate.0, duplicate.1).await?;
-    let Some(new) = new.filter(|batch| batch.first == duplicate.1) else { return Ok(false) };
-    let Some(old) = rows::read_intact(storage, original.0, original.1).await? else { return Ok(false) };
-    Ok(records_differ(&new.stored, &old.stored, old.offset_of(original.1), count)?)
+) -> Result<Option<bool>, StoreError> {
+    let read = |(log, seq): Location| rows::first_row(storage, log, rows::possible_keys(seq));
+    let (Some((_, new)), Some((_, old))) = (read(duplicate).await?, read(original).await?) else {
+        return Ok(Some(false));
+    };
+    let (Some(new), Some(old)) = (new, old) else { return Ok(None) };
+    let is_comparable = new.first == duplicate.1 && old.first <= original.1;
+    Ok(Some(is_comparable && records_differ(&new.stored, &old.stored, old.offset_of(original.1), count)?))
 }
 
 /// Compares up to `count` records of `new` with those of `old` from the offset `from` on. Only keys and values count, because
@@ -117,20 +122,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_comparison_needs_no_disk() {
+    async fn only_comparisons_of_intact_batches_are_cached() {
         let (storage, mut rows, comparisons) = (MemoryStorage::new(), Batch::new(), Comparisons::new());
         let (old, new) = ((LogNo(1), Sequence(1)), (LogNo(2), Sequence(1)));
+        let mut corrupt = Batch::new();
         for ((log, first), values) in [(old, "ab"), (new, "ax")] {
+            corrupt.put(keys::RECORDS, keys::record_key(log, first + 1), vec![0xff; 32]);
             rows.put(
                 keys::RECORDS,
                 keys::record_key(log, first + 1),
                 keys::batch_value(&batch(values, None)),
             );
         }
+        storage.write(corrupt).await.unwrap();
+        assert_eq!(comparisons.differ(&storage, new, old, 2).await.unwrap(), None);
         storage.write(rows).await.unwrap();
         for storage in [storage, MemoryStorage::new()] {
-            assert!(!comparisons.differ(&storage, new, old, 1).await.unwrap());
-            assert!(comparisons.differ(&storage, new, old, 2).await.unwrap());
+            assert_eq!(comparisons.differ(&storage, new, old, 1).await.unwrap(), Some(false));
+            assert_eq!(comparisons.differ(&storage, new, old, 2).await.unwrap(), Some(true));
         }
     }
 
