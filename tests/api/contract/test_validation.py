@@ -60,6 +60,7 @@ INVALID = [
     ("Subscribe", "options.delete_after_idle", {"options": {"delete_after_idle": seconds(0)}}),
     ("Subscribe", "options.delete_after_idle", {"options": {"delete_after_idle": seconds(366 * 86_400)}}),
     ("Subscribe", "options.retry.max", {"options": {"retry": {"max": seconds(3601)}}}),
+    ("Subscribe", "options.dead_letter.topic", {"options": {"dead_letter": {"topic": "validation"}}}),
     ("Subscribe", "options.dead_letter.attempts", {"options": {"dead_letter": {"topic": "d", "attempts": 1001}}}),
     ("Subscribe", "options.dead_letter", {"options": {"dead_letter": {"topic": "d"}, "ack_mode": "ACK_MODE_IMMEDIATE"}}),
     ("Subscribe", "options.filter", {"options": {"filter": "attributes:a and attributes:b"}}),
@@ -124,6 +125,7 @@ def test_invalid_request_ends_consume(nyc, field):
 INVALID_STARTS = [
     ("start.client_id", {"client_id": "c" * 256}),
     ("start.from", {"from": 1}),
+    ("start.key_shard.index", {"key_shard": {"index": 2, "count": 2}}),
     ("start.topic_id", {"topic_id": 1}),
     ("start.key_shard", {"consumer": "", "key_shard": {"count": 2}}),
 ]

@@ -342,3 +342,18 @@ async fn closed_consumer_stops_reconnecting_at_once() {
     sleep_ms(30_000).await;
     timeout(Duration::from_millis(1), consumer.close()).await.expect("there is nothing to send");
 }
+
+#[tokio::test(start_paused = true)]
+async fn consumer_fails_over_to_the_remaining_server() {
+    for lost in [["nyc", "mci"], ["nyc", "sea"]] {
+        let (fixture, subscription) = subscribed();
+        let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+        assert!(is_idle(&mut consumer).await);
+        for datacenter in lost {
+            fixture.server(datacenter).process.crash();
+        }
+        sleep_ms(100).await;
+        subscription.push([1]);
+        timeout(Duration::from_secs(30), next(&mut consumer)).await.expect("the consumer reconnects");
+    }
+}

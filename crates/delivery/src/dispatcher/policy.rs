@@ -159,8 +159,10 @@ mod tests {
 
     #[test]
     fn retry_delay_doubles_up_to_max() {
-        let retry = Retry { min_ms: 100, max_ms: 1_000 };
-        let policy = Policy { retry, attempts_max: Some(9), ..Policy::default() };
+        let [min, max] = [100, 1_000].map(|ms| Duration::from_millis(ms).try_into().ok());
+        let options =
+            v1::SubscriptionOptions { retry: Some(v1::RetryPolicy { min, max }), ..Default::default() };
+        let policy = Policy { attempts_max: Some(9), ..Policy::from(&options) };
         let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0, delay: None });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);
         let forever = Policy { attempts_max: None, ..policy };

@@ -184,3 +184,21 @@ fn topic_change(index: u64, entry: &Entry, result: &ApplyResult) -> Option<Metad
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
+    use trunkline_types::Role;
+
+    use super::*;
+    use crate::groups::topology::layout;
+
+    #[tokio::test]
+    async fn validator_rejects_undecodable_entries() {
+        let (map, network) =
+            (MapBuilder::three_datacenters().build(), SimulatedNetwork::new(&Random::new(1)));
+        let ctx = SimulatedNode::start(&network, &map, map.nodes_of(Role::MessageId).next().unwrap(), 1).ctx;
+        let (machine, _) = OrderingMachine::new(layout(&map, 0), ctx, Metrics::default(), Feed::default());
+        assert!(machine.validator()(&[0xff]).is_err());
+    }
+}

@@ -253,7 +253,7 @@ mod tests {
         };
         type Change = fn(&mut v1::SubscriptionOptions);
         // The options, the mask, and a part of the error if there is one.
-        let cases: [(Change, Option<&[&str]>, &str); 13] = [
+        let cases: [(Change, Option<&[&str]>, &str); 14] = [
             (|_| {}, None, ""),
             (|o| o.dead_letter = dead_letters(0), None, ""),
             (|o| o.dead_letter = dead_letters(0), Some(&["dead_letter"]), ""),
@@ -277,6 +277,11 @@ mod tests {
             ),
             (|o| o.labels = labels(&[("tier", "2")]), None, "labels is {\"tier\": \"1\"}, but"),
             (|o| o.key_delivery = v1::KeyDelivery::Unordered.into(), None, "or use another consumer name"),
+            (
+                |o| o.start = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(8)) }),
+                None,
+                "move it with `trunkline seek t c`",
+            ),
             (|_| {}, Some(&["start.latest"]), "compare_mask names \"start.latest\", which is not"),
         ];
         for (change, paths, expected) in cases {

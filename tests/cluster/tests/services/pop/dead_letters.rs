@@ -128,6 +128,8 @@ async fn dead_letters_bypass_producer_limit() {
         (cluster.topics.bodies("dead").await.len(), cluster.describe("nyc").await.unwrap().0.position),
         (1, 1)
     );
+    let attributes = cluster.topics.bodies("dead").await.remove(0).content.attributes;
+    assert_eq!(attributes["trunkline-dead-letter-reason"], "deadline");
 }
 
 /// Returns a cluster in which "nyc" is about to move the messages 1 to 3 in one batch.

@@ -38,3 +38,14 @@ async fn expiry_opens_a_full_window() {
     assert!(trimmed.elapsed() < Duration::from_secs(2), "{:?}", trimmed.elapsed());
     assert_eq!(ids(&pop(&cluster, 1, 9).await.deliveries), [UNACKNOWLEDGED_MAX + 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn prefetched_messages_expire() {
+    let cluster = TestCluster::subscribed_with(options(v1::AckMode::Explicit)).await;
+    cluster.topics.push("t", 10).await;
+    assert_eq!(ids(&pop(&cluster, 1, 0).await.deliveries), [1]);
+    cluster.topics.trim("t", 10).await;
+    sleep(SECOND).await;
+    let response = pop(&cluster, 1, 0).await;
+    assert_eq!((expired(&response), ids(&response.deliveries)), (vec![(2, 10)], vec![10]));
+}

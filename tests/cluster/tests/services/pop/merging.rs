@@ -304,3 +304,15 @@ async fn queue_of_a_stream_counts_toward_the_memory_budget() {
         assert_eq!(counts.iter().all(|count| *count <= 16), is_full, "{counts:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn key_goes_to_one_client_whatever_its_partitions() {
+    let cluster = subscribed(&[0, 0]).await;
+    for partition in 0..2 {
+        cluster.topics.partition(partition).push_keys("t", &["k"]).await;
+    }
+    let held = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 1_000).await.unwrap());
+    assert_eq!(cluster.pop("nyc", "b", Vec::new(), 1, 1_000).await.unwrap(), []);
+    ack(&cluster, "nyc", &held).await.unwrap();
+    assert_eq!(cluster.pop("nyc", "b", Vec::new(), 1, 1_000).await.unwrap().len(), 1);
+}

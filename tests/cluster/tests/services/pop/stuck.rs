@@ -91,3 +91,13 @@ async fn extension_fails_at_the_processing_time_limit() {
     assert_eq!(cluster.pop("nyc", "b", Vec::new(), 1, 0).await.unwrap(), []);
     assert_eq!(attempts(&cluster.pop("nyc", "b", Vec::new(), 1, 5_000).await.unwrap()), [(2, 0)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_nack_with_a_delay_needs_a_quorum() {
+    let cluster = subscribed(2, options(v1::AckMode::Explicit)).await;
+    let held = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap());
+    cluster.set_quorum(false);
+    nack(&cluster, "sea", &held[..1], 0).await.unwrap();
+    let error = nack(&cluster, "sea", &held[1..], 60).await.unwrap_err();
+    assert_eq!(reason_of(&error), (Code::Unavailable, reason::NO_QUORUM.to_owned()));
+}

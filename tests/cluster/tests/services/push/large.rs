@@ -280,3 +280,15 @@ async fn topic_limit_applies_to_announced_size() {
     stream.large(&payload(150)).await;
     assert_eq!(stream.results(1).await[0].index, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn store_failure_during_upload_is_retryable() {
+    let cluster = cluster().await;
+    let (store, mut stream) = (cluster.ranked("orders")[0], Stream::open(&cluster).await);
+    stream.begin(2 * CHUNK as u64).await;
+    stream.chunk(&[1; CHUNK]).await;
+    until("the store has the first chunk", || !store.uploaded().is_empty()).await;
+    store.process.crash();
+    stream.chunk(&[1; CHUNK]).await;
+    assert_eq!(stream.expect_rejection(0).await.code(), Code::Unavailable);
+}

@@ -97,3 +97,15 @@ async fn message_without_producer_prevents_retry() {
     }
     assert_eq!(second.received_count(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn sibling_rejection_keeps_outcome_uncertain() {
+    let cluster = Cluster::start().await;
+    let [first, second] = cluster.ranked("orders");
+    first.set_behavior(AppendBehavior::Silent);
+    second.set_behavior(AppendBehavior::Reject(Status::resource_exhausted("full")));
+    let pushing = cluster.push_all("orders", with_sequences(&[1]), AckLevel::Local, TIMEOUT);
+    let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
+    let error = single_result(&response.expect("it may have been stored")).1.expect("rejected");
+    assert!(!is_not_stored(&error), "{error:?}");
+}

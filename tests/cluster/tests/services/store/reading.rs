@@ -90,8 +90,10 @@ async fn small_cache_serves_fresh_messages() {
     }
     sleep(Duration::from_secs(2)).await;
     assert_eq!((cluster.stat(TWO, "disk_reads"), cluster.stat(TWO, "cache_reads")), (0.0, 100.0));
+    cluster.read(ONE, topic, 100, Duration::ZERO).await;
     cluster.read(TWO, topic, 1, Duration::ZERO).await;
     sleep(Duration::from_secs(2)).await;
+    assert_eq!((cluster.stat(ONE, "disk_reads"), cluster.stat(ONE, "cache_reads")), (0.0, 1.0));
     assert_eq!(cluster.stat(TWO, "disk_reads"), 1.0, "the first has left memory");
 }
 
