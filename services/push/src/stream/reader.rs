@@ -148,7 +148,13 @@ impl<'a> Reader<'a> {
                 Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitter.submitted() })
             }
             ended => {
-                self.abandon_upload().await;
+                // If the server ends the stream, the client is not to blame for the missing chunks.
+                let error = match &ended {
+                    Err(PushError::OrderNotKept { .. }) => PushError::RejectedToKeepOrder,
+                    Err(PushError::StreamDrained { .. }) => PushError::Draining,
+                    _ => PushError::PayloadNotSent,
+                };
+                self.abandon_upload(&error).await;
                 ended
             }
         };
@@ -182,7 +188,7 @@ impl<'a> Reader<'a> {
                     }
                     None => return Ok(()),
                 },
-                Some(()) = OptionFuture::from(idle_timer) => self.abandon_upload().await,
+                Some(()) = OptionFuture::from(idle_timer) => self.abandon_upload(&PushError::PayloadNotSent).await,
             }
         }
     }
@@ -209,7 +215,7 @@ impl<'a> Reader<'a> {
         self.access.caller().trace.set_names(name.as_str(), "");
         self.access.check(&name)?;
         if has_messages {
-            self.abandon_upload().await;
+            self.abandon_upload(&PushError::PayloadNotSent).await;
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
         }
         validate::one_form(&request.messages, request.batch.as_ref()).map_err(PushError::Invalid)?;
@@ -625,10 +631,10 @@ impl<'a> Reader<'a> {
         PushTime { is_relative: now.is_relative || self.has_relative_delays, ..now }
     }
 
-    /// Rejects the open large message, if any, because its remaining chunks will not arrive.
-    async fn abandon_upload(&mut self) {
+    /// Rejects the open large message, if any, with `error`. Its remaining chunks are dropped.
+    async fn abandon_upload(&mut self, error: &PushError) {
         if let Chunks::Uploading(active) = &self.chunks {
-            self.submitter.reject(&active.submission, &PushError::PayloadNotSent).await;
+            self.submitter.reject(&active.submission, error).await;
             self.chunks = Chunks::Dropped;
         }
     }

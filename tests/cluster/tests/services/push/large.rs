@@ -215,6 +215,29 @@ async fn bad_or_incomplete_payload_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn open_upload_fails_with_the_reason_that_ends_its_stream() {
+    for expected in [reason::ORDER_NOT_KEPT, reason::DRAINING] {
+        let cluster = cluster().await;
+        let store = cluster.ranked("orders")[0];
+        store.set_behavior(AppendBehavior::Silent);
+        let mut stream = Stream::open(&cluster).await;
+        stream.small("a").await;
+        stream.begin(2 * CHUNK as u64).await;
+        until("the upload is open", || store.uploads_open() == 1).await;
+        sleep(Duration::from_millis(100)).await;
+        if expected == reason::DRAINING {
+            cluster.server.drain();
+        } else {
+            store.process.crash();
+        }
+        let large = stream.results(2).await.into_iter().find(|entry| entry.index == 1).expect("a result");
+        let rejection = streaming::error(&large).expect("it is rejected");
+        assert!(is_not_stored(&rejection), "{rejection:?}");
+        assert_reason(&rejection, Code::Unavailable, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn barrier_timeout_is_not_stored() {
     let cluster = cluster().await;
     let mut stream = Stream::open(&cluster).await;
