@@ -143,23 +143,27 @@ pub(crate) async fn create_topics(
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
     let validate_only = request.validate_only;
-    let create = |new: NewTopic| create_topic(call, topics, new, validate_only);
+    let create = |new: NewTopic| async move {
+        let topic = create_topic(call, topics, new.clone(), validate_only).await?;
+        Ok(describe_created(call, &new, topic))
+    };
     let results = for_resources(call, request.topics, |new| new.name.clone(), create).await;
     let results = results.into_iter().map(|(name, result)| {
         let (error_code, error_message) = error_fields(&result);
-        let described = result.map(|topic| describe_created(call, topic)).unwrap_or_default();
-        CreateTopicResult { name, error_code, error_message, ..described }
+        CreateTopicResult { name, error_code, error_message, ..result.unwrap_or_default() }
     });
     CreateTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
 }
 
-/// Returns the ID and the settings of a new topic (KIP-525).
-fn describe_created(call: &Call, topic: v1::Topic) -> CreateTopicResult {
+/// Returns the ID and the settings of a new topic (KIP-525). As in Kafka, requested values keep their spelling, although
+/// DescribeConfigs normalizes them.
+fn describe_created(call: &Call, new: &NewTopic, topic: v1::Topic) -> CreateTopicResult {
     let summary = TopicSummary::new(&topic);
     let settings = Settings::of(&topic.options.unwrap_or_default());
+    let requested = |name: &str| new.configs.iter().rfind(|config| config.name == name)?.value.clone();
     let configs = settings.listed().map(|(name, _, value, source)| CreatedConfig {
         name: name.to_owned(),
-        value: Some(value.to_owned()),
+        value: requested(name).or_else(|| Some(value.to_owned())),
         source,
         ..CreatedConfig::default()
     });

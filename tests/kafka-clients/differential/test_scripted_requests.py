@@ -112,7 +112,7 @@ def test_every_setting_takes_the_same_values(pair, topic):
 
 def test_changes_of_settings(pair, topic):
     pair.create(topic, settings={"no.such.setting": "1"})
-    pair.create(topic, settings={"min.cleanable.dirty.ratio": "0.010", "preallocate": "TRUE", "segment.ms": " 60000 ", "retention.ms": -1}, version=4)
+    pair.create(topic, settings={"min.cleanable.dirty.ratio": "0.010", "preallocate": "TRUE", "segment.ms": " 60000 ", "retention.ms": -1})
     for version in versions("DescribeConfigs"):
         pair.settings(topic, version=version)
     pair.settings(topic, ["segment.ms", "no.such.setting"])
