@@ -45,10 +45,14 @@ impl Comparisons {
         count: u32,
     ) -> Result<Option<bool>, StoreError> {
         let key = (duplicate, original, count);
-        let _permit = self.permits.acquire().await.expect("never closed");
-        let cached = self.results.locked().get(&key).copied();
-        if cached.is_some() {
-            return Ok(cached);
+        let cached = || self.results.locked().get(&key).copied();
+        let _permit = match cached() {
+            Some(differs) => return Ok(Some(differs)),
+            None => self.permits.acquire().await.expect("never closed"),
+        };
+        // An earlier holder of a permit may have made the same comparison.
+        if let Some(differs) = cached() {
+            return Ok(Some(differs));
         }
         let differs = differ_on_disk(storage, duplicate, original, count).await?;
         if let Some(differs) = differs {
@@ -66,9 +70,8 @@ async fn differ_on_disk(
     count: u32,
 ) -> Result<Option<bool>, StoreError> {
     let read = |(log, seq): Location| rows::first_row(storage, log, rows::possible_keys(seq));
-    let (Some((_, new)), Some((_, old))) = (read(duplicate).await?, read(original).await?) else {
-        return Ok(Some(false));
-    };
+    let Some((_, new)) = read(duplicate).await? else { return Ok(Some(false)) };
+    let Some((_, old)) = read(original).await? else { return Ok(Some(false)) };
     let (Some(new), Some(old)) = (new, old) else { return Ok(None) };
     let is_comparable = new.first == duplicate.1 && old.first <= original.1;
     Ok(Some(is_comparable && records_differ(&new.stored, &old.stored, old.offset_of(original.1), count)?))
