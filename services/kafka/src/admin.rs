@@ -144,7 +144,7 @@ pub(crate) async fn create_topics(
 ) -> CreateTopicsResponse {
     let validate_only = request.validate_only;
     let create = |new: NewTopic| async move {
-        let topic = create_topic(call, topics, new.clone(), validate_only).await?;
+        let topic = create_topic(call, topics, &new, validate_only).await?;
         Ok(describe_created(call, &new, topic))
     };
     let results = for_resources(call, request.topics, |new| new.name.clone(), create).await;
@@ -182,13 +182,13 @@ fn describe_created(call: &Call, new: &NewTopic, topic: v1::Topic) -> CreateTopi
 async fn create_topic(
     call: &Call,
     topics: &Topics,
-    new: NewTopic,
+    new: &NewTopic,
     validate_only: bool,
 ) -> Result<v1::Topic, AdminError> {
     managed_name(call, &new.name)?;
     check_new_name(&new.name)?;
     let exists = || AdminError::from(already_exists(format!("Topic '{}' already exists.", new.name)));
-    let options = new_options(&new, topics.default_partitions, call.view.default_replication_factor);
+    let options = new_options(new, topics.default_partitions, call.view.default_replication_factor);
     // As in Kafka, this error takes precedence.
     if options.is_err() && options_to_change(call, &new.name).await.is_ok() {
         return Err(exists());
