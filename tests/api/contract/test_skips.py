@@ -1,6 +1,7 @@
 """Filters and TTLs: the messages that a subscription skips."""
 
 import json
+import time
 
 import pytest
 from client import MIB, fails, ids, seconds, tokens, wait_until
@@ -57,6 +58,19 @@ def test_filter_changes_from_a_stated_id(shared, nyc):
     assert ids(nyc.pop(2)) == [3, 5]
     nyc.Seek(to={"earliest": {}})
     assert ids(nyc.pop(4)) == [2, 3, 4, 5]
+
+
+def test_expired_message_is_not_redelivered_and_late_ack_succeeds(nyc):
+    nyc.subscribe()
+    assert not nyc.poll()
+    nyc.push(*[{"ttl": seconds(4)}] * 2)
+    held, nacked = nyc.pop(2)
+    nyc.Nack(tokens=[nacked.token], delay=seconds(3600))
+    wait_until(lambda: time.time() > nacked.message.expire_time.ToMilliseconds() / 1000 + 0.5)
+    nyc.Ack(tokens=[held.token])
+    pop_until_position(nyc, 2)
+    nyc.Ack(tokens=[nacked.token])
+    assert nyc.GetSubscription().status.ttl_expired == 1
 
 
 def test_default_ttl_applies_to_later_pushes(nyc):

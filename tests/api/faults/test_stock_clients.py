@@ -35,6 +35,11 @@ def test_immediate_pop_fits_in_4_mib(client):
     assert ids(client.pop(5)) == [1, 2, 3, 4, 5]
 
 
+def test_read_fits_in_4_mib(client):
+    push_6_mb(client)
+    assert ids(client.read(COUNT)) == ALL_IDS
+
+
 def test_error_for_many_tokens_reaches_the_client(client):
     client.subscribe()
     client.push(*[b"x"] * 1000)

@@ -251,6 +251,18 @@ def test_redrive_needs_consume_on_dead_letters_and_push_on_the_topic(secured, te
     assert payloads(user.pop()) == [b"forged"]
 
 
+def test_topic_id_does_not_select_another_topic(tenant, neighbor):
+    user = tenant.user("push,consume,manage")
+    user.push(b"own")
+    neighbor.admin.push(b"secret")
+    own_id, foreign_id = (one.GetTopic().topic.topic_id for one in (user, neighbor.admin))
+    for topic, topic_id, code in ((user.topic, foreign_id, "NOT_FOUND"), (neighbor.topic, own_id, "PERMISSION_DENIED")):
+        with fails(code):
+            user.Read(topic=topic, topic_id=topic_id)
+        with user.consume(topic=topic, consumer="", client_id="", topic_id=topic_id) as stream, fails(code):
+            stream.take(1)
+
+
 def test_dead_letter_target_needs_push(secured, tenant, neighbor):
     user, policy = tenant.user("consume,manage"), {"dead_letter": {"topic": neighbor.topic}}
     neighbor.admin.CreateTopic()

@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trunkline
-from client import MIB, fails, messages, outcome, payloads, seconds, stays, wait_until
+from client import MIB, fails, ids, messages, outcome, payloads, seconds, stays, wait_until
 from credentials import DAY, HOUR
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 EXCEEDED = "RESOURCE_EXHAUSTED", "QUOTA_EXCEEDED"
 # Each allows 10 messages of 1 KiB per second.
@@ -51,6 +52,18 @@ def test_push_rate_is_limited(tenant, rate):
     assert remote.push(b"x") == [61]
     time.sleep(max(0, retry_at - time.monotonic()))
     assert user.push(b"x") == [62]
+
+
+def test_push_stream_is_slowed_down(tenant):
+    user = limited_user(tenant, RATES[0])
+    user.CreateTopic()
+    start = time.monotonic()
+    with user.push_stream() as stream:
+        for _ in range(30):
+            stream.send(topic=user.topic, messages=messages(KIB), ack_level=ACK_LEVEL_ORDERED)
+        stream.finish()
+    assert ids(stream.results(30)) == list(range(1, 31))
+    assert time.monotonic() - start > 1.5
 
 
 def test_cli_makes_progress_under_a_rate_quota(secured, tenant):

@@ -69,6 +69,7 @@ async fn each_message_carries_the_context_of_its_send() {
 async fn client_fails_over_and_back() {
     let fixture = Fixture::new();
     fixture.client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
+    assert_eq!(fixture.accepted(), [1, 0, 0], "the nearest datacenter comes first");
     sleep_ms(100).await;
     let address = fixture.server("nyc").address.clone();
     fixture.server("nyc").process.crash();

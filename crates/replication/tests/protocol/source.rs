@@ -105,6 +105,7 @@ fn request_starts_rewinds_and_stops_a_log() {
     let mut store = Store::with_log(THIRD, 9);
     let mut source = source(&store, &[RELAY]);
     assert_eq!(drain(&mut source, &store, RELAY), [Announce(THIRD)]);
+    source.on_cursor(RELAY, THIRD, Sequence(9));
     for from in [5, 2] {
         request(&mut source, &store, RELAY, THIRD, from, false);
         assert_eq!(drain(&mut source, &store, RELAY), [Records(THIRD, from..9)]);

@@ -58,6 +58,19 @@ async fn healed_cut_starts_one_overtaking_log() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ordering_stall_causes_no_overtaking() {
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+    let mut nyc = cluster.pusher(NYC).await;
+    for n in 0..9 {
+        cluster.groups.set_paused(n < 8);
+        let stored = nyc.push(topic, &bodies("nyc", n * 10..n * 10 + 10)).await;
+        assert!(stored.iter().all(|stored| stored.log.ordinal == Ordinal(1)));
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(cluster.read_all(SEA, topic, 90).await, bodies("nyc", 0..90));
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_store_catches_up_from_disk() {
     let options = Options {
         record_cache_bytes: ByteSize(100_000),
