@@ -210,7 +210,7 @@ groups:
       - alert: TrunklineDeadLettersGrowing
         expr: >-
           sum by (topic, consumer) (increase(trunkline_subscription_dead_letters_total[15m])) > 0
-          or on () sum(increase(trunkline_pop_dead_letters_total{outcome="moved"}[15m])) > 0
+          or on () sum(increase(trunkline_pop_dead_letters_total{outcome!="failed"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Messages that {{ with $labels.topic }}consumer {{ $labels.consumer }} of topic {{ . }}{{ else }}a subscription{{ end }} cannot process are moving to a dead-letter topic"

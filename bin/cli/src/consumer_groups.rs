@@ -121,9 +121,15 @@ pub(crate) async fn list(
 
 /// Prints a listing.
 pub(crate) fn print(context: &mut Context, lines: &[ConsumerGroupSummary]) -> Result<(), Failure> {
-    let mut table = Listing::new(&["consumer group", "state", "members", "lag", "lag time"], &[2, 3, 4]);
+    let mut table =
+        Listing::new(&["consumer group", "type", "state", "members", "lag", "lag time"], &[3, 4, 5]);
     for line in lines {
-        let mut cells = vec![cell(&line.name), line.state().label().to_owned(), line.members.to_string()];
+        let mut cells = vec![
+            cell(&line.name),
+            line.group_type().label().to_owned(),
+            line.state().label().to_owned(),
+            line.members.to_string(),
+        ];
         cells.extend(lag_cells(line.lag.unwrap_or_default()));
         context.out.add_row(&mut table, || to_json(line), cells)?;
     }
@@ -162,6 +168,7 @@ fn write_description(
     let membership = found.membership.unwrap_or_default();
     for (name, value) in [
         ("consumer group", cell(name)),
+        ("type", membership.group_type().label().to_owned()),
         ("state", membership.state().label().to_owned()),
         ("group generation", membership.generation.to_string()),
         ("protocol type", cell(&membership.protocol_type)),
@@ -169,6 +176,12 @@ fn write_description(
         ("coordinated in", cell(&found.coordinator_datacenter)),
     ] {
         writeln!(out, "{name:<18}{value}")?;
+    }
+    if let Some(consumer) = membership.share_consumer(name) {
+        writeln!(out, "{:<18}{consumer}", "subscriptions")?;
+    }
+    for (name, value) in &membership.settings {
+        writeln!(out, "{:<18}{name}={value}", "setting")?;
     }
     let mut table = output::table(&["member", "instance", "client", "from", "partitions"], &[]);
     for member in &membership.members {
@@ -222,7 +235,9 @@ async fn delete(
     let (client, name) = (context.client(connection)?, escape(consumer_group));
     if confirm.is_needed() {
         client.consumer_group(consumer_group).await?;
-        let loss = format!("This permanently deletes consumer group {name} and its offsets in all topics.");
+        let loss = format!(
+            "This permanently deletes consumer group {name} and its offsets or subscriptions in all topics."
+        );
         confirm.ask(context, &format!("{loss}\n{RESTART}"))?;
     }
     client.delete_consumer_group(consumer_group).await?;

@@ -90,6 +90,7 @@ impl ChangeableFlags {
                 topic: self.dead_letter.unwrap_or_default(),
                 attempts: self.attempts.unwrap_or_default(),
                 ttl_expired: self.dead_letter_ttl_expired.unwrap_or_default(),
+                discard: false,
             }),
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,

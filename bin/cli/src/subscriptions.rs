@@ -170,7 +170,10 @@ async fn update(
 fn destinations_and_owners(subscription: &Subscription) -> String {
     let SubscriptionOptions { webhook, dead_letter, .. } = subscription.options.clone().unwrap_or_default();
     let mut parts = Vec::from_iter(webhook.map(|webhook| format!("webhook {}", webhook.url)));
-    parts.extend(dead_letter.map(|policy| format!("dead letters to {}", policy.topic)));
+    parts.extend(dead_letter.map(|policy| match policy.discard {
+        true => "dead letters discarded".to_owned(),
+        false => format!("dead letters to {}", policy.topic),
+    }));
     parts.extend(subscription.owners().iter().map(|(label, name)| format!("{label} {name}")));
     parts.join(", ")
 }

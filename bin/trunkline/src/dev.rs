@@ -180,6 +180,9 @@ impl Dev {
         options.kafka.brokers = layout.brokers();
         options.probe.kafka_endpoints = layout.brokers();
         options.probe.ca = certs.as_ref().map(|certs| certs.probe_file("ca.pem"));
+        let admins = layout.datacenters().map(|name| format!("{name}={}", layout.admin(&name)));
+        options.kafka.admin = Vec::from_iter(admins).join(",");
+        options.kafka.admin_ca.clone_from(&options.probe.ca);
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
         let cluster = tokio::select! {
             biased;

@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trunkline_kafka::{Brokers, Gateway};
+use trunkline_kafka::{AdminEndpoint, Brokers, Gateway};
 use trunkline_ports::{NodeContext, TopicNames};
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::admission::Connection;
-use trunkline_transport::{BoundSocket, BoundSockets, ClientLimits, Listener, Protection, Socket};
+use trunkline_transport::{
+    BoundSocket, BoundSockets, ClientLimits, Credentials, Listener, Protection, Socket,
+};
 use trunkline_types::{MutexExt as _, Role};
 
 use crate::environment::Environment;
@@ -87,6 +89,7 @@ impl KafkaListener {
             options: env.options.clone(),
             metrics: env.metrics.clone(),
             limits: ClientLimits::new(env.options.clients.listener_options()),
+            admin: admin_endpoint(datacenter, env, process)?,
             state: Mutex::default(),
         });
         let (limits, served) = (Some(nodes.limits.clone()), nodes.clone());
@@ -123,12 +126,33 @@ impl KafkaListener {
     }
 }
 
+/// Returns the admin listener for the requests for ACLs. There is none without the setting `kafka.admin`, or without TLS.
+fn admin_endpoint(
+    datacenter: &str,
+    env: &Environment,
+    process: &Process,
+) -> Result<Option<AdminEndpoint>, StartupError> {
+    let options = &env.options.kafka;
+    let Some(ca) = options.admin_ca.as_ref().filter(|_| !options.admin.is_empty()) else { return Ok(None) };
+    let mut entries = options.admin.split(',').filter_map(|entry| entry.trim().split_once('='));
+    let Some((_, address)) = entries.find(|(name, _)| *name == datacenter) else {
+        return Err(StartupError::new(format!("kafka.admin: must have an entry {datacenter}=HOST:PORT")));
+    };
+    // The transport lacks the node's certificate, so a client can never act as the node.
+    let transport = env
+        .grpc_transport(process, &datacenter.into())
+        .with_credentials(&Credentials::default().ca(ca))
+        .map_err(|error| StartupError::new(format!("kafka.admin-ca: {error}")))?;
+    Ok(Some(AdminEndpoint { address: address.to_owned(), transport }))
+}
+
 /// The nodes behind a [`KafkaListener`], and the gateway that uses them.
 #[derive(Debug)]
 pub(crate) struct KafkaNodes {
     options: Arc<Options>,
     metrics: Arc<Metrics>,
     limits: ClientLimits,
+    admin: Option<AdminEndpoint>,
     state: Mutex<State>,
 }
 
@@ -204,6 +228,9 @@ impl KafkaNodes {
             &mut registry,
         )
         .map_err(StartupError::new)?;
+        if let Some(endpoint) = &self.admin {
+            gateway.enable_acls(endpoint.clone());
+        }
         self.metrics.put(format!("kafka of {datacenter}"), registry);
         Ok(Running { gateway, stopped: [push.stopped.clone(), pop.stopped.clone()] })
     }

@@ -136,8 +136,9 @@ impl SubscriptionOptions {
             AckMode::Explicit => "explicit",
             AckMode::Immediate => "immediate",
         };
-        let dead_letters = |DeadLetterPolicy { topic, attempts, ttl_expired }: &DeadLetterPolicy| {
-            format!("to {topic} after {attempts} attempts{}", if *ttl_expired { " or the TTL" } else { "" })
+        let dead_letters = |DeadLetterPolicy { topic, attempts, ttl_expired, discard }: &DeadLetterPolicy| {
+            let to = if *discard { "discarded".to_owned() } else { format!("to {topic}") };
+            format!("{to} after {attempts} attempts{}", if *ttl_expired { " or the TTL" } else { "" })
         };
         let processing_time_max =
             processing_time_max.filter(|&max| Some(max) != whole_ms(PROCESSING_TIME_DEFAULT));
@@ -226,11 +227,14 @@ fn retry(policy: RetryPolicy) -> Result<Option<RetryPolicy>, Status> {
 }
 
 fn dead_letter(policy: DeadLetterPolicy) -> Result<DeadLetterPolicy, Status> {
-    TopicName::new(policy.topic.as_str())
-        .map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
-    check::new_topic_name(&policy.topic).map_err(|_| {
-        invalid("options.dead_letter.topic", "is an internal topic of Kafka; use another name")
-    })?;
+    const FIELD: &str = "options.dead_letter.topic";
+    if !policy.discard {
+        TopicName::new(policy.topic.as_str()).map_err(|problem| invalid(FIELD, problem.to_string()))?;
+        check::new_topic_name(&policy.topic)
+            .map_err(|_| invalid(FIELD, "is an internal topic of Kafka; use another name"))?;
+    } else if !policy.topic.is_empty() {
+        return Err(invalid(FIELD, "must be empty while options.dead_letter.discard is set"));
+    }
     let attempts = if policy.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { policy.attempts };
     if attempts > DEAD_LETTER_ATTEMPTS_MAX {
         let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");
@@ -264,7 +268,7 @@ mod tests {
     }
 
     fn dead_letters(attempts: u32) -> Option<DeadLetterPolicy> {
-        Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts, ttl_expired: true })
+        Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts, ttl_expired: true, discard: false })
     }
 
     /// A repeated Subscribe compares encodings. It would fail for every stored subscription if a new option changed this
@@ -325,6 +329,12 @@ mod tests {
             (
                 |o| o.retry = Some(RetryPolicy { min: time(2, 0), max: time(1, 0) }),
                 "retry.min must be at most options.retry.max",
+            ),
+            (
+                |o| {
+                    o.dead_letter = dead_letters(1).map(|policy| DeadLetterPolicy { discard: true, ..policy })
+                },
+                "dead_letter.topic must be empty while options.dead_letter.discard is set",
             ),
             (
                 |o| o.dead_letter = dead_letters(1_001),

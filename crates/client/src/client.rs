@@ -45,6 +45,7 @@ const CHANGES: &[&str] = &[
     pop_service::CANCEL_DELAYED_MESSAGES.path(),
     consumer_group_service::RESET_OFFSETS.path(),
     consumer_group_service::DELETE_OFFSETS.path(),
+    consumer_group_service::UPDATE_CONSUMER_GROUP.path(),
     consumer_group_service::DELETE_CONSUMER_GROUP.path(),
     transaction_service::ABORT_TRANSACTION.path(),
 ];

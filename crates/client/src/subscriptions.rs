@@ -76,6 +76,7 @@ impl Client {
             to: Some(to),
             seek_id: format!("{:016x}{:016x}", random(), random()),
             partition: self.partition_number(),
+            ..SeekRequest::default()
         };
         let response = self.call_idempotent(pop_service::SEEK, &request).await?;
         Ok((response.subscription.ok_or_else(missing_subscription)?, response.delayed_messages))
@@ -157,7 +158,7 @@ impl Client {
     ) -> Result<(), Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let (delay, error) = (delay.map(nack_delay).transpose()?, nack_error(error));
-        let request = NackRequest { topic, consumer, tokens, delay, error };
+        let request = NackRequest { topic, consumer, tokens, delay, error, reject: false };
         self.call_idempotent(pop_service::NACK, &request).await.map(drop)
     }
 

@@ -6,6 +6,7 @@
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`keys`]: finds the partitions of a compacted topic in which keys have values.
+//! - [`pattern`]: the regular expressions with which clients select names.
 //! - [`access`]: permissions and quotas of clients.
 //! - [`storage_quotas`]: the limits on the bytes that the topics of a prefix store.
 //! - [`datacenter`]: whether a datacenter is part of the cluster.
@@ -17,6 +18,7 @@ pub mod datacenter;
 pub mod guard;
 pub mod keys;
 pub mod metadata;
+pub mod pattern;
 pub mod peers;
 pub mod storage_quotas;
 pub mod stream;

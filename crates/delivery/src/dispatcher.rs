@@ -83,7 +83,7 @@ pub use diagnosis::{
 };
 pub use effect::{
     AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens, Nack,
-    NewMessages, Ownership, PartitionState, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
+    NackKind, NewMessages, Ownership, PartitionState, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
 };
 pub use locality::Locality;
 pub use packed::{pack, unpack};

@@ -132,17 +132,32 @@ apis! {
     EndTxn = 26, 0..=5, flexible 3, EndTxnRequest => EndTxnResponse;
     WriteTxnMarkers = 27, 1..=2, flexible 1, WriteTxnMarkersRequest => WriteTxnMarkersResponse;
     TxnOffsetCommit = 28, 0..=6, flexible 3, TxnOffsetCommitRequest => TxnOffsetCommitResponse;
+    DescribeAcls = 29, 1..=3, flexible 2, DescribeAclsRequest => DescribeAclsResponse;
+    CreateAcls = 30, 1..=3, flexible 2, CreateAclsRequest => CreateAclsResponse;
+    DeleteAcls = 31, 1..=3, flexible 2, DeleteAclsRequest => DeleteAclsResponse;
     DescribeConfigs = 32, 1..=4, flexible 4, DescribeConfigsRequest => DescribeConfigsResponse;
     AlterConfigs = 33, 0..=2, flexible 2, AlterConfigsRequest => AlterConfigsResponse;
     DescribeLogDirs = 35, 1..=5, flexible 2, DescribeLogDirsRequest => DescribeLogDirsResponse;
     SaslAuthenticate = 36, 0..=2, flexible 2, SaslAuthenticateRequest => SaslAuthenticateResponse;
     CreatePartitions = 37, 0..=3, flexible 2, CreatePartitionsRequest => CreatePartitionsResponse;
     DeleteGroups = 42, 0..=3, flexible 2, DeleteGroupsRequest => DeleteGroupsResponse;
+    ElectLeaders = 43, 0..=2, flexible 2, ElectLeadersRequest => ElectLeadersResponse;
     IncrementalAlterConfigs = 44, 0..=1, flexible 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    AlterPartitionReassignments = 45, 0..=1, flexible 0, AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse;
+    ListPartitionReassignments = 46, 0..=0, flexible 0, ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse;
     OffsetDelete = 47, 0..=0, flexible NEVER, OffsetDeleteRequest => OffsetDeleteResponse;
     DescribeProducers = 61, 0..=0, flexible 0, DescribeProducersRequest => DescribeProducersResponse;
     DescribeTransactions = 65, 0..=0, flexible 0, DescribeTransactionsRequest => DescribeTransactionsResponse;
     ListTransactions = 66, 0..=2, flexible 0, ListTransactionsRequest => ListTransactionsResponse;
+    ConsumerGroupHeartbeat = 68, 0..=1, flexible 0, ConsumerGroupHeartbeatRequest => GroupHeartbeatResponse;
+    ConsumerGroupDescribe = 69, 0..=1, flexible 0, ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse;
+    ShareGroupHeartbeat = 76, 1..=1, flexible 0, ShareGroupHeartbeatRequest => GroupHeartbeatResponse;
+    ShareGroupDescribe = 77, 1..=1, flexible 0, ShareGroupDescribeRequest => ShareGroupDescribeResponse;
+    ShareFetch = 78, 1..=2, flexible 0, ShareFetchRequest => ShareFetchResponse;
+    ShareAcknowledge = 79, 1..=2, flexible 0, ShareAcknowledgeRequest => ShareAcknowledgeResponse;
+    DescribeShareGroupOffsets = 90, 0..=1, flexible 0, DescribeShareGroupOffsetsRequest => DescribeShareGroupOffsetsResponse;
+    AlterShareGroupOffsets = 91, 0..=0, flexible 0, AlterShareGroupOffsetsRequest => AlterShareGroupOffsetsResponse;
+    DeleteShareGroupOffsets = 92, 0..=0, flexible 0, DeleteShareGroupOffsetsRequest => DeleteShareGroupOffsetsResponse;
 }
 
 impl ApiKey {
@@ -160,11 +175,16 @@ impl ApiKey {
     }
 
     /// Returns the highest version in which a [`Topic`](crate::Topic) has its name. In later ones, it has its ID (KIP-516).
+    /// The result is -1 if all have the ID.
     pub fn last_version_with_names(self) -> i16 {
         match self {
             Self::Produce | Self::Fetch => 12,
             Self::OffsetCommit | Self::OffsetFetch => 9,
             Self::TxnOffsetCommit => 5,
+            Self::ConsumerGroupHeartbeat
+            | Self::ShareGroupHeartbeat
+            | Self::ShareFetch
+            | Self::ShareAcknowledge => -1,
             _ => *self.versions().end(),
         }
     }

@@ -33,7 +33,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     fn version(&self, api: ApiKey) -> i16 {
-        self.versions_max.get(&(api as i16)).copied().unwrap_or(api.last_version_with_names())
+        self.versions_max
+            .get(&(api as i16))
+            .copied()
+            .unwrap_or(api.last_version_with_names().max(*api.versions().start()))
     }
 
     /// Sends a request, and waits for its response.

@@ -363,19 +363,19 @@ macro_rules! first {
 ///
 /// Tagged fields follow a semicolon, as `tag => name: Type = default`.
 macro_rules! structures {
-    ($($(#[$doc:meta])* $name:ident {
+    ($($(#[$doc:meta])* $name:ident $(<$item:ident>)? {
         $($field:ident: $type:ty $([$versions:expr])? $(= $default:expr)?),* $(,)?
         $(; $($tag:literal => $tagged:ident: $tagged_type:ty $(= $absent:expr)?,)+)?
     })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "Kafka's protocol guide describes the fields")]
-        pub struct $name {
+        pub struct $name $(<$item>)? {
             $(pub $field: $type,)*
             $($(pub $tagged: $tagged_type,)+)?
         }
 
-        impl Default for $name {
+        impl $(<$item>)? Default for $name $(<$item>)? {
             fn default() -> Self {
                 Self {
                     $($field: $crate::codec::first!($($default,)? Default::default()),)*
@@ -384,7 +384,7 @@ macro_rules! structures {
             }
         }
 
-        impl $crate::codec::Field for $name {
+        impl $(<$item: $crate::codec::Field>)? $crate::codec::Field for $name $(<$item>)? {
             fn read(reader: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::DecodeError> {
                 let mut value = Self::default();
                 $(if $crate::codec::is_in(reader.format.version, $crate::codec::first!($($versions,)? ..)) {

@@ -289,6 +289,10 @@ crate::named_enum! {
         OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
         /// Every commit starts a new epoch, so one that has waited in a gateway replaces a later one.
         CommitEpochIgnored = "consumer groups: accept a commit of an earlier epoch",
+        /// A forwarded heartbeat reports no partitions, so its member releases those that it still uses.
+        PartitionReleasedUnconfirmed = "consumer groups: move a partition before its release",
+        /// After a takeover, the dispatcher of a share group has no dead-letter topic.
+        RejectedRecordDiscarded = "share groups: discard a rejected record after a takeover",
         /// Reports omit the IDs that a primary had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
         /// A store accepts a conditional batch that was sent before the last write of another store.
@@ -423,6 +427,7 @@ impl MutantHooks {
                 Some(Provenance { consumer: format!("{}-2", provenance.consumer), ..provenance })
             })),
             Mutant::FilterLostAtTakeover => Some(edits_acquired(skips::lose_filter_at_takeover)),
+            Mutant::RejectedRecordDiscarded => Some(edits_acquired(kafka::discard_at_takeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {

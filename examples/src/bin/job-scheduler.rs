@@ -63,6 +63,7 @@ async fn work(client: &Client, kind: &str, command: &[String]) -> anyhow::Result
             topic: format!("{TOPIC}-failed"),
             attempts: 5,
             ttl_expired: true,
+            discard: false,
         }),
         ..SubscriptionOptions::default()
     };

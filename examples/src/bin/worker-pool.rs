@@ -55,6 +55,7 @@ fn options(topic: &str) -> SubscriptionOptions {
             topic: format!("{topic}-failed"),
             attempts: 3,
             ttl_expired: false,
+            discard: false,
         }),
         ..SubscriptionOptions::default()
     }

@@ -410,7 +410,7 @@ mod tests {
     #[test]
     fn edit_applies_only_the_changes_of_the_user() {
         let policy = |topic: &str, attempts| {
-            Some(DeadLetterPolicy { topic: topic.to_owned(), attempts, ttl_expired: false })
+            Some(DeadLetterPolicy { topic: topic.to_owned(), attempts, ..Default::default() })
         };
         let second = Some(prost_types::Duration { seconds: 1, nanos: 0 });
         let shown = SubscriptionOptions {

@@ -304,7 +304,7 @@ impl Subscriptions {
                 attempts: attempts.map_err(|_| {
                     invalid("dead_letter_policy.max_delivery_attempts", "must not be negative")
                 })?,
-                ttl_expired: false,
+                ..Default::default()
             })
         };
         let dead_letter_policy = subscription.dead_letter_policy.as_ref();
@@ -352,9 +352,11 @@ impl Subscriptions {
             enable_exactly_once_delivery: properties.exactly_once_delivery_enabled,
             expiration_policy: Some(pubsub::ExpirationPolicy { ttl: options.delete_after_idle }),
             filter: options.filter,
-            dead_letter_policy: options.dead_letter.map(|policy| pubsub::DeadLetterPolicy {
-                dead_letter_topic: topic(policy.topic),
-                max_delivery_attempts: policy.attempts.try_into().unwrap_or(i32::MAX),
+            dead_letter_policy: options.dead_letter.filter(|policy| !policy.discard).map(|policy| {
+                pubsub::DeadLetterPolicy {
+                    dead_letter_topic: topic(policy.topic),
+                    max_delivery_attempts: policy.attempts.try_into().unwrap_or(i32::MAX),
+                }
             }),
             retry_policy: options
                 .retry

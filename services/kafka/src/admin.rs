@@ -38,6 +38,8 @@ const NAME_BYTES_MAX: usize = 249;
 #[derive(Debug)]
 pub(crate) enum AdminError {
     Native(Status),
+    /// The error of a call about a consumer group.
+    Group(Status),
     /// The request is invalid. Kafka has this code for that.
     Invalid(ErrorCode, String),
 }
@@ -52,6 +54,7 @@ impl AdminError {
     fn report(self, call: &Call) -> Failure {
         match self {
             Self::Native(error) => call.fail(&error, Operation::Admin),
+            Self::Group(error) => call.fail(&error, Operation::Group),
             Self::Invalid(code, message) => {
                 Failure { code, ..call.fail(&Status::invalid_argument(message), Operation::Admin) }
             }

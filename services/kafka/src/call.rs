@@ -3,7 +3,7 @@
 //! A handler is an `async fn(&Call, Request) -> Response`. Kafka's responses carry their errors, so no handler fails,
 //! except that of Metadata.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -13,10 +13,11 @@ use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::Broker;
 use trunkline_ports::TopicNames;
-use trunkline_rpc::{CallContext, PauseDetector, Process, Router};
+use trunkline_rpc::{Budget, CallContext, PauseDetector, Process, Router};
 use trunkline_types::MutexExt as _;
 use trunkline_types::access::Permission;
 
+use crate::acls::{AdminEndpoint, Token};
 use crate::error::{Failure, Operation};
 use crate::read_ahead::ReadAhead;
 
@@ -32,6 +33,10 @@ pub(crate) struct Backend {
     pub(crate) process: Process,
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) read_ahead: ReadAhead,
+    /// The memory of the share sessions.
+    pub(crate) share_memory: Budget,
+    /// Unset if the gateway refuses the requests for ACLs.
+    pub(crate) admin: OnceLock<AdminEndpoint>,
 }
 
 /// The cluster as the clients of one home should see it.
@@ -75,6 +80,8 @@ pub(crate) struct Call {
     pub(crate) client_id: String,
     /// Whether the client needs the workarounds for librdkafka.
     pub(crate) is_librdkafka: bool,
+    /// The client's latest token, if it has used SASL.
+    pub(crate) token: Option<Token>,
     /// The caller, with its address, and the deadline for calls that do not wait.
     pub(crate) context: CallContext,
     /// The view when the request arrived.
@@ -105,6 +112,7 @@ impl Call {
             version,
             client_id,
             is_librdkafka: false,
+            token: None,
             context,
             view,
             backend,
@@ -233,8 +241,16 @@ impl Call {
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
         let pauses = PauseDetector::new(trunkline_types::limits::GATEWAY_STATE_LIFETIME);
-        let backend =
-            Backend { router, topic_names: None, process, pauses, read_ahead: ReadAhead::default() };
+        let (read_ahead, admin) = (ReadAhead::default(), OnceLock::new());
+        let backend = Backend {
+            router,
+            topic_names: None,
+            process,
+            pauses,
+            read_ahead,
+            admin,
+            share_memory: Budget::new(1 << 20),
+        };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())
     }
 }

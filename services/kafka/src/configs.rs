@@ -1,8 +1,10 @@
-//! The requests that describe and change the settings of topics. A broker has a few settings, which are read-only.
+//! The requests that describe and change the settings of topics and groups. A broker has a few settings, which are read-only.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_api::Code;
+use trunkline_api::group_settings::{self, GroupSettings, Values};
+use trunkline_api::v1::{UpdateConsumerGroupRequest, consumer_group_service};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{
     AlterConfigsRequest, AlterConfigsResponse, ConfigChange, ConfigQuery, ConfigSynonym,
@@ -12,12 +14,17 @@ use trunkline_kafka_wire::messages::{
 
 use crate::admin::{AdminError, error_fields, for_resources, invalid_config, reject, update};
 use crate::call::Call;
+use crate::groups::settings_of;
 use crate::settings::{BROKER_SOURCE, Change, DEFAULT_SOURCE, Kind, SETTINGS, Settings};
 use crate::topics::{Topics, options_to_change};
 
 // The types of resources.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
+
+/// The source of a value that a group has set.
+const GROUP_SOURCE: i8 = 8;
 
 // The operations of IncrementalAlterConfigs.
 const SET: i8 = 0;
@@ -73,7 +80,15 @@ async fn describe(
         // The empty name selects the values that were changed for all brokers.
         BROKER if query.resource_name.is_empty() => Vec::new(),
         BROKER => broker_configs(call, topics),
-        _ => return reject(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings in Trunkline"),
+        GROUP => {
+            group_configs(&settings_of(call, &query.resource_name).await.map_err(AdminError::Group)?.settings)
+        }
+        _ => {
+            return reject(
+                ErrorCode::INVALID_REQUEST,
+                "only topics, groups and brokers have settings in Trunkline",
+            );
+        }
     };
     if let Some(keys) = query.keys.filter(|keys| !keys.is_empty()) {
         configs.retain(|config| keys.contains(&config.name));
@@ -86,6 +101,23 @@ async fn describe(
 
 fn topic_configs(settings: &Settings) -> Vec<DescribedConfig> {
     settings.listed().map(|(name, kind, value, source)| config(name, kind, value, source)).collect()
+}
+
+fn group_configs(own: &BTreeMap<String, String>) -> Vec<DescribedConfig> {
+    let describe = |(name, values, _): (&str, Values, &str)| {
+        let kind = match values {
+            Values::Range(min, max) => Kind::Int(min, max),
+            Values::Choice(["true", ..]) => Kind::Boolean,
+            _ => Kind::Choice(&[]),
+        };
+        config(
+            name,
+            kind,
+            GroupSettings(own).value(name),
+            if own.contains_key(name) { GROUP_SOURCE } else { DEFAULT_SOURCE },
+        )
+    };
+    group_settings::ALL.map(describe).into()
 }
 
 fn broker_configs(call: &Call, topics: &Topics) -> Vec<DescribedConfig> {
@@ -171,8 +203,14 @@ async fn alter_all(
 }
 
 async fn alter(call: &Call, topics: &Topics, changes: ResourceChanges, mode: Mode) -> Result<(), AdminError> {
+    if changes.resource_type == GROUP {
+        return alter_group(call, changes, mode).await;
+    }
     if changes.resource_type != TOPIC {
-        return reject(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed in Trunkline");
+        return reject(
+            ErrorCode::INVALID_REQUEST,
+            "only the settings of topics and groups can be changed in Trunkline",
+        );
     }
     let _lock = topics.lock(call, &changes.resource_name).await?;
     let options = options_to_change(call, &changes.resource_name).await;
@@ -189,6 +227,35 @@ async fn alter(call: &Call, topics: &Topics, changes: ResourceChanges, mode: Mod
     let paths = new.update_mask(&old);
     if !mode.validate_only && !paths.is_empty() {
         update(call, topics, &changes.resource_name, new.options(), paths).await?;
+    }
+    Ok(())
+}
+
+async fn alter_group(call: &Call, changes: ResourceChanges, mode: Mode) -> Result<(), AdminError> {
+    let mut settings = BTreeMap::new();
+    for ConfigChange { name, operation, value } in changes.configs {
+        let value = match (operation, value) {
+            (SET, Some(value)) => value.trim().to_owned(),
+            (DELETE, _) => String::new(),
+            _ => return Err(invalid_config(format!("{name:.100} has no value, or is not a list"))),
+        };
+        if settings.insert(name, value).is_some() {
+            return reject(ErrorCode::INVALID_REQUEST, "the request changes a setting more than once");
+        }
+    }
+    group_settings::check(&settings).map_err(|error| invalid_config(error.message().to_owned()))?;
+    if mode.replaces_all || mode.validate_only {
+        for name in
+            settings_of(call, &changes.resource_name).await.map_err(AdminError::Group)?.settings.into_keys()
+        {
+            settings.entry(name).or_default();
+        }
+    }
+    if !mode.validate_only {
+        let request = UpdateConsumerGroupRequest { consumer_group: changes.resource_name, settings };
+        call.native(consumer_group_service::UPDATE_CONSUMER_GROUP, request)
+            .await
+            .map_err(AdminError::Group)?;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use trunkline_api::Status;
+use trunkline_api::v1::GroupType;
 use trunkline_kafka_wire::messages::{EndTxnResponse, ProduceRequest};
 use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A, ErrorCode};
 
@@ -12,9 +13,10 @@ use crate::connection::Handlers;
 use crate::groups::{self, CommitQueue};
 use crate::locator::{Fallback, StrayRequests};
 use crate::produce::{Producer, SlowProducers};
+use crate::share::{self, ShareSession};
 use crate::topic_ids::{IdResolver, add_rejected};
 use crate::topics::Topics;
-use crate::{admin, configs, fetch, metadata, offsets, transactions};
+use crate::{acls, admin, configs, fetch, metadata, offsets, reassignments, transactions};
 
 /// The handlers, with the state that they keep for one connection.
 pub(crate) struct ConnectionHandlers {
@@ -22,6 +24,7 @@ pub(crate) struct ConnectionHandlers {
     ids: IdResolver,
     producer: Producer,
     commits: CommitQueue,
+    share: ShareSession,
     /// Has a further reference for each write of a transaction that is in flight.
     writes: Arc<()>,
     fallback: Fallback,
@@ -35,19 +38,21 @@ impl ConnectionHandlers {
             ids: IdResolver::default(),
             producer: Producer::new(slow_producers),
             commits: CommitQueue::default(),
+            share: ShareSession::default(),
             writes: Arc::default(),
             fallback: Fallback::default(),
             stray: StrayRequests::default(),
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each API")]
     async fn dispatch(&self, call: &Call, request: Q) -> Result<A, Status> {
         let topics = &*self.topics;
         let _write = is_transactional_write(&request).then(|| self.writes.clone());
         if follows_commits(&request) {
             self.commits.wait_for_earlier().await;
         }
-        if matches!(request, Q::Produce(_) | Q::Fetch(_) | Q::ListOffsets(_)) {
+        if matches!(request, Q::Produce(_) | Q::Fetch(_) | Q::ShareFetch(_) | Q::ListOffsets(_)) {
             self.stray.record(&call.view);
         }
         Ok(match request {
@@ -75,6 +80,16 @@ impl ConnectionHandlers {
             Q::IncrementalAlterConfigs(request) => {
                 A::IncrementalAlterConfigs(configs::incremental_alter_configs(call, topics, request).await)
             }
+            Q::DescribeAcls(filter) => A::DescribeAcls(acls::describe_acls(call, filter).await),
+            Q::CreateAcls(request) => A::CreateAcls(acls::create_acls(call, request).await),
+            Q::DeleteAcls(request) => A::DeleteAcls(acls::delete_acls(call, request).await),
+            Q::ElectLeaders(request) => {
+                A::ElectLeaders(reassignments::elect_leaders(call, topics, request).await)
+            }
+            Q::AlterPartitionReassignments(request) => A::AlterPartitionReassignments(
+                reassignments::alter_reassignments(call, topics, request).await,
+            ),
+            Q::ListPartitionReassignments(_) => A::ListPartitionReassignments(Default::default()),
             Q::FindCoordinator(request) => A::FindCoordinator(groups::find_coordinator(call, &request)),
             Q::JoinGroup(request) => A::JoinGroup(groups::join_group(call, request).await),
             Q::SyncGroup(request) => A::SyncGroup(groups::sync_group(call, request).await),
@@ -86,6 +101,29 @@ impl ConnectionHandlers {
             Q::ListGroups(request) => A::ListGroups(groups::list_groups(call, request).await),
             Q::DescribeGroups(request) => A::DescribeGroups(groups::describe_groups(call, request).await),
             Q::DeleteGroups(request) => A::DeleteGroups(groups::delete_groups(call, request).await),
+            Q::ConsumerGroupHeartbeat(request) => {
+                A::ConsumerGroupHeartbeat(groups::reconcile(call, GroupType::Consumer, request).await)
+            }
+            Q::ConsumerGroupDescribe(request) => {
+                A::ConsumerGroupDescribe(groups::describe_consumer_groups(call, request).await)
+            }
+            Q::ShareGroupHeartbeat(request) => {
+                A::ShareGroupHeartbeat(groups::share_heartbeat(call, request).await)
+            }
+            Q::ShareGroupDescribe(request) => {
+                A::ShareGroupDescribe(groups::describe_share_groups(call, request).await)
+            }
+            Q::ShareFetch(request) => A::ShareFetch(self.share.fetch(call, request).await),
+            Q::ShareAcknowledge(request) => A::ShareAcknowledge(self.share.acknowledge(call, request).await),
+            Q::DescribeShareGroupOffsets(request) => {
+                A::DescribeShareGroupOffsets(share::describe_offsets(call, topics, request).await)
+            }
+            Q::AlterShareGroupOffsets(request) => {
+                A::AlterShareGroupOffsets(share::alter_offsets(call, topics, request).await)
+            }
+            Q::DeleteShareGroupOffsets(request) => {
+                A::DeleteShareGroupOffsets(share::delete_offsets(call, topics, request).await)
+            }
             Q::InitProducerId(request) => {
                 A::InitProducerId(transactions::init_producer_id(call, request).await)
             }
@@ -125,9 +163,12 @@ fn is_transactional_write(request: &Q) -> bool {
     matches!(request, Q::Produce(ProduceRequest { transactional_id: Some(_), .. }) | Q::TxnOffsetCommit(_))
 }
 
-/// Returns whether a request must start after the connection's earlier commits have ended. A heartbeat need not, and
-/// deletions run alone anyway.
+/// Returns whether a request must start after the connection's earlier commits have ended. A heartbeat need not, unless
+/// it can release partitions, and deletions run alone anyway.
 fn follows_commits(request: &Q) -> bool {
+    if let Q::ConsumerGroupHeartbeat(heartbeat) = request {
+        return heartbeat.member_epoch <= 0 || heartbeat.topic_partitions.is_some();
+    }
     matches!(
         request,
         Q::JoinGroup(_)

@@ -24,7 +24,7 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, LOG_PARTITIONS_MAX, NAME_BYTES_M
 use crate::call::{Call, millis};
 use crate::error::Operation;
 
-const WAIT_MAX: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The first version whose clients read Zstandard (KIP-110).
 const ZSTD_VERSION: i16 = 10;
 pub(crate) const READ_COMMITTED: i8 = 1;
@@ -175,7 +175,7 @@ impl Reader<'_> {
             } else {
                 (from, empty_batch((read.next - from - 1).try_into().unwrap_or(i32::MAX)))
             };
-            chunks.extend([prefix(id, &gap), gap.slice(PREFIX_BYTES..)]);
+            chunks.extend(with_base_offset(offset_of(id), &gap));
         }
         for batch in read.batches {
             let (id, mut records) = (batch.first_id, batch.records);
@@ -200,7 +200,7 @@ impl Reader<'_> {
                 break;
             }
             self.bytes += records.len() as u64;
-            chunks.extend([prefix(id, &records), records.slice(PREFIX_BYTES..)]);
+            chunks.extend(with_base_offset(offset_of(id), &records));
         }
         Ok(FetchResult {
             high_watermark: offset_of(read.watermark + 1),
@@ -217,13 +217,13 @@ fn is_zstd(records: &[u8]) -> bool {
     Summary::of(records).is_some_and(|header| header.compression == Some(v1::Compression::Zstd))
 }
 
-/// Returns the first [`PREFIX_BYTES`] of a batch whose first message is `id`.
-fn prefix(id: u64, records: &[u8]) -> Bytes {
+/// Returns the chunks of the batch `records`, with the base offset `offset`. Only its first [`PREFIX_BYTES`] are copied.
+pub(crate) fn with_base_offset(offset: i64, records: &Bytes) -> [Bytes; 2] {
     let mut prefix = Vec::with_capacity(PREFIX_BYTES);
-    prefix.put_i64(offset_of(id));
+    prefix.put_i64(offset);
     prefix.put_slice(&records[8..12]);
     prefix.put_i32(-1);
-    prefix.into()
+    [prefix.into(), records.slice(PREFIX_BYTES..)]
 }
 
 /// The largest payload that is returned. It is the default of `fetch.max.bytes`, and clients reject much larger responses.
@@ -236,7 +236,7 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// large. Adds the memory for the payload to `held`.
 ///
 /// A large payload is stored outside its batch, and Kafka's clients need it inside.
-async fn with_large_payload(
+pub(crate) async fn with_large_payload(
     call: &Call,
     request: v1::FetchRequest,
     records: Bytes,

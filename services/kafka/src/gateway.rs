@@ -1,16 +1,17 @@
 //! The state that the connections of one process share.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use trunkline_ports::{NodeContext, TopicNames};
-use trunkline_rpc::Router;
+use trunkline_rpc::{Budget, Router};
 use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
+use crate::acls::AdminEndpoint;
 use crate::call::Backend;
 use crate::connection::{self, Service};
 use crate::dispatch::ConnectionHandlers;
@@ -20,6 +21,9 @@ use crate::options::{Brokers, Options};
 use crate::produce::SlowProducers;
 use crate::read_ahead::ReadAhead;
 use crate::topics::Topics;
+
+/// The memory of one gateway for share sessions. Principals share it.
+const SHARE_SESSION_BYTES_MAX: usize = 256 << 20;
 
 /// The Kafka gateway of one process. Clones share it, and it stops with the last of them.
 #[derive(Clone)]
@@ -64,6 +68,8 @@ impl Gateway {
             process: ctx.process.clone(),
             pauses,
             read_ahead: ReadAhead::default(),
+            share_memory: Budget::new(SHARE_SESSION_BYTES_MAX),
+            admin: OnceLock::new(),
         });
         let slow_producers = Arc::new(SlowProducers::default());
         let locator = Locator::start(ctx, brokers.clone(), is_ready, slow_producers.clone());
@@ -80,6 +86,11 @@ impl Gateway {
             slow_producers,
             metrics,
         })))
+    }
+
+    /// Lets the gateway serve the requests for ACLs through `endpoint`. Only the first call has an effect.
+    pub fn enable_acls(&self, endpoint: AdminEndpoint) {
+        self.0.backend.admin.get_or_init(|| endpoint);
     }
 
     /// Serves a connection of [`Listener::serve_protocol`](trunkline_transport::Listener::serve_protocol) until it

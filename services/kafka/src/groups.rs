@@ -1,6 +1,7 @@
-//! Translates the requests about classic consumer groups to calls of `ConsumerGroupService`.
+//! Translates the requests about consumer groups to calls of `ConsumerGroupService`.
 //!
-//! - `members` joins, syncs, renews and removes members.
+//! - `members` joins, syncs, renews and removes the members of the classic protocol.
+//! - `assigned` serves the groups whose server assigns.
 //! - `commits` orders and merges a connection's commits. It has the only state.
 //! - `offsets` reads and deletes offsets.
 //! - `admin` lists, describes and deletes consumer groups.
@@ -8,6 +9,7 @@
 //! For a client, the broker that leads its partitions also coordinates every consumer group.
 
 mod admin;
+mod assigned;
 mod commits;
 mod members;
 mod offsets;
@@ -24,7 +26,12 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::CallContext;
 
-pub(crate) use self::admin::{delete_groups, describe_groups, list_as_coordinator, list_groups, read_part};
+pub(crate) use self::admin::{
+    delete_groups, describe_groups, list_as_coordinator, list_groups, read_part, settings_of,
+};
+pub(crate) use self::assigned::{
+    describe_consumer_groups, describe_share_groups, membership_of, reconcile, share_heartbeat,
+};
 pub(crate) use self::commits::CommitQueue;
 pub(crate) use self::members::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use self::offsets::{native_topic, offset_delete, offset_fetch};
@@ -132,5 +139,21 @@ pub(crate) fn code_of(error: i32) -> ErrorCode {
         GroupError::TopicAuthorizationFailed => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         GroupError::OffsetMetadataTooLarge => ErrorCode::OFFSET_METADATA_TOO_LARGE,
         GroupError::InvalidCommitOffsetSize => ErrorCode::INVALID_COMMIT_OFFSET_SIZE,
+        GroupError::FencedMemberEpoch => ErrorCode::FENCED_MEMBER_EPOCH,
+        GroupError::StaleMemberEpoch => ErrorCode::STALE_MEMBER_EPOCH,
+        GroupError::UnreleasedInstanceId => ErrorCode::UNRELEASED_INSTANCE_ID,
+        GroupError::UnsupportedAssignor => ErrorCode::UNSUPPORTED_ASSIGNOR,
+        GroupError::InvalidRegularExpression => ErrorCode::INVALID_REGULAR_EXPRESSION,
+        GroupError::WrongGroupType => ErrorCode::GROUP_ID_NOT_FOUND,
+    }
+}
+
+/// Like [`code_of`], for a commit. Unless its version `knows_epochs`, it has only the errors of the classic protocol.
+pub(crate) fn commit_code(error: i32, knows_epochs: bool) -> ErrorCode {
+    match code_of(error) {
+        ErrorCode::STALE_MEMBER_EPOCH | ErrorCode::GROUP_ID_NOT_FOUND if !knows_epochs => {
+            ErrorCode::ILLEGAL_GENERATION
+        }
+        code => code,
     }
 }

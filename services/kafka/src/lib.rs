@@ -4,6 +4,7 @@
 //! APIs, with the same caller, so permissions and quotas apply as they do there. All gateways of a datacenter are one
 //! broker. `docs/reference/kafka.md` describes the mapping, and ADR 39 the reasons for it.
 
+mod acls;
 mod admin;
 mod call;
 mod configs;
@@ -20,10 +21,13 @@ mod offsets;
 mod options;
 mod produce;
 mod read_ahead;
+mod reassignments;
 mod settings;
+mod share;
 mod topic_ids;
 mod topics;
 mod transactions;
 
+pub use acls::AdminEndpoint;
 pub use gateway::Gateway;
 pub use options::{Brokers, Options};

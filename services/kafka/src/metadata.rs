@@ -191,7 +191,7 @@ async fn create(call: &Call, name: &str, partitions: u32, deadline: Instant) -> 
 ///
 /// The number of replicas is always the topic's replication factor, because Terraform deletes a topic for which it differs.
 /// Every datacenter stores every partition, so the replicas are simply the nearest brokers, repeated if there are too few.
-fn first_partition(
+pub(crate) fn first_partition(
     view: &ClusterView,
     brokers: &[Broker],
     topic: TopicSummary,

@@ -4,6 +4,7 @@
 //! broker serves its own datacenter's clients on its first port, and those of each other datacenter on a further one. It
 //! advertises every broker with the port for the same home.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -26,11 +27,22 @@ pub struct Options {
     /// Producers with `acks=0` that reach no other datacenter can then write. Clients that often ask for metadata, such as
     /// kafka-go, then keep returning to it, and can lose writes with `acks=0`.
     pub lead_when_cut_off: bool,
+    /// Turns on Kafka's requests for ACLs. It has the admin address of a message-id process in each datacenter, such as
+    /// `nyc=nyc.example:7120,sea=sea.example:7120`. A gateway sends an administrator's token to that of its own datacenter.
+    pub admin: String,
+    /// The CAs that sign the certificates of `admin`, as a PEM file. Defaults to `tls.ca`.
+    pub admin_ca: Option<PathBuf>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { brokers: String::new(), default_partitions: 1, lead_when_cut_off: false }
+        Self {
+            brokers: String::new(),
+            default_partitions: 1,
+            lead_when_cut_off: false,
+            admin: String::new(),
+            admin_ca: None,
+        }
     }
 }
 

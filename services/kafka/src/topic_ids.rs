@@ -32,6 +32,11 @@ pub(crate) fn kafka_id(call: &Call, topic_id: u64) -> Uuid {
     (Uuid::from(hash64(call.view.cluster_id.as_bytes()) >> 1) << 64) | Uuid::from(topic_id)
 }
 
+/// The reverse of [`kafka_id`]. Returns `None` for an ID of another cluster.
+pub(crate) fn native_id(call: &Call, id: Uuid) -> Option<u64> {
+    u64::try_from(id ^ kafka_id(call, 0)).ok().filter(|id| *id > 0)
+}
+
 /// Returns the name of a topic on which the client has any permission. `NOT_FOUND` is confirmed by a quorum.
 pub(crate) async fn name_of(call: &Call, id: Uuid, deadline: Instant) -> Result<String, Status> {
     match list_locally(call, listing_of(call, id)?, deadline).await?.pop() {
@@ -48,10 +53,10 @@ pub(crate) async fn confirmed_name_of(call: &Call, id: Uuid, deadline: Instant) 
 }
 
 fn listing_of(call: &Call, id: Uuid) -> Result<ListTopicsRequest, Status> {
-    match u64::try_from(id ^ kafka_id(call, 0)) {
-        Ok(topic_id @ 1..) => Ok(ListTopicsRequest { topic_id, ..ListTopicsRequest::default() }),
-        _ => Err(unknown_id()),
-    }
+    Ok(ListTopicsRequest {
+        topic_id: native_id(call, id).ok_or_else(unknown_id)?,
+        ..ListTopicsRequest::default()
+    })
 }
 
 fn unknown_id() -> Status {

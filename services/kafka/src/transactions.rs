@@ -4,7 +4,6 @@
 //! current when it starts, so the gateway never repeats one.
 
 mod admin;
-mod pattern;
 
 use std::collections::BTreeMap;
 use std::iter::repeat;
@@ -25,6 +24,8 @@ use crate::error::Operation;
 use crate::fetch::{bounded, native_partition, not_leader};
 use crate::groups::{self, call_as_member, fail_with_limit, native_topic, partition_results};
 
+/// The first version of TxnOffsetCommit that has the errors of member epochs (KIP-1319).
+const MEMBER_EPOCH_VERSION: i16 = 6;
 /// The first version of InitProducerId that has `PRODUCER_FENCED` (KIP-588).
 const INIT_FENCED_VERSION: i16 = 4;
 /// The same for AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
@@ -173,7 +174,14 @@ pub(crate) async fn commit_offsets(call: &Call, request: TxnOffsetCommitRequest)
             Ok(stored) if stored.error != 0 => {
                 partition_results(call, topics, repeat(code_of(stored.error, false)))
             }
-            Ok(stored) => partition_results(call, topics, stored.errors.into_iter().map(groups::code_of)),
+            Ok(stored) => partition_results(
+                call,
+                topics,
+                stored
+                    .errors
+                    .into_iter()
+                    .map(|error| groups::commit_code(error, call.version >= MEMBER_EPOCH_VERSION)),
+            ),
             Err(error) => {
                 let code = fail_with_limit(call, &error, ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
                 partition_results(call, topics, repeat(code))

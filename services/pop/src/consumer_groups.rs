@@ -2,17 +2,21 @@
 //! group. The calls of members then go to the group coordinator, and all others to the position groups.
 //!
 //! - `offsets` commits, reads, resets and deletes offsets.
+//! - `share_groups` updates and deletes the subscriptions of share groups.
 //! - `coordinators` runs the group coordinators. They check the rules that have a `GroupError`.
 
 mod coordinators;
 pub(crate) mod offsets;
+mod share_groups;
 
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, timeout};
-use trunkline_api::{Message as _, v1};
+use trunkline_api::v1::{self, GroupError, GroupType};
+use trunkline_api::{Message as _, group_settings};
 use trunkline_cluster::access::QuotaTracker;
+use trunkline_cluster::pattern::Pattern;
 use trunkline_ports::services::{ConsumerGroupService, MembershipService as _};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{
@@ -23,7 +27,7 @@ use trunkline_types::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, MEMBERS_MAX, PAGE_B
 use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
-use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
+use trunkline_wire::internal::{FindConsumerGroupRequest, ReconcileMember, ScanConsumerGroupsRequest};
 
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
@@ -31,6 +35,7 @@ use crate::shared::calls::validate::{self, at_most, deadline};
 use crate::subscriptions::lag_scan::LagScans;
 use coordinators::Coordinators;
 use offsets::OffsetHandler;
+use share_groups::ShareSubscriptions;
 
 /// The memory of one pop server for the consumer groups that it coordinates, their waiting calls, and commits in flight.
 /// Principals share it.
@@ -45,16 +50,23 @@ const WRONG_RESPONSE: PopError = PopError::MalformedResponse("result");
 /// Serves the calls of `ConsumerGroupService`.
 pub(crate) struct ConsumerGroupServer {
     shared: Arc<Shared>,
-    /// Counts the requests and responses of syncs. They have their own rate, so that no other debt prolongs a rebalance.
+    /// Counts the requests and responses of syncs, and the reconciliations that state a subscription. They have their own rate,
+    /// so that no other debt prolongs a rebalance.
     syncs: QuotaTracker,
     coordinators: Arc<Coordinators>,
     pub(crate) offsets: OffsetHandler,
     listings: ListingHandler,
+    share_groups: ShareSubscriptions,
 }
 
 impl ConsumerGroupServer {
-    /// Starts the group coordinators.
-    pub(crate) fn start(shared: &Arc<Shared>, lag_scans: LagScans, registry: &mut Registry) -> Self {
+    /// Starts the group coordinators. `subscriptions` has the methods of `PopService`.
+    pub(crate) fn start(
+        shared: &Arc<Shared>,
+        subscriptions: Router,
+        lag_scans: LagScans,
+        registry: &mut Registry,
+    ) -> Self {
         let memory = Budget::new(COORDINATED_BYTES_MAX);
         Self {
             shared: shared.clone(),
@@ -62,7 +74,15 @@ impl ConsumerGroupServer {
             coordinators: Coordinators::start(shared, memory.clone(), registry),
             offsets: OffsetHandler { shared: shared.clone(), memory },
             listings: ListingHandler { shared: shared.clone(), lag_scans },
+            share_groups: ShareSubscriptions::new(subscriptions),
         }
+    }
+
+    /// A consumer group with offsets has consumers, even if none has ever joined it.
+    async fn has_offsets(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<bool, PopError> {
+        let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
+        let found = self.shared.offsets.find(name, query, deadline).await?;
+        Ok(found.is_some_and(|stored| !stored.offsets.is_empty()))
     }
 
     /// Returns the router for the calls that other pop servers forward.
@@ -140,10 +160,12 @@ impl ConsumerGroupService for ConsumerGroupServer {
         group(Limits::POLL, Audit::Denials).overwriting();
     const SYNC_CONSUMER_GROUP: Declaration<v1::SyncConsumerGroupRequest> =
         group(Limits::POLL, Audit::Denials);
-    // A quota that delayed these two would cause rebalances, or prolong them.
+    // A quota that delayed these three would cause rebalances, or prolong them.
     const HEARTBEAT_CONSUMER_GROUP: Declaration<v1::HeartbeatConsumerGroupRequest> =
         Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
     const LEAVE_CONSUMER_GROUP: Declaration<v1::LeaveConsumerGroupRequest> =
+        Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials).overwriting();
+    const RECONCILE_CONSUMER_GROUP: Declaration<v1::ReconcileConsumerGroupRequest> =
         Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials).overwriting();
     const COMMIT_OFFSETS: Declaration<v1::CommitOffsetsRequest> =
         group(Limits::SHORT, Audit::Denials).overwriting();
@@ -154,6 +176,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         group(Limits::SHORT, Audit::Target(delete_offsets_target));
     const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> = reading();
     const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> = reading();
+    const UPDATE_CONSUMER_GROUP: Declaration<v1::UpdateConsumerGroupRequest> =
+        group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
     const DELETE_CONSUMER_GROUP: Declaration<v1::DeleteConsumerGroupRequest> =
         group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
 
@@ -227,6 +251,42 @@ impl ConsumerGroupService for ConsumerGroupServer {
         Ok(response)
     }
 
+    async fn reconcile_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::ReconcileConsumerGroupRequest,
+    ) -> Result<v1::ReconcileConsumerGroupResponse, PopError> {
+        let (caller, deadline) = (&context.caller, deadline(&context));
+        let (name, bytes) = (self.authorize(caller, &request.consumer_group)?, request.encoded_len());
+        let refuse = |error: GroupError| {
+            Ok(v1::ReconcileConsumerGroupResponse { error: error.into(), ..Default::default() })
+        };
+        if check_reconcile(&request)? == 0 {
+            self.shared.guard.admit(caller, Cost::Change, bytes as u64, deadline).await?;
+            if request.group_type() == GroupType::Share && self.has_offsets(&name, deadline).await? {
+                return refuse(GroupError::WrongGroupType);
+            }
+        } else if request.topics.is_some() || request.pattern.is_some() {
+            let waited = timeout((deadline - Instant::now()) / 2, self.syncs.wait(caller)).await;
+            waited.map_err(|_| {
+                PopError::Overloaded("the principal's members change their subscriptions too often")
+            })?;
+            self.syncs.charge_bytes(caller, bytes as u64);
+        } else {
+            self.admit_if_large(caller, bytes, deadline).await?;
+        }
+        if request.pattern.as_deref().is_some_and(|pattern| Pattern::new(pattern).is_none()) {
+            return refuse(GroupError::InvalidRegularExpression);
+        }
+        let mut call = ReconcileMember { request: Some(request), ..Default::default() };
+        for NamePattern { prefix, exact } in self.shared.access.subscription_topics(caller)? {
+            if exact { &mut call.allowed_names } else { &mut call.allowed_prefixes }.push(prefix);
+        }
+        let response = self.coordinators.run(&name, Call::Reconcile(call), caller, deadline).await?;
+        let Response::Reconcile(response) = response else { return Err(WRONG_RESPONSE) };
+        Ok(response)
+    }
+
     async fn commit_offsets(
         &self,
         context: CallContext,
@@ -286,12 +346,30 @@ impl ConsumerGroupService for ConsumerGroupServer {
         self.listings.list(&context.caller, request, deadline(&context)).await
     }
 
+    async fn update_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::UpdateConsumerGroupRequest,
+    ) -> Result<v1::UpdateConsumerGroupResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        group_settings::check(&request.settings)?;
+        self.share_groups.update(&context, &name, &request.settings).await?;
+        self.coordinators.run(&name, Call::Update(request), &context.caller, deadline(&context)).await?;
+        Ok(v1::UpdateConsumerGroupResponse {})
+    }
+
     async fn delete_consumer_group(
         &self,
         context: CallContext,
         request: v1::DeleteConsumerGroupRequest,
     ) -> Result<v1::DeleteConsumerGroupResponse, PopError> {
         let name = self.authorize(&context.caller, &request.consumer_group)?;
+        let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
+        let found = self.shared.offsets.find(&name, query, deadline(&context)).await?;
+        let summary = found.and_then(|stored| stored.summary).unwrap_or_default();
+        if summary.group_type() == GroupType::Share && summary.members == 0 {
+            self.share_groups.delete(&context, &name).await?;
+        }
         self.offsets.delete_consumer_group(&context.caller, &name, deadline(&context)).await
     }
 }
@@ -322,6 +400,29 @@ fn check_join(request: &v1::JoinConsumerGroupRequest) -> Result<(), PopError> {
         .protocols
         .iter()
         .try_for_each(|protocol| check_text("properties.protocols.name", &protocol.name))
+}
+
+/// Returns the epoch in the request.
+fn check_reconcile(request: &v1::ReconcileConsumerGroupRequest) -> Result<i32, PopError> {
+    check_member(request.member.as_ref())?;
+    let (member, properties) =
+        (request.member.clone().unwrap_or_default(), request.properties.clone().unwrap_or_default());
+    if member.member_id.is_empty() || member.generation < -2 {
+        return Err(invalid("member", "needs a member ID, and an epoch of at least -2"));
+    }
+    if member.generation == 0 && request.topics.is_none() && request.pattern.is_none() {
+        return Err(invalid("topics", "or pattern must be set when a member joins"));
+    }
+    match request.group_type() {
+        GroupType::Unspecified => return Err(invalid("group_type", "must be CONSUMER or SHARE")),
+        GroupType::Share => drop(trunkline_api::share_groups::consumer_name(&request.consumer_group)?),
+        GroupType::Consumer => {}
+    }
+    check_text("properties.client_id", &properties.client_id)?;
+    check_text("properties.client_host", &properties.client_host)?;
+    check_text("rack_id", request.rack_id())?;
+    request.topics.iter().flat_map(|topics| &topics.names).try_for_each(|name| check_text("topics", name))?;
+    Ok(member.generation)
 }
 
 fn check_sync(request: &v1::SyncConsumerGroupRequest) -> Result<(), PopError> {

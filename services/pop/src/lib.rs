@@ -110,7 +110,8 @@ pub fn start(
             Arc::new(Pacer::new(ctx.load.clone(), shutdown.clone(), shared.metrics.paced_polls.clone()));
 
         let pop = Arc::new(PopServer::new(&shared, &dispatch, pacer.clone(), lag_scans.clone()));
-        let consumer_groups = Arc::new(ConsumerGroupServer::start(&shared, lag_scans, registry));
+        let pop = pop.into_router(shared.guard.clone());
+        let consumer_groups = Arc::new(ConsumerGroupServer::start(&shared, pop.clone(), lag_scans, registry));
         let transactions =
             Arc::new(TransactionServer { shared: shared.clone(), consumer_groups: consumer_groups.clone() });
         let log = Arc::new(LogServer { shared: shared.clone(), pacer });
@@ -122,7 +123,6 @@ pub fn start(
         Ok(Service {
             internal: peer.into_router().merge(consumer_groups.internal_router()),
             public: pop
-                .into_router(shared.guard.clone())
                 .merge(backup.into_router(shared.guard.clone()))
                 .merge(consumer_groups.into_router(shared.guard.clone()))
                 .merge(transactions.into_router(shared.guard.clone()))

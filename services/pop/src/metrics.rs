@@ -74,7 +74,7 @@ impl Metrics {
             forwards: by_outcome(&["ok", "redirected", "released", "unreachable", "failed"]),
             acquires: by_outcome(&["acquired", "conflict", "failed"]),
             commits: by_outcome(&["committed", "rejected", "failed"]),
-            dead_letters: by_outcome(&["moved", "failed"]),
+            dead_letters: by_outcome(&["moved", "discarded", "failed"]),
             commit_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
         };
         metrics.register(registry.sub_registry_with_prefix("pop"));

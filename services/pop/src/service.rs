@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use trunkline_api::{status, v1};
 use trunkline_cluster::topics::CreationLocks;
-use trunkline_delivery::dispatcher::{ClientReport, Nack};
+use trunkline_delivery::dispatcher::{ClientReport, Nack, NackKind};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService, PopService};
@@ -256,13 +256,18 @@ impl PopService for PopServer {
     ) -> Result<v1::NackResponse, PopError> {
         let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
-        let error = validate::nack_error("error", &request.error)?;
+        let (error, kind) =
+            (validate::nack_error("error", &request.error)?, NackKind::of_request(request.reject));
         let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
-            let op = if delay.is_some_and(|ms| ms > 0) { AckOp::NackAndCommit } else { AckOp::Nack };
+            let op = if request.reject || delay.is_some_and(|ms| ms > 0) {
+                AckOp::NackAndCommit
+            } else {
+                AckOp::Nack
+            };
             Ok(op(tokens
                 .into_iter()
-                .map(|token| Nack { error: error.clone(), ..Nack::new(token, delay) })
+                .map(|token| Nack { error: error.clone(), kind, ..Nack::new(token, delay) })
                 .collect()))
         };
         self.deliveries.run_ack_op(&subscriber, deadline, nack).await.map(|_| v1::NackResponse {})
@@ -378,11 +383,10 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::SeekRequest,
     ) -> Result<v1::SeekResponse, PopError> {
-        let (topic, consumer, to) = validate::seek(&request)?;
+        let (topic, consumer, targets) = validate::seek(&request)?;
         let seek_id = numeric_seek_id(&request.seek_id, || self.shared.ctx.process.random());
         let deadline = validate::deadline(&context);
-        let subscription =
-            self.administration.seek(&topic, &consumer, request.partition, &to, seek_id, deadline).await?;
+        let subscription = self.administration.seek(&topic, &consumer, &targets, seek_id, deadline).await?;
         let delayed_messages = self.delayed.count(&topic, deadline).await;
         Ok(v1::SeekResponse { subscription: Some(subscription), delayed_messages })
     }

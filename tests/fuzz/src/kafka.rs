@@ -47,6 +47,21 @@ const APIS: [fn(&mut Input<'_>); ApiKey::ALL.len()] = [
     round_trip::<messages::DescribeProducersRequest>,
     round_trip::<messages::DescribeTransactionsRequest>,
     round_trip::<messages::ListTransactionsRequest>,
+    round_trip::<messages::ConsumerGroupHeartbeatRequest>,
+    round_trip::<messages::ConsumerGroupDescribeRequest>,
+    round_trip::<messages::ShareGroupHeartbeatRequest>,
+    round_trip::<messages::ShareGroupDescribeRequest>,
+    round_trip::<messages::ShareFetchRequest>,
+    round_trip::<messages::ShareAcknowledgeRequest>,
+    round_trip::<messages::DescribeShareGroupOffsetsRequest>,
+    round_trip::<messages::AlterShareGroupOffsetsRequest>,
+    round_trip::<messages::DeleteShareGroupOffsetsRequest>,
+    round_trip::<messages::DescribeAclsRequest>,
+    round_trip::<messages::CreateAclsRequest>,
+    round_trip::<messages::DeleteAclsRequest>,
+    round_trip::<messages::ElectLeadersRequest>,
+    round_trip::<messages::AlterPartitionReassignmentsRequest>,
+    round_trip::<messages::ListPartitionReassignmentsRequest>,
 ];
 
 /// Decodes the rest of the case as a request of the API and the version that its first two bytes select.

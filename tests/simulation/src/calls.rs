@@ -186,7 +186,7 @@ impl Subscription<'_> {
     ) -> Result<v1::Subscription, Status> {
         let ((topic, consumer), to) = (self.names(), Some(v1::StartPosition { at: Some(at) }));
         let partition = partition.map(Partition::get);
-        let request = v1::SeekRequest { topic, consumer, to, partition, seek_id: String::new() };
+        let request = v1::SeekRequest { topic, consumer, to, partition, ..Default::default() };
         let response = client.call_with_timeout(CALL_TIMEOUT, pop_service::SEEK, &request).await?;
         Ok(response.subscription.unwrap_or_default())
     }
@@ -255,8 +255,14 @@ impl Subscription<'_> {
             return Ok(());
         }
         let ((topic, consumer), delay) = (self.names(), delay.and_then(|delay| delay.try_into().ok()));
-        let request =
-            v1::NackRequest { topic, consumer, tokens: tokens(deliveries), delay, error: String::new() };
+        let request = v1::NackRequest {
+            topic,
+            consumer,
+            tokens: tokens(deliveries),
+            delay,
+            error: String::new(),
+            reject: false,
+        };
         client.call_with_timeout(CALL_TIMEOUT, pop_service::NACK, &request).await.map(drop)
     }
 }

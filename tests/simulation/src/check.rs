@@ -100,6 +100,8 @@ pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = guarantee("G24", "dele
 /// An overloaded cluster rejects the excess, delivers most of its capacity, keeps its leaders and its small tenants, repeats
 /// no work, and is normal within 10 s.
 pub(crate) const OVERLOAD_IS_SHED: Invariant = guarantee("G25", "overload is shed");
+pub(crate) const PARTITIONS_HAVE_ONE_OWNER: Invariant = guarantee("G26", "partitions have one owner");
+pub(crate) const SHARE_GROUPS_LOSE_NOTHING: Invariant = guarantee("G27", "share groups lose nothing");
 
 const CHECKS: [(Invariant, Check); 23] = [
     (invariants::DURABILITY, i1_durability::check),

@@ -3,6 +3,7 @@
 //! A script returns a sentence for each violation of its guarantee. It panics if the cluster fails in another way, or does
 //! not reach a state that the script needs. To add one, give it a variant, a row in [`Scenario::run`] and a test.
 
+mod assigned_groups;
 mod bit_rot;
 mod buffering_clients;
 mod cut_off;
@@ -50,6 +51,8 @@ pub enum Scenario {
     BitRot,
     /// Needs a dispatcher that stays.
     BufferingClients,
+    /// Needs the long sessions of KIP-848.
+    ConsumerProtocol,
     /// Needs idle readers.
     CutOff,
     /// Needs a fault in the middle of a transfer.
@@ -62,6 +65,8 @@ pub enum Scenario {
     RevokedCredentials,
     /// Needs to know when a revoke has reached every server.
     RevokedOwner,
+    /// Needs the long locks of KIP-932.
+    ShareGroup,
     /// Needs the real transport.
     SlowClients,
     /// Needs nodes with different binaries.
@@ -88,6 +93,9 @@ impl Scenario {
 
             Self::BitRot => checks(check::CORRUPTION_IS_REPAIRED, bit_rot::run(setup)),
             Self::BufferingClients => checks(check::BUFFERING_IS_SAFE, buffering_clients::run(setup)),
+            Self::ConsumerProtocol => {
+                checks(check::PARTITIONS_HAVE_ONE_OWNER, assigned_groups::consume(setup))
+            }
             Self::CutOff => checks(check::CUT_OFF_IS_REPORTED, cut_off::run(setup)),
             Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
             Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),
@@ -96,6 +104,7 @@ impl Scenario {
             }
             Self::RevokedCredentials => checks(check::REVOCATIONS_HOLD, revoked_credentials::run(setup)),
             Self::RevokedOwner => checks(check::ACCESS_FOLLOWS_POLICY, revoked_owner::run(setup)),
+            Self::ShareGroup => checks(check::SHARE_GROUPS_LOSE_NOTHING, assigned_groups::share(setup)),
             Self::SlowClients => checks(check::SLOW_CLIENTS_ARE_BOUNDED, slow_clients::run(setup)),
             Self::Upgrade => checks(check::UPGRADES_ARE_SAFE, upgrade::run(setup)),
             Self::Webhooks => checks(check::ACCESS_FOLLOWS_POLICY, webhooks::run(setup)),

@@ -18,7 +18,7 @@ fn start_server() -> (Fixture, Arc<AtomicUsize>) {
     let [deletions, updates] = [changes.clone(), changes.clone()];
     let billing = || {
         let dead_letter =
-            Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ttl_expired: false });
+            Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ..Default::default() });
         let options = Some(SubscriptionOptions { dead_letter, ..Default::default() });
         Subscription {
             topic: "t".to_owned(),

@@ -44,7 +44,8 @@ fn start_server() -> (Fixture, Resets) {
         })
         .unary(service::GET_CONSUMER_GROUP, |_, _| async {
             let assignment = Bytes::from_static(b"\0\0\0\0\0\x01\0\x01\x1b\0\0\0\x01\0\0\0\x07");
-            let members = vec![v1::Member { member_id: HOSTILE.to_owned(), properties: None, assignment }];
+            let members =
+                vec![v1::Member { member_id: HOSTILE.to_owned(), assignment, ..Default::default() }];
             let membership =
                 v1::Membership { protocol_type: "consumer".to_owned(), members, ..Default::default() };
             Ok(v1::GetConsumerGroupResponse { membership: Some(membership), ..Default::default() })

@@ -79,7 +79,7 @@ fn add_stopped(
         (
             "dead_letter",
             &stored.dead_letter_owner,
-            options.dead_letter.as_ref().map(|policy| policy.topic.clone()),
+            options.dead_letter_topic().map(|topic| topic.to_string()),
         ),
     ] {
         if let (Ok(authority), Some(destination)) = (authority.parse::<Authority>(), destination)

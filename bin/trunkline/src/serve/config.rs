@@ -503,7 +503,10 @@ impl Config {
             http: self.http.clone(),
             clients: self.clients.clone(),
             pubsub: self.pubsub.clone(),
-            kafka: self.kafka.clone(),
+            kafka: trunkline_kafka::Options {
+                admin_ca: self.kafka.admin_ca.clone().or_else(|| self.tls.ca.clone()),
+                ..self.kafka.clone()
+            },
         }
     }
 }

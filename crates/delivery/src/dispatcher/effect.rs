@@ -138,14 +138,32 @@ pub struct Nack {
     pub delay_ms: Option<u64>,
     /// The client's explanation.
     pub error: Option<Arc<str>>,
-    /// Whether the cause is the receiver's rate limit. A limited number of such nacks do not count as attempts.
-    pub is_rate_limited: bool,
+    /// The way in which the nack counts toward the message's attempts.
+    pub kind: NackKind,
+}
+
+/// The way in which a [`Nack`] counts toward the attempts of its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NackKind {
+    /// It uses up one.
+    Failed,
+    /// The cause is the receiver's rate limit. A limited number of such nacks do not count.
+    RateLimited,
+    /// It uses up all, if the subscription has a dead-letter policy.
+    Rejected,
+}
+
+impl NackKind {
+    /// Converts the field `reject` of a request.
+    pub fn of_request(reject: bool) -> Self {
+        if reject { Self::Rejected } else { Self::Failed }
+    }
 }
 
 impl Nack {
     /// Returns a nack without an error text.
     pub fn new(token: impl Into<Token>, delay_ms: Option<u64>) -> Self {
-        Self { token: token.into(), delay_ms, error: None, is_rate_limited: false }
+        Self { token: token.into(), delay_ms, error: None, kind: NackKind::Failed }
     }
 }
 

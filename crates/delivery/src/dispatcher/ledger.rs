@@ -44,7 +44,7 @@ pub(super) use outstanding::{OrderedAck, Outstanding, TokenValidity};
 pub(super) use receipts::{GRACE_MS, IDLE_PAUSE_MS, PAUSE_MAX_MS};
 
 use super::client::{Client, Key};
-use super::effect::{DeliveryOptions, Effect, Ownership, Pop};
+use super::effect::{DeliveryOptions, Effect, NackKind, Ownership, Pop};
 use super::merge::{Merge, Place};
 use super::policy::{AckMode, Policy};
 use crate::position::{AckSummary, AttemptCounts, RetryDelay, StoredErrors};
@@ -492,9 +492,11 @@ impl Ledger {
     }
 
     /// Fails the delivery of a message that a client holds. `delay_ms` replaces the delay of the retry policy.
-    pub(super) fn nack(&mut self, id: MessageId, delay_ms: Option<u64>, is_rate_limited: bool, now_ms: u64) {
-        if is_rate_limited && let Some((history, _)) = self.outstanding.held_mut(id) {
-            history.excuse_rate_limited();
+    pub(super) fn nack(&mut self, id: MessageId, delay_ms: Option<u64>, kind: NackKind, now_ms: u64) {
+        match (kind, self.outstanding.held_mut(id), self.policy.attempts_max) {
+            (NackKind::RateLimited, Some((history, _)), _) => history.excuse_rate_limited(),
+            (NackKind::Rejected, Some((history, _)), Some(max)) => history.use_up(max),
+            _ => {}
         }
         let counts = Redelivery::nack(&mut self.outstanding, id, now_ms, delay_ms, &self.policy);
         self.acks.record_counts(counts.map(|counts| (id, counts)), now_ms);

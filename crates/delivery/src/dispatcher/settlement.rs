@@ -93,27 +93,26 @@ impl<'a, M: Payload> Settlement<'a, M> {
         effects: &mut Vec<Effect<M>>,
     ) {
         let (mut ids, now_ms) = (Vec::new(), self.now_ms);
-        let expired =
-            invalid_tokens(tokens.iter().map(|Nack { token, delay_ms, error, is_rate_limited }| {
-                let token = match token {
-                    Token::ExpiredRange(token) => return self.return_range(token),
-                    Token::Delivery(token) => token,
-                };
-                let delay = delay_ms.and_then(|delay_ms| RetryDelay::starting(now_ms, delay_ms));
-                self.for_each_delivery(token, |this, delivery| {
-                    this.ledger.record_receipt(delivery, now_ms);
-                    if this.check_return(delivery)? {
-                        this.ledger.nack(delivery.id, *delay_ms, *is_rate_limited, now_ms);
-                    } else if let Some(delay) = delay {
-                        this.ledger.delay_unheld(delivery, delay, now_ms)?;
-                    }
-                    ids.push(delivery.id);
-                    if let Some(text) = error {
-                        this.ledger.record_error(delivery.id, text.clone());
-                    }
-                    Ok(())
-                })
-            }));
+        let expired = invalid_tokens(tokens.iter().map(|Nack { token, delay_ms, error, kind }| {
+            let token = match token {
+                Token::ExpiredRange(token) => return self.return_range(token),
+                Token::Delivery(token) => token,
+            };
+            let delay = delay_ms.and_then(|delay_ms| RetryDelay::starting(now_ms, delay_ms));
+            self.for_each_delivery(token, |this, delivery| {
+                this.ledger.record_receipt(delivery, now_ms);
+                if this.check_return(delivery)? {
+                    this.ledger.nack(delivery.id, *delay_ms, *kind, now_ms);
+                } else if let Some(delay) = delay {
+                    this.ledger.delay_unheld(delivery, delay, now_ms)?;
+                }
+                ids.push(delivery.id);
+                if let Some(text) = error {
+                    this.ledger.record_error(delivery.id, text.clone());
+                }
+                Ok(())
+            })
+        }));
         let Some(deadline_ms) = commit_by_ms else {
             return effects.push(Effect::ack_response(ack, expired.map(AckRejection::Expired)));
         };

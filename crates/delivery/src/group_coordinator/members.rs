@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trunkline_api::v1::{
-    GroupError, JoinConsumerGroupRequest, JoinConsumerGroupResponse, Member, MemberProtocol, Membership,
+    GroupError, JoinConsumerGroupRequest, JoinConsumerGroupResponse, Member, MemberIdentity,
+    MemberProperties, MemberProtocol, Membership,
 };
 use trunkline_types::limits::NAME_BYTES_MAX;
 
@@ -26,6 +27,29 @@ pub(super) fn find<'a>(membership: &'a Membership, member_id: &str) -> &'a Membe
 
 pub(super) fn find_instance<'a>(membership: &'a Membership, instance_id: &str) -> Option<&'a Member> {
     membership.members.iter().find(|member| member.instance_id() == Some(instance_id))
+}
+
+/// Returns the member that a leave names. A static one can be named by its instance ID alone.
+pub(super) fn leaving<'a>(
+    membership: &'a Membership,
+    identity: &MemberIdentity,
+) -> Result<&'a Member, GroupError> {
+    match &identity.instance_id {
+        Some(id) if identity.member_id.is_empty() => {
+            find_instance(membership, id).ok_or(GroupError::UnknownMemberId)
+        }
+        _ => membership.member(identity),
+    }
+}
+
+/// Returns the topics to which a classic consumer subscribes.
+pub(super) fn classic_topics(member: &Member) -> Vec<String> {
+    let topics = member.properties.iter().filter_map(MemberProperties::subscribed_topics);
+    topics.flatten().map(str::to_owned).collect()
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn session_timeout_ms(member: &Member) -> u64 {
@@ -66,13 +90,11 @@ pub(super) fn check_join(
     if !(SESSION_TIMEOUT_MIN..=SESSION_TIMEOUT_MAX).contains(&session_timeout) {
         return Err(GroupError::InvalidSessionTimeout);
     }
-    let is_consistent = if membership.members.is_empty() {
-        !request.protocol_type.is_empty() && !properties.protocols.is_empty()
-    } else {
-        let common = common_protocols(membership);
-        request.protocol_type == membership.protocol_type
-            && names(&properties.protocols).any(|name| common.contains(name))
-    };
+    let common = common_protocols(membership);
+    let is_consistent = !request.protocol_type.is_empty()
+        && (membership.members.is_empty() || request.protocol_type == membership.protocol_type)
+        && names(&properties.protocols)
+            .any(|name| common.as_ref().is_none_or(|common| common.contains(name)));
     if is_consistent { Ok(()) } else { Err(GroupError::InconsistentGroupProtocol) }
 }
 
@@ -97,7 +119,7 @@ pub(super) fn from_join(
         request.member_id.clone()
     };
     let assignment = previous.map(|previous| previous.assignment.clone()).unwrap_or_default();
-    Member { member_id, properties: Some(properties), assignment }
+    Member { member_id, properties: Some(properties), assignment, state: None }
 }
 
 /// Returns the response to a successful join of `member_id` in the current generation.
@@ -127,7 +149,8 @@ pub(super) fn join_result(
 /// Returns the protocol that most members prefer, of those that all support. In a tie, the current protocol wins, and then the
 /// first name. The result is empty if there are no members.
 pub(super) fn choose_protocol(membership: &Membership) -> String {
-    let (common, mut votes) = (common_protocols(membership), BTreeMap::<&str, usize>::new());
+    let (common, mut votes) =
+        (common_protocols(membership).unwrap_or_default(), BTreeMap::<&str, usize>::new());
     for member in &membership.members {
         if let Some(name) = names(member.protocols()).find(|name| common.contains(name)) {
             *votes.entry(name).or_default() += 1;
@@ -138,9 +161,10 @@ pub(super) fn choose_protocol(membership: &Membership) -> String {
     winner.map(|(name, _)| name.to_owned()).unwrap_or_default()
 }
 
-fn common_protocols(membership: &Membership) -> BTreeSet<&str> {
-    let sets = membership.members.iter().map(|member| names(member.protocols()).collect::<BTreeSet<_>>());
-    sets.reduce(|common, set| &common & &set).unwrap_or_default()
+/// Returns `None` if no member uses the classic protocol.
+fn common_protocols(membership: &Membership) -> Option<BTreeSet<&str>> {
+    let classic = membership.members.iter().filter(|member| member.is_classic());
+    classic.map(|member| BTreeSet::from_iter(names(member.protocols()))).reduce(|common, set| &common & &set)
 }
 
 fn names(protocols: &[MemberProtocol]) -> impl Iterator<Item = &str> {

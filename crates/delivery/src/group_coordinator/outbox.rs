@@ -2,7 +2,7 @@
 
 use trunkline_api::v1::{
     GroupError, HeartbeatConsumerGroupResponse, JoinConsumerGroupResponse, LeaveConsumerGroupResponse,
-    Membership, SyncConsumerGroupResponse,
+    Membership, ReconcileConsumerGroupResponse, SyncConsumerGroupResponse,
 };
 
 /// Identifies a call. The driver numbers the calls in the order of their arrival.
@@ -20,12 +20,20 @@ pub enum Response {
     Heartbeat(HeartbeatConsumerGroupResponse),
     /// To a leave.
     Leave(LeaveConsumerGroupResponse),
+    /// To a reconciliation.
+    Reconcile(ReconcileConsumerGroupResponse),
+    /// To an update of the settings.
+    Update,
 }
 
 impl Response {
     pub(super) fn join_error(member_id: &str, error: GroupError) -> Self {
         let member_id = member_id.to_owned();
         Self::Join(JoinConsumerGroupResponse { error: error.into(), member_id, ..Default::default() })
+    }
+
+    pub(super) fn reconcile_error(error: GroupError) -> Self {
+        Self::Reconcile(ReconcileConsumerGroupResponse { error: error.into(), ..Default::default() })
     }
 
     pub(super) fn sync_error(error: GroupError) -> Self {
@@ -40,9 +48,9 @@ pub enum Effect {
     Respond(CallId, Response),
     /// Commit this membership, and then call `saved`. If that fails, discard the group coordinator.
     Save(Membership),
-    /// A join phase has ended.
+    /// A join phase has ended, or the server has chosen new targets.
     GenerationStarted,
-    /// The member with this ID was removed because it did not send a heartbeat, join or sync in time.
+    /// The member with this ID was removed because it did not send a heartbeat, join, sync or release partitions in time.
     MemberExpired(String),
 }
 

@@ -1,421 +1,402 @@
-//! Members are named by their client IDs. Sessions last 10 s, and the rebalance timeout is 30 s.
+//! Tests of the groups whose server assigns. The clients follow the protocol, and the driver checks that no two of them ever use
+//! the same partition.
+
+use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use trunkline_api::consumer_groups::encode_assignment;
+use trunkline_api::v1::ConsumerGroupState::Stable;
 use trunkline_api::v1::GroupError::*;
-use trunkline_api::v1::{MemberProperties, MemberProtocol};
+use trunkline_api::v1::{
+    AssignedPartitions, AssignedTopic, Assignment, Member, MemberProperties, MemberProtocol,
+    ReconcileConsumerGroupResponse, TopicNames, TopicPartitions,
+};
 
 use super::*;
 
+/// The topics have the names `a` and `b`, and the IDs 1 and 2.
+const NAMES: [&str; 2] = ["a", "b"];
+
+type Partitions = BTreeSet<(u64, u32)>;
+
+#[derive(Clone, Default)]
+struct Client {
+    epoch: i32,
+    used: Partitions,
+}
+
 struct Driver {
     machine: GroupCoordinator,
-    now_ms: u64,
-    calls: u64,
     stored: Membership,
-    saving: Option<Membership>,
-    responses: BTreeMap<CallId, Response>,
+    now_ms: u64,
+    sizes: [u32; 2],
+    clients: BTreeMap<String, Client>,
 }
 
-fn id(name: &str) -> String {
-    format!("{name}-{:032x}", 0)
-}
-
-fn edit(
-    mut request: JoinConsumerGroupRequest,
-    change: impl FnOnce(&mut MemberProperties),
-) -> JoinConsumerGroupRequest {
-    change(request.properties.as_mut().unwrap());
-    request
-}
-
-fn first(name: &str, protocols: &[&str]) -> JoinConsumerGroupRequest {
-    let protocols = protocols.iter().map(|&name| MemberProtocol { name: name.into(), ..Default::default() });
-    let properties = MemberProperties {
-        client_id: name.into(),
-        session_timeout_ms: 10_000,
-        rebalance_timeout_ms: 30_000,
-        protocols: protocols.collect(),
-        ..Default::default()
-    };
-    JoinConsumerGroupRequest {
-        protocol_type: "consumer".into(),
-        properties: Some(properties),
+fn request(member_id: &str, epoch: i32) -> ReconcileConsumerGroupRequest {
+    let instance_id = member_id.strip_prefix("static-").map(|rest| rest[..1].to_owned());
+    ReconcileConsumerGroupRequest {
+        group_type: GroupType::Consumer.into(),
+        member: Some(MemberIdentity { member_id: member_id.into(), instance_id, generation: epoch }),
+        properties: Some(MemberProperties { rebalance_timeout_ms: 20_000, ..Default::default() }),
+        topics: Some(TopicNames { names: NAMES.map(String::from).into() }),
         ..Default::default()
     }
 }
 
-fn again(name: &str) -> JoinConsumerGroupRequest {
-    JoinConsumerGroupRequest { member_id: id(name), ..first(name, &["range"]) }
-}
-
-fn first_static(name: &str) -> JoinConsumerGroupRequest {
-    edit(first(name, &["range"]), |properties| properties.instance_id = Some(name.into()))
+fn by_name(partitions: &Partitions) -> Vec<TopicPartitions> {
+    let topic = |(id, name): (u64, &str)| TopicPartitions {
+        topic: name.into(),
+        partitions: partitions.iter().filter(|one| one.0 == id).map(|one| one.1).collect(),
+    };
+    (1..).zip(NAMES).map(topic).collect()
 }
 
 impl Driver {
-    fn load(stored: Membership) -> Self {
-        let machine = GroupCoordinator::new(stored.clone(), 0);
-        Self { machine, now_ms: 0, calls: 0, stored, saving: None, responses: BTreeMap::new() }
+    fn new(sizes: [u32; 2]) -> Self {
+        let (machine, stored) = (GroupCoordinator::new(Membership::default(), 0), Membership::default());
+        Self { machine, stored, now_ms: 0, sizes, clients: BTreeMap::new() }
     }
 
-    /// Returns generation 1 with the group leader `a`, which is static, and the member `b`. Neither has synced.
-    fn completing() -> Self {
-        let mut driver = Self::load(Membership::default());
-        driver.join(first_static("a"));
-        driver.join(first("b", &["range"]));
-        driver.advance(500);
-        driver
-    }
-
-    fn stable() -> Self {
-        let mut driver = Self::completing();
-        driver.sync("a");
-        driver.sync("b");
-        driver.settle();
-        driver
-    }
-
-    fn call(&mut self, call: impl FnOnce(&mut GroupCoordinator, u64, CallId)) -> CallId {
-        self.calls += 1;
-        call(&mut self.machine, self.now_ms, CallId(self.calls));
-        self.collect();
-        CallId(self.calls)
-    }
-
-    /// Carries out the effects, and checks that no response reveals a generation before it is saved.
-    fn collect(&mut self) {
-        for effect in self.machine.take_effects() {
-            match effect {
-                Effect::Save(membership) => {
-                    assert!(membership.generation >= self.stored.generation || membership.generation == 1);
-                    assert_eq!(membership.members.is_empty(), membership.state() == Empty);
-                    assert!(self.saving.replace(membership).is_none(), "one save at a time");
-                }
-                Effect::Respond(call, response) => {
-                    if let Response::Join(join) = &response {
-                        assert!(join.generation <= self.stored.generation, "{join:?}");
+    /// Looks up the topics, completes the saves, and returns the last response.
+    fn settle(&mut self) -> Option<Response> {
+        if let Some(Lookup { names, patterns, .. }) = self.machine.lookup() {
+            let all = (1..).zip(NAMES).zip(self.sizes).filter(|(_, partitions)| *partitions > 0);
+            let topics = all
+                .map(|((topic_id, name), partitions)| (name.into(), AssignedTopic { topic_id, partitions }));
+            let matches =
+                patterns.into_iter().map(|pattern| (pattern, NAMES.map(String::from).into())).collect();
+            self.machine.set_catalog(self.now_ms, Catalog { names, matches, topics: topics.collect() });
+        }
+        self.machine.tick(self.now_ms);
+        let mut last = None;
+        while let effects @ [_, ..] = &self.machine.take_effects()[..] {
+            for effect in effects.iter().cloned() {
+                match effect {
+                    Effect::Save(membership) => {
+                        self.stored = membership;
+                        self.machine.saved(self.now_ms);
                     }
-                    assert!(self.responses.insert(call, response).is_none(), "one response per call");
+                    Effect::Respond(_, response) => last = Some(response),
+                    Effect::MemberExpired(member_id) => drop(self.clients.remove(&member_id)),
+                    Effect::GenerationStarted => {}
                 }
-                Effect::GenerationStarted | Effect::MemberExpired(_) => {}
             }
         }
+        last
     }
 
-    fn save(&mut self) {
-        if let Some(membership) = self.saving.take() {
-            self.stored = membership;
-            self.machine.saved(self.now_ms);
-            self.collect();
-        }
-    }
-
-    fn settle(&mut self) {
-        self.save();
-        self.save();
-    }
-
-    fn advance(&mut self, ms: u64) {
-        let end_ms = self.now_ms + ms;
-        self.settle();
-        while let Some(at_ms) = self.machine.next_tick_ms().filter(|at_ms| *at_ms <= end_ms) {
-            self.now_ms = self.now_ms.max(at_ms);
-            self.machine.tick(self.now_ms);
-            self.collect();
-            self.settle();
-        }
-        self.now_ms = end_ms;
-    }
-
-    /// Advances the time while the members in `names` send heartbeats.
-    fn advance_alive(&mut self, seconds: u64, names: &[&str]) {
-        for _ in 0..seconds {
-            for name in names {
-                self.heartbeat(name);
-            }
-            self.advance(1_000);
-        }
-    }
-
-    fn identity(&self, name: &str) -> MemberIdentity {
-        MemberIdentity { member_id: id(name), instance_id: None, generation: self.stored.generation }
-    }
-
-    fn join(&mut self, request: JoinConsumerGroupRequest) -> CallId {
-        self.call(|machine, now_ms, call| machine.join(now_ms, call, request, 0))
-    }
-
-    fn sync(&mut self, name: &str) -> CallId {
-        self.sync_with(name, b"for b".to_vec())
-    }
-
-    fn sync_with(&mut self, name: &str, assignment_of_b: Vec<u8>) -> CallId {
-        let (member, assignments) = (Some(self.identity(name)), [(id("b"), assignment_of_b.into())].into());
-        let request = SyncConsumerGroupRequest { member, assignments, ..Default::default() };
-        self.call(|machine, now_ms, call| machine.sync(now_ms, call, request))
-    }
-
-    fn heartbeat(&mut self, name: &str) -> GroupError {
-        let identity = self.identity(name);
-        let call = self.call(|machine, now_ms, call| machine.heartbeat(now_ms, call, &identity));
-        self.error(call)
-    }
-
-    fn leave(&mut self, identity: MemberIdentity) -> CallId {
-        self.call(|machine, now_ms, call| machine.leave(now_ms, call, &[identity]))
-    }
-
-    fn time_out(&mut self, call: CallId) {
-        self.machine.time_out(self.now_ms, call);
-        self.collect();
-    }
-
-    fn error(&self, call: CallId) -> GroupError {
-        match &self.responses[&call] {
-            Response::Join(response) => response.error(),
-            Response::Sync(response) => response.error(),
-            Response::Heartbeat(response) => response.error(),
-            Response::Leave(response) => response.errors().next().unwrap(),
-        }
-    }
-
-    fn joined(&mut self, call: CallId) -> JoinConsumerGroupResponse {
-        self.settle();
-        let Response::Join(response) = self.responses[&call].clone() else { panic!("not a join") };
-        response
-    }
-
-    fn synced(&mut self, call: CallId) -> SyncConsumerGroupResponse {
-        self.settle();
-        let Response::Sync(response) = self.responses[&call].clone() else { panic!("not a sync") };
-        response
-    }
-
-    fn member_ids(&self) -> Vec<String> {
-        self.stored.members.iter().map(|member| member.member_id.clone()).collect()
-    }
-}
-
-#[test]
-fn invalid_joins_change_nothing() {
-    let (new, large) = (|| first("c", &["range"]), vec![0_u8; MEMBERSHIP_BYTES_MAX]);
-    for (request, error) in [
-        (edit(first("c", &[]), |properties| properties.session_timeout_ms = 5_999), InvalidSessionTimeout),
-        (edit(new(), |properties| properties.session_timeout_ms = 1_800_001), InvalidSessionTimeout),
-        (first("c", &["roundrobin"]), InconsistentGroupProtocol),
-        (JoinConsumerGroupRequest { protocol_type: "connect".into(), ..new() }, InconsistentGroupProtocol),
-        (edit(new(), |properties| properties.protocols[0].metadata = large.into()), GroupMaxSizeReached),
-        (again("c"), UnknownMemberId),
-        (edit(again("b"), |properties| properties.instance_id = Some("a".into())), FencedInstanceId),
-    ] {
-        let mut driver = Driver::stable();
-        let call = driver.join(request);
-        assert_eq!((driver.error(call), driver.saving), (error, None));
-    }
-}
-
-#[test]
-fn first_rebalance_waits_for_more_members_and_takes_a_vote() {
-    let mut driver = Driver::load(Membership::default());
-    let leader = driver.join(first("c", &["range", "sticky"]));
-    driver.advance(400);
-    let follower = driver.join(first("a", &["own", "sticky", "range"]));
-    driver.join(first("b", &["sticky", "range"]));
-    driver.advance(499);
-    assert!(driver.responses.is_empty());
-    driver.advance(1);
-    let (leader, follower) = (driver.joined(leader), driver.joined(follower));
-    assert_eq!((follower.generation, follower.protocol.as_str(), follower.leader_id), (1, "sticky", id("c")));
-    assert_eq!((leader.members.len(), follower.members.len()), (3, 0));
-    assert!(leader.members.iter().all(|member| member.protocols().len() == 1));
-}
-
-#[test]
-fn offered_ids_delay_the_join_phase_and_count_as_members() {
-    let offer = |name: &str| JoinConsumerGroupRequest { require_member_id: true, ..first(name, &["range"]) };
-    let mut driver = Driver::stable();
-    for index in 2..=MEMBERS_MAX {
-        let call = driver.join(offer(&index.to_string()));
-        assert_eq!(
-            driver.error(call),
-            if index < MEMBERS_MAX { MemberIdRequired } else { GroupMaxSizeReached }
+    fn send(
+        &mut self,
+        request: ReconcileConsumerGroupRequest,
+        allowed: &str,
+    ) -> ReconcileConsumerGroupResponse {
+        self.machine.reconcile(
+            self.now_ms,
+            CallId(0),
+            request,
+            vec![NamePattern { prefix: allowed.into(), exact: false }],
         );
+        let Some(Response::Reconcile(response)) = self.settle() else {
+            panic!("every call gets its response")
+        };
+        response
     }
-    assert_eq!(driver.saving, None);
-    for name in ["2", "a", "b"] {
-        driver.join(again(name));
+
+    /// Returns the next request of a client, which joins if it is new.
+    fn next_request(&self, id: &str) -> ReconcileConsumerGroupRequest {
+        let client = self.clients.get(id).cloned().unwrap_or_default();
+        let topics =
+            client.used.iter().map(|&(topic_id, one)| AssignedPartitions { topic_id, partitions: vec![one] });
+        ReconcileConsumerGroupRequest {
+            owned: Some(Assignment { topics: topics.collect() }),
+            ..request(id, client.epoch)
+        }
     }
-    driver.advance(9_999);
-    assert_eq!(driver.stored.state(), PreparingRebalance);
-    driver.advance(1);
-    assert_eq!(driver.member_ids(), ["2", "a", "b"].map(id));
-    assert_eq!(driver.stored.generation, 2);
-}
 
-#[test]
-fn assignments_are_sent_after_their_save() {
-    let mut driver = Driver::completing();
-    let (replaced, timed_out) = (driver.sync("b"), driver.sync("b"));
-    assert_eq!(driver.error(replaced), RebalanceInProgress);
-    driver.time_out(timed_out);
-    assert!(driver.synced(timed_out).pending);
-    let calls = [driver.sync("b"), driver.sync("a"), driver.sync("b")];
-    assert!(calls.iter().all(|call| !driver.responses.contains_key(call)));
-    assert_eq!(calls.map(|call| driver.synced(call).assignment), ["for b", "", "for b"]);
-    assert_eq!(driver.stored.state(), Stable);
-}
+    fn exchange(&mut self, id: &str, edit: impl FnOnce(&mut ReconcileConsumerGroupRequest)) -> GroupError {
+        let mut request = self.next_request(id);
+        edit(&mut request);
+        let response = self.send(request, "");
+        self.clients.remove(id);
+        if let Some(assignment) = &response.assignment {
+            let used = assignment
+                .topics
+                .iter()
+                .flat_map(|one| one.partitions.iter().map(|number| (one.topic_id, *number)));
+            self.adopt(id, Client { epoch: response.epoch, used: used.collect() });
+        }
+        response.error()
+    }
 
-#[test]
-fn oversized_assignments_start_a_rebalance() {
-    let mut driver = Driver::completing();
-    let calls = [driver.sync("b"), driver.sync_with("a", vec![0; MEMBERSHIP_BYTES_MAX])];
-    assert_eq!(calls.map(|call| driver.synced(call).error()), [RebalanceInProgress, GroupMaxSizeReached]);
-    assert_eq!(driver.stored.state(), PreparingRebalance);
-}
+    fn adopt(&mut self, id: &str, client: Client) {
+        self.clients.remove(id);
+        assert!(self.clients.values().all(|other| other.used.is_disjoint(&client.used)), "{:?}", self.stored);
+        self.clients.insert(id.into(), client);
+    }
 
-#[test]
-fn known_member_starts_a_rebalance_only_with_a_reason() {
-    // A cooperative member reports revoked partitions in its metadata, which starts the second rebalance.
-    let revoked = || edit(again("b"), |properties| properties.protocols[0].metadata = vec![1_u8].into());
-    for (mut driver, request, state) in [
-        (Driver::stable(), again("b"), Stable),
-        (Driver::stable(), again("a"), PreparingRebalance),
-        (Driver::stable(), revoked(), PreparingRebalance),
-        (Driver::completing(), again("a"), CompletingRebalance),
-        (Driver::completing(), revoked(), PreparingRebalance),
-    ] {
-        let call = driver.join(request);
-        driver.settle();
-        assert_eq!(driver.stored.state(), state);
-        assert_eq!(driver.responses.contains_key(&call), state != PreparingRebalance);
+    /// Sends a heartbeat. A client whose ID starts with `classic` uses that protocol, with a cooperative assignor.
+    fn beat(&mut self, id: &str) {
+        if !id.starts_with("classic") {
+            return assert_eq!(self.exchange(id, |_| {}), Unspecified);
+        }
+        let member =
+            MemberIdentity { member_id: id.into(), instance_id: None, generation: self.clients[id].epoch };
+        self.machine.heartbeat(self.now_ms, CallId(0), &member);
+        if self.settle() == Some(Response::Heartbeat(Default::default())) {
+            return;
+        }
+        let properties = Some(classic_properties(&self.clients[id].used));
+        let join = JoinConsumerGroupRequest {
+            member_id: id.into(),
+            protocol_type: "consumer".into(),
+            properties,
+            ..Default::default()
+        };
+        self.machine.join(self.now_ms, CallId(0), join, 0);
+        let Some(Response::Join(joined)) = self.settle() else { return };
+        let member = Some(MemberIdentity { generation: joined.generation, ..member });
+        self.machine.sync(self.now_ms, CallId(0), SyncConsumerGroupRequest { member, ..Default::default() });
+        let Some(Response::Sync(synced)) = self.settle() else { return };
+        let member = Member { assignment: synced.assignment, ..Default::default() };
+        let topics = self.stored.assigned_partitions(&member).unwrap_or_default();
+        let id_of = |name: &str| 1 + u64::from(name == "b");
+        let used =
+            topics.iter().flat_map(|one| one.partitions.iter().map(|number| (id_of(&one.topic), *number)));
+        self.adopt(id, Client { epoch: joined.generation, used: used.collect() });
+    }
+
+    /// Lets the clients in `ids` join, and all reach their targets. Returns the number of partitions of each.
+    fn converge(&mut self, ids: &[&str]) -> Vec<usize> {
+        ids.iter().for_each(|id| self.beat(id));
+        for _ in 0..4 {
+            Vec::from_iter(self.clients.keys().cloned()).iter().for_each(|id| self.beat(id));
+        }
+        self.clients.values().map(|client| client.used.len()).collect()
+    }
+
+    fn leave(&mut self, id: &str, epoch: i32) {
+        self.clients.remove(id);
+        self.send(request(id, epoch), "");
     }
 }
 
-#[test]
-fn late_members_are_removed_unless_they_are_static() {
-    let mut driver = Driver::stable();
-    let call = driver.join(first("c", &["range"]));
-    assert_eq!(driver.heartbeat("b"), RebalanceInProgress);
-    driver.advance_alive(30, &["a", "b"]);
-    assert_eq!(driver.joined(call).leader_id, id("c"));
-    assert_eq!(driver.member_ids(), ["a", "c"].map(id));
-    driver.sync("c");
-    driver.advance_alive(30, &["a", "c"]);
-    assert_eq!(driver.member_ids(), [id("c")], "a has not synced");
+fn classic_properties(used: &Partitions) -> MemberProperties {
+    // Version 1 of a subscription to both topics. The owned partitions have the same form as in an assignment.
+    let metadata =
+        [b"\0\x01\0\0\0\x02\0\x01a\0\x01b\xff\xff\xff\xff", &encode_assignment(&by_name(used))[2..]].concat();
+    let protocols = vec![MemberProtocol { name: "cooperative-sticky".into(), metadata: metadata.into() }];
+    MemberProperties {
+        session_timeout_ms: 10_000,
+        rebalance_timeout_ms: 20_000,
+        protocols,
+        ..Default::default()
+    }
 }
 
-#[test]
-fn member_stays_joined_after_pending() {
-    let mut driver = Driver::stable();
-    let call = driver.join(first("c", &["range"]));
-    driver.time_out(call);
-    assert!(!driver.responses.contains_key(&call), "the member is not saved yet");
-    assert!(driver.joined(call).pending);
-    driver.join(again("a"));
-    driver.join(again("b"));
-    let call = driver.join(again("c"));
-    assert_eq!((driver.joined(call).generation, driver.stored.members.len()), (2, 3));
-}
-
-#[test]
-fn static_member_restarts_without_a_rebalance_and_fences_its_predecessor() {
-    let restart = |driver: &mut Driver, random: u128| {
-        driver.call(|machine, now_ms, call| machine.join(now_ms, call, first_static("a"), random))
+/// Returns a stable classic consumer group. Its first member still uses partition 1 of `a`, which it has been told to revoke.
+fn classic_group() -> Driver {
+    let (mut driver, mut members) = (Driver::new([3, 3]), Vec::new());
+    for (id, assigned, revoked) in
+        [("classic-1", [(1, 0), (2, 0)], Some((1, 1))), ("classic-2", [(1, 2), (2, 2)], None)]
+    {
+        let used = Partitions::from_iter(assigned.into_iter().chain(revoked));
+        let (properties, assignment) =
+            (Some(classic_properties(&used)), encode_assignment(&by_name(&assigned.into())));
+        members.push(Member { member_id: id.into(), properties, assignment, state: None });
+        driver.clients.insert(id.into(), Client { epoch: 7, used });
+    }
+    driver.stored = Membership {
+        state: Stable.into(),
+        generation: 7,
+        protocol_type: "consumer".into(),
+        members,
+        ..Default::default()
     };
-    let mut driver = Driver::stable();
-    let call = restart(&mut driver, 1);
-    let response = driver.joined(call);
-    assert_eq!((response.generation, response.leader_id, response.members.len()), (1, id("a"), 0));
-    assert_eq!((driver.stored.state(), &driver.stored.leader_id), (Stable, &response.member_id));
-    let call = driver.leave(MemberIdentity { instance_id: Some("a".into()), ..driver.identity("a") });
-    assert_eq!(driver.error(call), FencedInstanceId);
-
-    driver.join(first("c", &["range"]));
-    let fenced = restart(&mut driver, 2);
-    restart(&mut driver, 3);
-    assert_eq!(driver.joined(fenced).error(), FencedInstanceId);
+    driver.machine = GroupCoordinator::new(driver.stored.clone(), 0);
+    driver
 }
 
 #[test]
-fn topics_are_watched_from_a_restart_of_the_leader_until_the_next_generation() {
-    let mut driver = Driver::stable();
-    assert_eq!(driver.machine.watched_topics(), None);
-    driver.call(|machine, now_ms, call| machine.join(now_ms, call, first_static("a"), 1));
-    driver.settle();
-    let mut stored = driver.stored;
-    for (member, topic) in stored.members.iter_mut().zip(*b"tu") {
-        let properties = member.properties.as_mut().unwrap();
-        properties.protocols[0].metadata = vec![0, 0, 0, 0, 0, 1, 0, 1, topic].into();
-        properties.has_denied_topics = topic == b'u';
-        member.assignment = vec![0, 0, 0, 0, 0, 1, 0, 1, topic, 0, 0, 0, 1, 0, 0, 0, 4].into();
-    }
-    let mut successor = Driver::load(stored);
-    assert_eq!(successor.machine.watched_topics(), Some((1, vec![("t".to_owned(), 5)])));
-    for (generation, expected) in [(0, Unspecified), (1, RebalanceInProgress)] {
-        successor.machine.partitions_added(0, generation);
-        assert_eq!(successor.heartbeat("b"), expected);
-    }
-    successor.join(first_static("a"));
-    successor.join(again("b"));
-    successor.settle();
-    assert_eq!((successor.stored.generation, successor.stored.leader_restarted), (2, false));
+fn new_member_takes_only_its_share_and_only_after_the_release() {
+    let mut driver = Driver::new([4, 5]);
+    assert_eq!(driver.converge(&["1", "2"]).iter().sum::<usize>(), 9);
+    let before = driver.clients.clone();
+    driver.beat("3");
+    let waiting = driver.send(driver.next_request("3"), "");
+    assert_eq!((waiting.assignment.unwrap().topics.len(), waiting.heartbeat_interval_ms), (0, 500));
+    assert_eq!((driver.converge(&[]), driver.stored.state()), (vec![3, 3, 3], Stable));
+    assert!(before.iter().all(|(id, old)| driver.clients[id].used.is_subset(&old.used)));
+    assert_eq!(driver.send(driver.next_request("3"), "").heartbeat_interval_ms, 5_000);
 }
 
 #[test]
-fn last_member_leaves_an_empty_generation() {
-    let mut driver = Driver::load(Membership { generation: i32::MAX, ..Driver::stable().stored });
-    driver.advance_alive(10, &["a"]);
-    assert_eq!((driver.heartbeat("a"), driver.heartbeat("b")), (RebalanceInProgress, UnknownMemberId));
-    let call = driver.leave(MemberIdentity { instance_id: Some("a".into()), ..Default::default() });
-    assert!(!driver.responses.contains_key(&call) && !driver.machine.is_idle());
+fn range_gives_a_member_the_same_partitions_of_each_topic() {
+    let mut driver = Driver::new([3, 3]);
+    assert_eq!(driver.exchange("1", |request| request.assignor = Some("sticky".into())), UnsupportedAssignor);
+    driver.exchange("1", |request| request.assignor = Some("range".into()));
+    driver.converge(&["2"]);
+    assert_eq!(driver.clients["2"].used, [(1, 2), (2, 2)].into());
+}
+
+#[test]
+fn previous_epoch_is_valid_only_as_a_retry() {
+    let mut driver = Driver::new([2, 0]);
+    driver.converge(&["1"]);
+    driver.beat("2");
+    let unreleased = driver.next_request("1");
+    driver.beat("1");
+    let release = driver.next_request("1");
+    let first = driver.send(release.clone(), "");
+    assert_eq!((first.error(), driver.send(release, "")), (Unspecified, first));
+    assert_eq!(driver.send(unreleased, "").error(), FencedMemberEpoch);
+    assert_eq!(driver.send(request("1", 99), "").error(), FencedMemberEpoch);
+    assert_eq!(driver.send(request("3", 1), "").error(), UnknownMemberId);
+}
+
+#[test]
+fn member_that_does_not_release_in_time_is_removed() {
+    let mut driver = Driver::new([2, 0]);
+    driver.converge(&["1"]);
+    driver.beat("2");
+    let stuck = driver.next_request("1");
+    for (now_ms, error) in [(0, Unspecified), (19_999, Unspecified), (20_000, UnknownMemberId)] {
+        driver.now_ms = now_ms;
+        driver.settle();
+        assert_eq!(driver.send(stuck.clone(), "").error(), error);
+    }
+    assert_eq!(driver.converge(&[]), [2]);
+}
+
+#[test]
+fn static_member_keeps_its_partitions_until_its_session_ends() {
+    let mut driver = Driver::new([2, 2]);
+    driver.converge(&["static-x1", "static-y1"]);
+    let (generation, used) = (driver.stored.generation, driver.clients["static-x1"].used.clone());
+    assert_eq!(driver.exchange("static-x2", |_| {}), UnreleasedInstanceId);
+    driver.leave("static-x1", -2);
+    assert_eq!(driver.converge(&[]), [2]);
+    driver.beat("static-x2");
+    assert_eq!((driver.stored.generation, &driver.clients["static-x2"].used), (generation, &used));
+    assert_eq!(driver.send(request("static-x1", generation), "").error(), FencedInstanceId);
+    driver.leave("static-x2", -2);
+    for (now_ms, expected) in [(44_999, 2), (45_000, 4)] {
+        driver.now_ms = now_ms;
+        assert_eq!(driver.converge(&[]), [expected]);
+    }
+}
+
+#[test]
+fn subscription_covers_only_allowed_topics() {
+    let mut driver = Driver::new([1, 1]);
+    assert_eq!(driver.send(request("1", 0), "b").error(), TopicAuthorizationFailed);
+    let by_pattern = |epoch| ReconcileConsumerGroupRequest {
+        topics: None,
+        pattern: Some(".*".into()),
+        ..request("1", epoch)
+    };
+    let epoch = driver.send(by_pattern(0), "b").epoch;
+    driver.machine = GroupCoordinator::new(driver.stored.clone(), 0);
     driver.settle();
-    assert_eq!((driver.error(call), driver.machine.is_idle()), (Unspecified, true));
-    let protocol_type = "consumer".into();
     assert_eq!(
-        driver.stored,
-        Membership { state: Empty.into(), generation: 1, protocol_type, ..Default::default() }
+        Vec::from_iter(driver.stored.topics.keys()),
+        ["b"],
+        "a successor does not know the permissions yet"
+    );
+    assert_eq!(driver.send(by_pattern(epoch), "").assignment.unwrap().topics.len(), 2);
+}
+
+#[test]
+fn topic_that_does_not_fit_fails_only_its_subscribers() {
+    let mut driver = Driver::new([1, 40_000]);
+    let only_a = |request: &mut ReconcileConsumerGroupRequest| {
+        request.topics = Some(TopicNames { names: vec!["a".into()] })
+    };
+    driver.exchange("1", only_a);
+    driver.beat("2");
+    assert_eq!(
+        [driver.exchange("2", |_| {}), driver.exchange("1", only_a)],
+        [GroupMaxSizeReached, Unspecified]
     );
 }
 
 #[test]
-fn successor_continues_each_phase() {
-    let mut driver = Driver::load(Driver::stable().stored);
-    driver.advance_alive(40, &["a", "b"]);
-    assert_eq!((driver.heartbeat("b"), driver.stored.generation), (Unspecified, 1));
+fn classic_group_converts_while_it_runs_and_converts_back() {
+    let mut driver = classic_group();
+    driver.beat("new");
+    driver.beat("new");
+    assert_eq!(driver.converge(&[]), [2, 2, 2]);
+    assert_eq!((driver.stored.group_type(), driver.stored.state()), (GroupType::Consumer, Stable));
+    driver.leave("new", -1);
+    driver.beat("classic-1");
+    driver.beat("classic-2");
+    assert_eq!(driver.stored.group_type(), GroupType::Unspecified);
+    let assigned =
+        driver.stored.members.iter().flat_map(|member| driver.stored.assigned_partitions(member).unwrap());
+    assert_eq!(assigned.map(|one| one.partitions.len()).sum::<usize>(), 6);
+}
 
-    let mut driver = Driver::load(Driver::completing().stored);
-    let calls = [driver.sync("b"), driver.sync("a")];
-    assert_eq!(driver.synced(calls[0]).assignment, "for b");
+#[test]
+fn offered_member_id_is_void_once_another_member_has_it() {
+    let mut driver = Driver::new([1, 1]);
+    driver.beat("1");
+    let join = |driver: &mut Driver, member_id: &str| {
+        let request = JoinConsumerGroupRequest {
+            member_id: member_id.into(),
+            protocol_type: "consumer".into(),
+            properties: Some(classic_properties(&Partitions::new())),
+            require_member_id: true,
+            ..Default::default()
+        };
+        driver.machine.join(0, CallId(0), request, 7);
+        let Some(Response::Join(response)) = driver.settle() else { panic!("every call gets its response") };
+        response
+    };
+    let offered = join(&mut driver, "").member_id;
+    driver.send(request(&offered, 0), "");
+    join(&mut driver, &offered);
+    assert_eq!(driver.stored.members.len(), 2);
+}
 
-    driver.join(again("a"));
-    driver.settle();
-    let mut driver = Driver::load(driver.stored);
-    let call = driver.join(again("b"));
-    driver.advance(9_999);
-    assert!(!driver.responses.contains_key(&call), "a must join again");
-    driver.advance(1);
-    assert_eq!(driver.joined(call).leader_id, id("b"));
+#[test]
+fn types_do_not_mix() {
+    let share = |id| ReconcileConsumerGroupRequest { group_type: GroupType::Share.into(), ..request(id, 0) };
+    let mut driver = classic_group();
+    assert_eq!(driver.send(share("1"), "").error(), WrongGroupType);
+    driver.stored.members[0].assignment = b"\0\0\0\0\0\0\0\0\0\x01x".as_slice().into();
+    driver.machine = GroupCoordinator::new(driver.stored.clone(), 0);
+    assert_eq!(driver.exchange("1", |_| {}), WrongGroupType, "the assignor has its own data");
+
+    let mut driver = Driver::new([2, 1]);
+    driver.send(share("1"), "");
+    let all = driver.send(share("2"), "").assignment.unwrap().topics;
+    assert_eq!(Vec::from_iter(all.iter().map(|one| one.partitions.len())), [2, 1]);
+    assert_eq!(driver.exchange("3", |_| {}), WrongGroupType);
 }
 
 proptest! {
     #[test]
-    fn every_call_is_answered_once(steps in prop::collection::vec((0..10_u8, 0..3_usize, 0..40_000_u64), 0..60)) {
-        let mut driver = Driver::load(Membership::default());
-        for (kind, member, number) in steps {
-            let name = ["a", "b", "c"][member];
-            let is_member = driver.machine.membership.members.iter().any(|member| member.member_id == id(name));
-            match kind {
-                0 | 1 => _ = driver.join(if is_member { again(name) } else { first(name, &["range"]) }),
-                2 => _ = driver.call(|machine, now_ms, call| machine.join(now_ms, call, first_static("s"), call.0.into())),
-                3 | 4 => _ = driver.sync(name),
-                5 => _ = driver.leave(driver.identity(name)),
-                6 => driver.time_out(CallId(driver.calls.saturating_sub(number % 4))),
-                7 => driver.save(),
-                8 => driver.advance(500),
-                _ => driver.advance(number),
+    fn any_history_ends_with_one_owner_per_partition(steps in prop::collection::vec((0..9_u8, 0..4_usize), 0..60), is_classic: bool) {
+        let mut driver = if is_classic { classic_group() } else { Driver::new([3, 3]) };
+        driver.beat("anchor");
+        for (step, index) in steps {
+            let id = ["1", "2", "static-x", "static-y"][index];
+            match step {
+                0 => driver.leave(id, -1),
+                1 if driver.clients.contains_key(id) => driver.leave(id, -2),
+                // The response is lost.
+                2 => drop(driver.send(driver.next_request(id), "")),
+                3 => driver.machine = GroupCoordinator::new(driver.stored.clone(), 0),
+                4 => driver.sizes[index % 2] += 1,
+                5 => drop(driver.exchange(id, |request| request.topics = Some(TopicNames { names: vec![NAMES[index % 2].into()] }))),
+                6 if is_classic => driver.beat(["classic-1", "classic-2"][index % 2]),
+                _ => drop(driver.exchange(id, |_| {})),
             }
         }
-        driver.advance(600_000);
-        prop_assert!(driver.machine.is_idle());
-        prop_assert_eq!(driver.responses.len() as u64, driver.calls);
+        ["1", "2", "static-x", "static-y"].iter().for_each(|id| _ = driver.exchange(id, |_| {}));
+        let sizes = driver.converge(&["1", "2", "static-x", "static-y"]);
+        prop_assert_eq!(sizes.iter().sum::<usize>(), driver.sizes.iter().sum::<u32>() as usize);
+        prop_assert!(sizes.iter().max().unwrap() - sizes.iter().min().unwrap() <= 1);
+        prop_assert_eq!(driver.stored.state(), Stable);
     }
 }

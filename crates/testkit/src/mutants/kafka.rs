@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use trunkline_wire::internal::change_consumer_group_request::Change;
+use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::{
-    AppendRequest, ChangeConsumerGroupRequest, FindConsumerGroupRequest, OrderFindTopicRequest,
-    offset_service, order_service, store_service,
+    AppendRequest, ChangeConsumerGroupRequest, FindConsumerGroupRequest, ForwardMemberCallRequest,
+    OrderFindTopicRequest, ReconcileMember, StoredSubscription, membership_service, offset_service,
+    order_service, store_service,
 };
 
 use super::Mutant;
-use super::tamper::{Tamper, TamperStream, edit, edits_appended, edits_unary_requests};
+use super::tamper::{Tamper, TamperStream, edit, edit_options, edits_appended, edits_unary_requests};
 
 /// Only the extended sequence numbers of Kafka's producers are this high in a simulation.
 const EXTENDED_SEQUENCE_MIN: u64 = 1 << 30;
@@ -62,9 +64,28 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
                 find.confirmed &= !find.with_offsets;
             },
         ),
+        Mutant::PartitionReleasedUnconfirmed => edits_unary_requests(
+            membership_service::FORWARD_MEMBER_CALL.path(),
+            |forwarded: &mut ForwardMemberCallRequest| {
+                if let Some(Call::Reconcile(ReconcileMember { request: Some(request), .. })) =
+                    &mut forwarded.call
+                {
+                    request.owned = Some(Default::default());
+                }
+            },
+        ),
         _ => return None,
     };
     Some(tamper)
+}
+
+/// Makes every dispatcher except the first discard its dead letters.
+pub(super) fn discard_at_takeover(stored: &mut StoredSubscription) {
+    if stored.fencing_token > 1 {
+        edit_options(stored, |options| {
+            options.dead_letter.iter_mut().for_each(|policy| policy.discard = true)
+        });
+    }
 }
 
 /// Swaps the first and the last of the Kafka batches in each frame.

@@ -54,7 +54,7 @@ pub(super) async fn list(
             button { "Filter" }
         }
     };
-    let headings = ["Consumer group", "State", ">Members", ">Lag (messages)", ">Oldest message"];
+    let headings = ["Consumer group", "Type", "State", ">Members", ">Lag (messages)", ">Oldest message"];
     let body = html! {
         (heading("Consumer groups", "Kafka's consumers, sorted by name", controls))
         @if deleted { (notice(Tone::Good, "Done", "The consumer group is deleted", "", None)) }
@@ -80,6 +80,7 @@ pub(super) async fn list(
 fn summary_cells(summary: &ConsumerGroupSummary) -> Markup {
     html! {
         td.name { a href=(urls::consumer_group("", &summary.name)) { (untrusted(&summary.name)) } }
+        td { (summary.group_type().label()) }
         td { (state(summary.state())) }
         td.number { (summary.members) }
         (lag_cells(&summary.lag.unwrap_or_default()))
@@ -89,7 +90,10 @@ fn summary_cells(summary: &ConsumerGroupSummary) -> Markup {
 fn state(state: ConsumerGroupState) -> Markup {
     let tone = match state {
         ConsumerGroupState::Stable => Tone::Good,
-        ConsumerGroupState::PreparingRebalance | ConsumerGroupState::CompletingRebalance => Tone::Warning,
+        ConsumerGroupState::PreparingRebalance
+        | ConsumerGroupState::CompletingRebalance
+        | ConsumerGroupState::Assigning
+        | ConsumerGroupState::Reconciling => Tone::Warning,
         ConsumerGroupState::Empty | ConsumerGroupState::Unspecified => Tone::Neutral,
     };
     badge(tone, &format::capitalized(state.label()))
@@ -124,6 +128,7 @@ pub(super) async fn show(
         Err(error) => failure("The offsets cannot be read", &error),
     };
     let (membership, title) = (found.membership.unwrap_or_default(), untrusted(&name));
+    let consumer = membership.share_consumer(&name);
     let subtitle = html! { a href="/consumer-groups" { "Consumer groups" } " / " (title) };
     let controls = html! { a.button href=(urls::consumer_group("/delete", &name)) { "Delete" } };
     let body = html! {
@@ -132,14 +137,21 @@ pub(super) async fn show(
         div.stack id="status" data-live {
             dl.card.figures {
                 (figure("State", state(membership.state()), Tone::Neutral))
+                (figure("Type", membership.group_type().label(), Tone::Neutral))
                 (figure("Group generation", membership.generation, Tone::Neutral))
                 (figure("Protocol", format::or_none(&untrusted(&membership.protocol)), Tone::Neutral))
                 (figure("Coordinated in", format::or_none(&found.coordinator_datacenter), Tone::Neutral))
             }
             section.card { header { h2 { "Members" } } (member_table(&membership)) }
-            section.card { header { h2 { "Offsets" } } (offsets) }
+            @if let Some(consumer) = &consumer {
+                section.card { header { h2 { "Progress" } } p { a href=(urls::with_query("/subscriptions", &[("consumer", consumer), ("exact", "true")])) {
+                    "The lag, clients and dead letters of the subscriptions " (consumer)
+                } } }
+            } @else {
+                section.card { header { h2 { "Offsets" } } (offsets) }
+            }
         }
-        (reset_form(&name))
+        @if consumer.is_none() { (reset_form(&name)) }
     };
     Ok(Page::new(Section::ConsumerGroups, title, body))
 }
@@ -288,7 +300,7 @@ pub(super) async fn confirm_deletion(
             div.row { button.danger { "Delete" } a.button href=(urls::consumer_group("", &name)) { "Cancel" } }
         }
     };
-    let loss = "This deletes its offsets in all topics";
+    let loss = "This deletes its offsets or subscriptions in all topics";
     Ok(deletion_page(Section::ConsumerGroups, format!("Delete consumer group {shown}"), loss, &form))
 }
 

@@ -76,7 +76,8 @@ async fn policies(client: &Client) -> Result<Vec<Policy>, Status> {
     loop {
         let page = client.list_subscriptions(&request).await?;
         for subscription in page.subscriptions {
-            let Some(policy) = subscription.options.and_then(|options| options.dead_letter) else { continue };
+            let policy = subscription.options.and_then(|options| options.dead_letter);
+            let Some(policy) = policy.filter(|policy| !policy.discard) else { continue };
             policies.push(Policy {
                 topic: subscription.topic,
                 consumer: subscription.consumer,

@@ -101,7 +101,7 @@ fn options(subscription: &Subscription) -> Markup {
             header {
                 h2 { "Options" }
                 div.row {
-                    @if options.dead_letter.is_some() { a.button href=(urls::dead_letters(topic, consumer)) { "Its dead letters" } }
+                    @if options.dead_letter_topic().is_some() { a.button href=(urls::dead_letters(topic, consumer)) { "Its dead letters" } }
                     a.button href=(url("/subscription/edit")) { "Edit" }
                     a.button href=(url("/subscription/delete")) { "Delete" }
                 }

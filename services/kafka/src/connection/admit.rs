@@ -22,12 +22,18 @@ pub(super) fn limits(api: ApiKey) -> Limits {
             message_bytes_max: PRODUCE_BYTES_MAX,
             ..Limits::new(CallClass::Push, Backpressure::None)
         },
-        ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup => Limits::POLL,
+        ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => Limits::POLL,
         ApiKey::Metadata
         | ApiKey::DescribeConfigs
         | ApiKey::DescribeLogDirs
+        | ApiKey::DescribeAcls
+        | ApiKey::ElectLeaders
+        | ApiKey::AlterPartitionReassignments
         | ApiKey::ListGroups
         | ApiKey::DescribeGroups
+        | ApiKey::ConsumerGroupDescribe
+        | ApiKey::ShareGroupDescribe
+        | ApiKey::DescribeShareGroupOffsets
         | ApiKey::ListTransactions
         | ApiKey::DescribeTransactions
         | ApiKey::DescribeProducers
@@ -36,7 +42,7 @@ pub(super) fn limits(api: ApiKey) -> Limits {
     }
 }
 
-/// Returns whether the API changes topics or deletes state. Each of its requests is audited, and runs alone.
+/// Returns whether the API changes topics or grants, or deletes state. Each of its requests is audited, and runs alone.
 pub(super) fn is_administrative(api: ApiKey) -> bool {
     matches!(
         api,
@@ -46,8 +52,12 @@ pub(super) fn is_administrative(api: ApiKey) -> bool {
             | ApiKey::DeleteRecords
             | ApiKey::AlterConfigs
             | ApiKey::IncrementalAlterConfigs
+            | ApiKey::CreateAcls
+            | ApiKey::DeleteAcls
             | ApiKey::DeleteGroups
             | ApiKey::OffsetDelete
+            | ApiKey::AlterShareGroupOffsets
+            | ApiKey::DeleteShareGroupOffsets
             | ApiKey::WriteTxnMarkers
     )
 }

@@ -113,8 +113,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         // Without the limit, one pause would block changes for good on a connection that is always busy.
         let received_at = self.received_at + self.received_at.elapsed().saturating_sub(DEADLINE_MAX);
+        let token = self.sasl.token();
         let request =
-            AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead, received_at };
+            AdmittedRequest { api, head, decoded, in_flight, memory, permit, read_ahead, received_at, token };
         Ok(Box::pin(request.run(self.session.clone())))
     }
 

@@ -17,6 +17,7 @@ use trunkline_transport::admission::InFlight;
 
 use super::admit::limits;
 use super::{GRACE, Reply, Session, write_failed};
+use crate::acls::Token;
 use crate::call::{Call, Outcome};
 
 /// The deadline of the native calls that do not wait. It is below the request timeout of clients, which is 30 s.
@@ -43,12 +44,13 @@ pub(super) struct AdmittedRequest {
     /// See [`Call::with_read_ahead`].
     pub(super) read_ahead: Option<OwnedSemaphorePermit>,
     pub(super) received_at: Instant,
+    pub(super) token: Option<Token>,
 }
 
 impl AdmittedRequest {
     /// Runs the handler. The first poll must reach it, because handlers rely on starting in request order.
     pub(super) async fn run(self, session: Arc<Session>) -> Reply {
-        let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at } = self;
+        let Self { api, head, decoded, in_flight, memory, permit, read_ahead, received_at, token } = self;
         let (service, started) = (&session.service, Instant::now());
         let view = service.view.borrow().clone();
         let mut context = in_flight.context(started + CALL_TIMEOUT, None);
@@ -59,6 +61,7 @@ impl AdmittedRequest {
         let mut call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id)
             .with_read_ahead(read_ahead);
         call.is_librdkafka = session.is_librdkafka.load(Ordering::Relaxed);
+        call.token = token;
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
 
         let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
@@ -105,7 +108,9 @@ impl AdmittedRequest {
 fn outlives_connection(request: &AnyRequest) -> bool {
     match request {
         AnyRequest::LeaveGroup(leave) => leave.members.iter().all(|member| !member.member_id.is_empty()),
-        other => matches!(other, AnyRequest::Metadata(_)),
+        AnyRequest::ConsumerGroupHeartbeat(heartbeat) => heartbeat.member_epoch < 0,
+        AnyRequest::ShareGroupHeartbeat(heartbeat) => heartbeat.member_epoch < 0,
+        other => matches!(other, AnyRequest::Metadata(_) | AnyRequest::ShareAcknowledge(_)),
     }
 }
 
@@ -159,6 +164,10 @@ fn may_have_changed(response: &AnyResponse) -> bool {
         AnyResponse::CreateTopics(all) => all.results.iter().any(|one| is_possible(one.error_code)),
         AnyResponse::DeleteTopics(all) => all.results.iter().any(|one| is_possible(one.error_code)),
         AnyResponse::CreatePartitions(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::CreateAcls(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::DeleteAcls(all) => {
+            all.results.iter().flat_map(|filter| &filter.acls).any(|one| is_possible(one.error_code))
+        }
         AnyResponse::DeleteGroups(all) => all.results.iter().any(|one| is_possible(one.error_code)),
         AnyResponse::AlterConfigs(all) | AnyResponse::IncrementalAlterConfigs(all) => {
             all.results.iter().any(|one| is_possible(one.error_code))
@@ -169,6 +178,10 @@ fn may_have_changed(response: &AnyResponse) -> bool {
         AnyResponse::OffsetDelete(all) => {
             all.topics.iter().flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
         }
+        AnyResponse::AlterShareGroupOffsets(all) => {
+            all.topics.iter().flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
+        }
+        AnyResponse::DeleteShareGroupOffsets(all) => all.topics.iter().any(|one| is_possible(one.error_code)),
         AnyResponse::WriteTxnMarkers(all) => {
             let topics = all.markers.iter().flat_map(|marker| &marker.topics);
             topics.flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))

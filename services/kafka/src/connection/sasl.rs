@@ -17,6 +17,7 @@ use trunkline_transport::admission::{Connection, Credential, InFlight, Presented
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
 use super::admit::admit;
+use crate::acls::Token;
 
 /// Finds the token in the client's message.
 type Parse = fn(&[u8]) -> Option<Presented<'_>>;
@@ -28,6 +29,8 @@ pub(super) struct Sasl {
     connection: Arc<Connection>,
     /// `None` while the client needs a credential and has none.
     credential: watch::Sender<Option<Credential>>,
+    /// The token of the latest exchange. If that has failed, the connection reads no further request.
+    token: Option<Token>,
     /// Whether the credential has been used. From then on, the principal and its identity groups cannot change, because the
     /// connection's streams and its share of the limits belong to them.
     is_bound: bool,
@@ -46,12 +49,16 @@ struct Exchange {
 impl Sasl {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
         let credential = watch::Sender::new(connection.peer().authenticate(Presented::Nothing).ok());
-        Self { connection, credential, is_bound: false, exchange: None, rejection: None }
+        Self { connection, credential, token: None, is_bound: false, exchange: None, rejection: None }
     }
 
     /// Returns the argument for [`ended`].
     pub(super) fn credentials(&self) -> watch::Receiver<Option<Credential>> {
         self.credential.subscribe()
+    }
+
+    pub(super) fn token(&self) -> Option<Token> {
+        self.token.clone()
     }
 
     pub(super) fn expects_raw_token(&self) -> bool {
@@ -134,6 +141,7 @@ impl Sasl {
         let token = (exchange.parse)(message)
             .ok_or_else(|| status::unauthenticated("the SASL message is malformed"))?;
         let credential = self.connection.peer().authenticate(token)?;
+        self.token = Token::new(token);
         let current = self.credential.borrow().as_ref().map(Credential::authentication);
         match (current, credential.authentication()) {
             (old, new) if !self.is_bound || old.as_ref() == Some(&new) => Ok(credential),

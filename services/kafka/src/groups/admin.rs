@@ -26,8 +26,6 @@ use crate::fetch::not_leader;
 const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
 /// The only operation that the `monitor` permission allows.
 const DESCRIBE: i32 = 1 << 8;
-/// The type of every consumer group (KIP-848).
-const CLASSIC: &str = "classic";
 /// The first version of DescribeGroups in which a missing consumer group is an error (KIP-1043).
 const NOT_FOUND_VERSION: i16 = 6;
 
@@ -60,23 +58,24 @@ pub(crate) async fn list_as_coordinator<T>(
 
 async fn list(call: &Call, request: ListGroupsRequest) -> Result<Vec<ListedGroup>, Status> {
     let ListGroupsRequest { states_filter: states, types_filter: types } = request;
-    if !types.is_empty() && !types.iter().any(|name| name.eq_ignore_ascii_case(CLASSIC)) {
-        return Ok(Vec::new());
-    }
-    let states: BTreeSet<String> = states.iter().map(|state| state.trim().to_ascii_lowercase()).collect();
+    let [states, types] = [states, types]
+        .map(|names| BTreeSet::from_iter(names.iter().map(|name| name.trim().to_ascii_lowercase())));
+    let selects = |filter: &BTreeSet<String>, name: &str| {
+        filter.is_empty() || filter.contains(&name.to_ascii_lowercase())
+    };
     let (mut groups, mut held, mut page_token) = (Vec::new(), Vec::new(), String::new());
     loop {
         let request = v1::ListConsumerGroupsRequest { page_token, ..Default::default() };
         let (page, reservation) = read_part(call, service::LIST_CONSUMER_GROUPS, request).await?;
         held.extend(reservation);
         for summary in page.consumer_groups {
-            let group_state = state_name(summary.state()).to_owned();
-            if states.is_empty() || states.contains(&group_state.to_ascii_lowercase()) {
+            let (group_state, group_type) = (state_name(summary.state()), summary.group_type().label());
+            if selects(&states, group_state) && selects(&types, group_type) {
                 groups.push(ListedGroup {
                     group_id: summary.name,
                     protocol_type: summary.protocol_type,
-                    group_state,
-                    group_type: CLASSIC.to_owned(),
+                    group_state: group_state.to_owned(),
+                    group_type: group_type.to_owned(),
                 });
             }
         }
@@ -92,18 +91,42 @@ async fn list(call: &Call, request: ListGroupsRequest) -> Result<Vec<ListedGroup
 pub(crate) async fn describe_groups(call: &Call, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
     let described = run_all(distinct(request.groups), |name: String| describe(call, name)).await;
     let mut groups: Vec<DescribedGroup> = described.into_iter().map(|(group, _)| group).collect();
-    if request.include_authorized_operations {
-        for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::NONE) {
-            group.authorized_operations =
-                if call.allows(Permission::Group, &group.group_id) { OPERATIONS } else { DESCRIBE };
-        }
+    for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::NONE) {
+        group.authorized_operations =
+            authorized_operations(call, &group.group_id, request.include_authorized_operations);
     }
     DescribeGroupsResponse { throttle_time_ms: call.throttle_time_ms(), groups }
 }
 
+/// Returns the bits of the client's operations on a consumer group, if they are `requested`.
+pub(super) fn authorized_operations(call: &Call, name: &str, requested: bool) -> i32 {
+    match requested {
+        false => i32::MIN,
+        true if call.allows(Permission::Group, name) => OPERATIONS,
+        true => DESCRIBE,
+    }
+}
+
+/// Returns the membership of a consumer group, which has its settings. That of a missing one is empty.
+pub(crate) async fn settings_of(call: &Call, name: &str) -> Result<v1::Membership, Status> {
+    let request = v1::GetConsumerGroupRequest { consumer_group: name.to_owned() };
+    match read_part(call, service::GET_CONSUMER_GROUP, request).await {
+        Err(error) if error.code() == Code::NotFound => Ok(v1::Membership::default()),
+        result => Ok(result?.0.membership.unwrap_or_default()),
+    }
+}
+
 async fn describe(call: &Call, group_id: String) -> (DescribedGroup, Option<Reservation>) {
     let request = v1::GetConsumerGroupRequest { consumer_group: group_id.clone() };
-    let (group, reservation) = match read_part(call, service::GET_CONSUMER_GROUP, request).await {
+    let found = read_part(call, service::GET_CONSUMER_GROUP, request).await.and_then(|(found, held)| {
+        match found.membership.as_ref().map(v1::Membership::group_type).unwrap_or_default() {
+            v1::GroupType::Unspecified => Ok((found, held)),
+            other => {
+                Err(status::not_found(format!("this is a {} group, and not a classic one", other.label())))
+            }
+        }
+    });
+    let (group, reservation) = match found {
         Ok((found, reservation)) => (description(found.membership.unwrap_or_default()), reservation),
         Err(error) if error.code() == Code::NotFound => {
             let error_code = if call.version < NOT_FOUND_VERSION {
@@ -185,27 +208,25 @@ pub(crate) async fn delete_groups(call: &Call, request: DeleteGroupsRequest) -> 
     DeleteGroupsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
 }
 
-/// Converts its errors itself, because an [`AdminError`] would get the codes for topics.
 async fn delete(call: &Call, consumer_group: String) -> Result<ErrorCode, AdminError> {
     let request = v1::DeleteConsumerGroupRequest { consumer_group };
-    Ok(match call.native(service::DELETE_CONSUMER_GROUP, request).await {
-        Ok(response) => code_of(response.error),
-        Err(error) => call.fail(&error, Operation::Group).code,
-    })
+    Ok(code_of(call.native(service::DELETE_CONSUMER_GROUP, request).await.map_err(AdminError::Group)?.error))
 }
 
-fn distinct(mut names: Vec<String>) -> Vec<String> {
+pub(super) fn distinct(mut names: Vec<String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     names
 }
 
-fn state_name(state: ConsumerGroupState) -> &'static str {
+pub(super) fn state_name(state: ConsumerGroupState) -> &'static str {
     match state {
         ConsumerGroupState::Unspecified => "Unknown",
         ConsumerGroupState::Empty => "Empty",
         ConsumerGroupState::PreparingRebalance => "PreparingRebalance",
         ConsumerGroupState::CompletingRebalance => "CompletingRebalance",
         ConsumerGroupState::Stable => "Stable",
+        ConsumerGroupState::Assigning => "Assigning",
+        ConsumerGroupState::Reconciling => "Reconciling",
     }
 }

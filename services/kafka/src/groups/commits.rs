@@ -21,9 +21,12 @@ use trunkline_kafka_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
 use trunkline_types::limits::OFFSETS_BYTES_MAX;
 use trunkline_types::{MutexExt as _, hash64};
 
-use super::{code_of, fail_with_limit, partition_results};
+use super::{commit_code, fail_with_limit, partition_results};
 use crate::call::Call;
 use crate::fetch::{native_partition, not_leader};
+
+/// The first version that members of KIP-848 use.
+const MEMBER_EPOCH_VERSION: i16 = 9;
 
 /// Maximum number of consumer groups for which a connection keeps a commit epoch.
 const EPOCHS_MAX: usize = 256;
@@ -71,7 +74,11 @@ impl CommitQueue {
         let request =
             CommitOffsetsRequest { consumer_group: request.group_id, member, offsets, commit_epoch: 0 };
         let topics = match self.commit(call, request).await {
-            Ok(errors) => partition_results(call, topics, errors.into_iter().map(code_of)),
+            Ok(errors) => partition_results(
+                call,
+                topics,
+                errors.into_iter().map(|error| commit_code(error, call.version >= MEMBER_EPOCH_VERSION)),
+            ),
             Err(error) => {
                 let code = fail_with_limit(call, &error, ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
                 partition_results(call, topics, repeat(code))

@@ -57,16 +57,12 @@ fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupR
         .protocols
         .into_iter()
         .map(|protocol| v1::MemberProtocol { name: protocol.name, metadata: detached(&protocol.metadata) });
-    let address = call.context.caller.address;
     let properties = v1::MemberProperties {
         instance_id: request.group_instance_id,
-        client_id: call.client_id.clone(),
-        // Kafka shows an address in Java's form.
-        client_host: address.map(|address| format!("/{}", address.ip().to_canonical())).unwrap_or_default(),
         session_timeout_ms,
         rebalance_timeout_ms,
         protocols: protocols.collect(),
-        has_denied_topics: false,
+        ..client_properties(call)
     };
     v1::JoinConsumerGroupRequest {
         consumer_group: request.group_id,
@@ -75,6 +71,17 @@ fn native_join(call: &Call, request: JoinGroupRequest) -> v1::JoinConsumerGroupR
         properties: Some(properties),
         // Otherwise, a call that is retried at the next group coordinator adds a second member, which delays the rebalance.
         require_member_id: true,
+    }
+}
+
+/// Returns the properties that name the client.
+pub(super) fn client_properties(call: &Call) -> v1::MemberProperties {
+    // Kafka shows an address in Java's form.
+    let client_host = call.context.caller.address.map(|address| format!("/{}", address.ip().to_canonical()));
+    v1::MemberProperties {
+        client_id: call.client_id.clone(),
+        client_host: client_host.unwrap_or_default(),
+        ..Default::default()
     }
 }
 
@@ -171,7 +178,7 @@ fn identity(member_id: String, instance_id: Option<String>, generation: i32) -> 
     v1::MemberIdentity { member_id, instance_id, generation }
 }
 
-fn deadline() -> Instant {
+pub(super) fn deadline() -> Instant {
     Instant::now() + DEADLINE_DEFAULT
 }
 

@@ -291,7 +291,8 @@ async fn only_a_stable_consumer_group_shows_its_assignments() {
         let protocols =
             ["other", "range"].map(|name| v1::MemberProtocol { name: name.into(), metadata: name.into() });
         let properties = Some(v1::MemberProperties { protocols: protocols.into(), ..Default::default() });
-        let members = vec![v1::Member { member_id: "m".into(), properties, assignment: "own".into() }];
+        let members =
+            vec![v1::Member { member_id: "m".into(), properties, assignment: "own".into(), state: None }];
         let membership =
             v1::Membership { state: state.into(), protocol: "range".into(), members, ..Default::default() };
         v1::GetConsumerGroupResponse { membership: Some(membership), ..Default::default() }

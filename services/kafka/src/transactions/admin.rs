@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_api::Status;
 use trunkline_api::convert::{duration, timestamp};
 use trunkline_api::v1::{self, TransactionState, transaction_service as service};
+use trunkline_cluster::pattern::Pattern;
 use trunkline_kafka_wire::messages::{
     ActiveProducer, DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest,
     DescribeTransactionsResponse, DescribedTransaction, ListTransactionsRequest, ListTransactionsResponse,
@@ -14,7 +15,6 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::Reservation;
 
-use super::pattern::Pattern;
 use super::{code_of, kafka_producer, native_producer};
 use crate::call::{Call, run_all};
 use crate::error::Operation;

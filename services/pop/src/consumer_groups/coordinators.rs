@@ -1,6 +1,7 @@
-//! Routes the joins, syncs, heartbeats and leaves of a consumer group to its group coordinator.
+//! Routes the calls of a consumer group's members, and the updates of its settings, to its group coordinator.
 
 mod calls;
+mod catalog;
 mod task;
 
 use std::sync::Arc;
@@ -76,7 +77,7 @@ impl Coordinators {
 
     /// Runs a call from another server. A join waits for the rate quota here too, because this server counts the saves.
     async fn run_forwarded(&self, task: &TaskHandle, call: &MemberCall) -> Reply<Response> {
-        if let (Call::Join(_), Some(payer)) = (&call.request, &call.payer) {
+        if let (Some(_), Some(payer)) = (calls::joining_member(&call.request), &call.payer) {
             let caller = Caller::new(Authentication::Principal(payer.clone()));
             self.context.shared.guard.admit(&caller, Cost::Change, 0, call.deadline).await?;
         }
@@ -90,7 +91,7 @@ impl Coordinators {
         token_seen: u64,
         call: &MemberCall,
     ) -> Reply<Response> {
-        let create = matches!(&call.request, Call::Join(join) if join.member_id.is_empty());
+        let create = calls::creates(&call.request);
         if !create {
             // The calls of former members must not cost a Raft entry each.
             let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };

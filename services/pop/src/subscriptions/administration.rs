@@ -24,6 +24,7 @@ use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
 use crate::shared::calls::access::{owned_by, with_destination_by};
 use crate::shared::calls::validate;
+use crate::shared::partitions::try_all;
 use crate::shared::positions::{
     ChangeOutcome, Owners, SubscriptionChange, SubscriptionKey, history, position,
 };
@@ -41,20 +42,23 @@ pub(crate) struct SubscriptionAdmin {
 }
 
 impl SubscriptionAdmin {
-    /// Moves the subscription to `to`, in `partition` or else in all. All retries of one seek must pass the same `seek_id`,
+    /// Moves the subscription to each of `targets`, in its partition or else in all. All retries of one seek must pass the same `seek_id`,
     /// so that it is applied once.
     pub(crate) async fn seek(
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
-        partition: Option<u32>,
-        to: &At,
+        targets: &[validate::SeekTarget],
         seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         let known = seen.partitions.len();
-        let moved = self.shared.starts.resolve_seek(name, key.topic, partition, known, to, deadline).await?;
+        let mut lookups = Vec::new();
+        for (partition, to) in targets {
+            lookups.push(self.shared.starts.resolve_seek(name, key.topic, *partition, known, to, deadline));
+        }
+        let moved = try_all(lookups).await?.concat();
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
             match self.shared.positions.seek(&key, &seen, seek_id, &moved, deadline).await? {

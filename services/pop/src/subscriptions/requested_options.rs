@@ -183,7 +183,11 @@ impl OptionsUpdate {
     /// Validates the request. It changes the paths in `update_mask`, or, without a mask, those that are set.
     pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, PopError> {
         let options = request.options.clone().unwrap_or_default();
-        let paths = named(&options, request.update_mask.clone().unwrap_or_default().paths);
+        let mut paths = named(&options, request.update_mask.clone().unwrap_or_default().paths);
+        // A topic takes the place of `discard`.
+        if options.dead_letter_topic().is_some() && paths.iter().any(|path| path == "dead_letter.topic") {
+            paths.push("dead_letter.discard".to_owned());
+        }
         let filter_from = request.filter_from.unwrap_or_default().normalize("filter_from")?;
         if filter_from.is_some() && !paths.iter().any(|path| path == "filter") {
             return Err(invalid("filter_from", "may be set only if the update states options.filter"));
@@ -230,7 +234,7 @@ mod tests {
     }
 
     fn dead_letters(attempts: u32) -> Option<v1::DeadLetterPolicy> {
-        Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts, ttl_expired: false })
+        Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts, ..Default::default() })
     }
 
     fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -313,7 +317,7 @@ mod tests {
     #[test]
     fn update_applies_masked_or_set_options() {
         let dead_letter =
-            Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ttl_expired: false });
+            Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ..Default::default() });
         let current = StoredOptions::from(v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
@@ -347,6 +351,16 @@ mod tests {
         let immediate = v1::UpdateSubscriptionRequest { options, ..Default::default() };
         let error = OptionsUpdate::from_request(&immediate).unwrap().apply_to(&current).unwrap_err();
         assert!(error.to_status().message().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+    }
+
+    #[test]
+    fn dead_letter_topic_replaces_discard() {
+        let with = |dead_letter| v1::SubscriptionOptions { dead_letter, ..Default::default() };
+        let current = with(Some(v1::DeadLetterPolicy { discard: true, attempts: 3, ..Default::default() }));
+        let request =
+            v1::UpdateSubscriptionRequest { options: Some(with(dead_letters(0))), ..Default::default() };
+        let updated = OptionsUpdate::from_request(&request).unwrap().apply_to(&current.into()).unwrap();
+        assert_eq!(updated.dead_letter, dead_letters(3));
     }
 
     #[test]

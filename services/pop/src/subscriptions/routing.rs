@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::{self, StallReason};
 use trunkline_api::{Code, Status, retry, status};
 use trunkline_cluster::datacenter::wait_for_service;
-use trunkline_delivery::dispatcher::{Client, Nack, unpack};
+use trunkline_delivery::dispatcher::{Client, Nack, NackKind, unpack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
@@ -418,11 +418,12 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
         token: encode_token(&nack.token),
         ms: nack.delay_ms.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
         error: nack.error.as_deref().unwrap_or_default().to_owned(),
+        reject: nack.kind == NackKind::Rejected,
     };
     let extension = |(token, ms): &(Token, Option<u32>)| TimedToken {
         token: encode_token(token),
         ms: *ms,
-        error: String::new(),
+        ..TimedToken::default()
     };
     match op {
         AckOp::Ack(tokens) | AckOp::AckUnconfirmed(tokens) => {
@@ -465,7 +466,11 @@ pub(crate) fn decode_ack_op(
     let nacks = |timed: TimedTokens| {
         let nack = |entry: &TimedToken| -> Result<Nack, Malformed> {
             let error = validate::nack_error("error", &entry.error).map_err(|_| Malformed("error"))?;
-            Ok(Nack { error, ..Nack::new(token(&entry.token)?, entry.ms.map(u64::from)) })
+            Ok(Nack {
+                error,
+                kind: NackKind::of_request(entry.reject),
+                ..Nack::new(token(&entry.token)?, entry.ms.map(u64::from))
+            })
         };
         timed.tokens.iter().map(nack).collect::<Result<Vec<_>, _>>()
     };

@@ -409,7 +409,7 @@ impl Worker {
             for effect in effects {
                 events.extend(self.execute(effect));
             }
-            events.extend(self.dead_letters.start_pushes(&self.subscription));
+            events.extend(self.dead_letters.start_pushes(&self.subscription, &self.counts.dead_letters));
         }
     }
 

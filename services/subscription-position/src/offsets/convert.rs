@@ -146,6 +146,7 @@ pub(super) fn stored(name: &str, header: &Header, with_membership: bool) -> Stor
             protocol_type: membership.protocol_type.clone(),
             members: u32::try_from(membership.members.len()).unwrap_or(u32::MAX),
             lag: None,
+            group_type: membership.group_type,
         }),
         coordinator: header.coordinator.as_ref().map(to_pop_node),
         fencing_token: header.fencing_token.0,

@@ -56,6 +56,20 @@ pub(super) async fn use_consumer_groups(near: &Client, far: &Client) -> Result<(
     let leave = message!(LeaveConsumerGroupRequest { consumer_group: name, members: [stranger] });
     far.call(groups::LEAVE_CONSUMER_GROUP, &leave).await?;
 
+    let reconcile = message!(ReconcileConsumerGroupRequest {
+        consumer_group: "assigned",
+        group_type: v1::GroupType::Consumer,
+        member: message!(MemberIdentity { member_id: "member" }),
+        topics: message!(TopicNames { names: [TOPIC.to_owned()] }),
+        pattern: "ma.*".to_owned(),
+        owned: message!(Assignment { topics: [message!(AssignedPartitions { partitions: [0_u32] })] })
+    });
+    let settings = [("share.delivery.count.limit".to_owned(), "3".to_owned())];
+    let update = message!(UpdateConsumerGroupRequest { consumer_group: "assigned", settings: settings });
+    near.call(groups::RECONCILE_CONSUMER_GROUP, &reconcile).await?;
+    far.call(groups::RECONCILE_CONSUMER_GROUP, &reconcile).await?;
+    far.call(groups::UPDATE_CONSUMER_GROUP, &update).await?;
+
     let offset = message!(CommittedOffset { topic: TOPIC, offset: 1_i64, metadata: "metadata" });
     let commit = message!(CommitOffsetsRequest { consumer_group: name, member: member, offsets: [offset] });
     near.call(groups::COMMIT_OFFSETS, &commit).await?;

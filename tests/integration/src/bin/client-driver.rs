@@ -107,7 +107,7 @@ impl Driver {
             start: Some(StartAt::Earliest.start(0)),
             ack_deadline: duration(step, "ack_deadline"),
             processing_time_max: duration(step, "processing_time_max"),
-            dead_letter: (attempts > 0).then_some(DeadLetterPolicy { topic, attempts, ttl_expired: false }),
+            dead_letter: (attempts > 0).then_some(DeadLetterPolicy { topic, attempts, ..Default::default() }),
             ..SubscriptionOptions::default()
         };
         self.client.subscribe(&self.topic, CONSUMER, options).await.map(|_| Value::Null)

@@ -46,7 +46,7 @@ impl Redrives {
         join_all([TOPIC, DEAD].map(|topic| clients.create_topic(topic))).await;
         let failing = |name| ConsumerPlan {
             name,
-            dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false }),
+            dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ..Default::default() }),
             nacks_one_in: Some(5),
             ..ConsumerPlan::default()
         };

@@ -72,7 +72,8 @@ impl Skips {
             nack_delay: Some(NACK_DELAY),
             ..ConsumerPlan::default()
         };
-        let policy = DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1_000, ttl_expired: true };
+        let policy =
+            DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1_000, ttl_expired: true, discard: false };
         let plans = [
             ConsumerPlan { filter: "", ..plan("unfiltered") },
             plan("filtered"),

@@ -200,7 +200,7 @@ impl ReplayClient {
         let id = if self.random.one_in(4) { 1 } else { 1 + self.random.below(position + 1) };
         let to = Some(StartPosition { at: Some(start_position::At::MessageId(id)) });
         let seek_id = format!("{:x}", self.random.bits());
-        let request = SeekRequest { topic, consumer, to, seek_id, partition: None };
+        let request = SeekRequest { topic, consumer, to, seek_id, ..Default::default() };
         let subscription =
             self.call_until_ok(pop_service::SEEK, &request).await.subscription.unwrap_or_default();
         self.with(|replayed| {

@@ -111,6 +111,7 @@ impl Subscriber {
                 topic: dead_letters::TOPIC.to_owned(),
                 attempts: ATTEMPTS,
                 ttl_expired: false,
+                discard: false,
             }),
             ..SubscriptionOptions::default()
         };
@@ -288,7 +289,8 @@ impl Subscriber {
             0 if self.plan.mode == Mode::Explicit => {
                 self.release(&deliveries);
                 let delay = Duration::from_millis(self.random.below(1_000)).try_into().ok();
-                let request = NackRequest { topic, consumer, tokens, delay, error: "failed".to_owned() };
+                let request =
+                    NackRequest { topic, consumer, tokens, delay, error: "failed".to_owned(), reject: false };
                 client.call_with_timeout(timeout, pop_service::NACK, &request).await.map(drop)
             }
             1 if self.plan.mode == Mode::Explicit => {

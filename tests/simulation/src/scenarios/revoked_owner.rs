@@ -74,7 +74,8 @@ async fn subscribe(administrator: &Client, owner: &Client) {
     for topic in [TOPIC, DEAD] {
         administrator.create_topic(topic).await.expect("there are no faults");
     }
-    let dead_letter = Some(v1::DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false });
+    let dead_letter =
+        Some(v1::DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ..Default::default() });
     let options = v1::SubscriptionOptions { dead_letter, ..Default::default() };
     SUBSCRIPTION.create(owner, options).await.expect("the owner has both permissions");
 }

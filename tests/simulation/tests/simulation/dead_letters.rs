@@ -29,7 +29,7 @@ async fn start(world: &World) -> Cluster {
     }
     let options = SubscriptionOptions {
         ack_mode: AckMode::Explicit.into(),
-        dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false }),
+        dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ..Default::default() }),
         ..SubscriptionOptions::default()
     };
     WORKERS.create(&client, options).await.expect("no fault is active");

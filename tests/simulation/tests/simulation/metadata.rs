@@ -248,7 +248,7 @@ fn repeated_seek_returns_the_current_position() {
         push(nyc, "t", AckLevel::Everywhere).await;
         let (topic, consumer) = SUBSCRIPTION.names();
         let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
-        let seek = v1::SeekRequest { topic, consumer, to, seek_id: "once".to_owned(), partition: None };
+        let seek = v1::SeekRequest { topic, consumer, to, seek_id: "once".to_owned(), ..Default::default() };
         nyc.call(pop_service::SEEK, &seek).await.unwrap();
         sleep(SETTLE).await;
         // The voter of sea has the seek, but misses the acknowledgement.

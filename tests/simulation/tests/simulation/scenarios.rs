@@ -52,6 +52,16 @@ fn commit_in_a_paused_gateway_does_not_undo_a_later_one() {
 }
 
 #[test]
+fn partition_has_one_owner_through_cuts() {
+    check(20, Scenario::ConsumerProtocol);
+}
+
+#[test]
+fn share_group_loses_no_record_through_cuts() {
+    check(20, Scenario::ShareGroup);
+}
+
+#[test]
 fn revocation_reaches_every_server_and_survives_pruning() {
     check(2, Scenario::RevokedCredentials);
 }

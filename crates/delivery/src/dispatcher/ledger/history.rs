@@ -175,6 +175,12 @@ impl DeliveryHistory {
         }
     }
 
+    /// Makes the current attempt the last of `attempts_max`, even if it is excused.
+    pub(super) fn use_up(&mut self, attempts_max: u32) {
+        self.excuse();
+        self.inherited.deliveries += attempts_max.saturating_sub(self.counts().deliveries);
+    }
+
     /// Returns the number of failed attempts, including the rate-limited ones.
     pub(super) fn failures(&self) -> u32 {
         self.counts().deliveries.saturating_add(self.rate_limited.into())

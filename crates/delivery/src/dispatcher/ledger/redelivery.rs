@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | nack | [`Redelivery::nack`] | after the nack's delay or the retry delay | yes |
 //! | rate limit of a webhook's endpoint | [`Redelivery::nack`] | like a nack | not the first ten times |
+//! | rejection | [`Redelivery::nack`] | never, with a dead-letter policy | as all that are left |
 //! | release, or clean end of a stream | [`Redelivery::release`] | at once | no |
 //! | missed ack deadline | [`Redelivery::expire`] | after the retry delay | yes |
 //! | missed ack deadline of an unread delivery | see `receipts` | at once | no |

@@ -411,8 +411,19 @@ fn limit_on_uncounted_nacks_includes_earlier_dispatchers() {
     let mut harness = Harness::with(Ownership { policy, counts, ..ownership(1, &[]) }, 1);
     for expected in [0, 1] {
         let token = harness.pop(named("a"), &[], 1)[0].token;
-        let tokens = vec![Nack { is_rate_limited: true, ..Nack::new(token, None) }];
+        let tokens = vec![Nack { kind: NackKind::RateLimited, ..Nack::new(token, None) }];
         harness.step(Event::Nack { ack: 0, tokens, commit_by_ms: None });
         assert_eq!(harness.dead_letters().len(), expected);
     }
+}
+
+#[test]
+fn rejection_uses_up_all_attempts() {
+    let policy = Policy { attempts_max: Some(9), ..harness(&[], 0).policy() };
+    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 2);
+    let delivered = harness.pop(named("a"), &[], 2);
+    let kinds = delivered.iter().zip([NackKind::Failed, NackKind::Rejected]);
+    let tokens = kinds.map(|(one, kind)| Nack { kind, ..Nack::new(one.token, None) }).collect();
+    harness.step(Event::Nack { ack: 0, tokens, commit_by_ms: None });
+    assert_eq!(harness.dead_letter_ids(), [2]);
 }

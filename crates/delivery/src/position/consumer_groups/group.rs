@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::consumer_groups::CONSUMER_PROTOCOL_TYPE;
-use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
+use trunkline_api::v1::{
+    CommittedOffset, ConsumerGroupState, GroupError, GroupType, MemberIdentity, Membership,
+};
 use trunkline_types::limits::{CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, hash64};
@@ -174,13 +176,18 @@ impl ConsumerGroup {
             Action::Save { membership, .. } => {
                 Decision::Write { added_bytes: membership.size().saturating_sub(saved.size()) }
             }
+            Action::Commit { .. } | Action::CommitPending { .. }
+                if saved.group_type() == GroupType::Share =>
+            {
+                rejected(GroupError::WrongGroupType)
+            }
             Action::Commit { member, epoch, offsets } => {
                 let committer = Committer::new(member, *epoch);
                 let is_outdated = offsets
                     .keys()
                     .filter_map(|key| self.offsets.get(key)?.committer)
                     .any(|last| committer.precedes(last));
-                match self.check_committer(member) {
+                match self.check_committer(member, offsets) {
                     Ok(()) if is_outdated => fenced(),
                     Ok(()) => self.decide_offsets(offsets, Some(committer), change.index_seen, hour),
                     Err(error) => rejected(error),
@@ -195,7 +202,7 @@ impl ConsumerGroup {
                 // Before KIP-447, a producer could not name the member.
                 let is_unchecked = member.generation < 0
                     && (!self.has_members() || (member.member_id.is_empty() && member.instance_id.is_none()));
-                match saved.current_member(member) {
+                match saved.check_commit(member, offsets.values().map(|offset| &offset.0)) {
                     Err(error) if !is_unchecked => rejected(error),
                     _ => self.decide_pending(*transaction, offsets, change.index_seen),
                 }
@@ -231,11 +238,11 @@ impl ConsumerGroup {
         Decision::Write { added_bytes: bytes.saturating_sub(self.offsets_bytes) }
     }
 
-    fn check_committer(&self, member: &MemberIdentity) -> Result<(), GroupError> {
+    fn check_committer(&self, member: &MemberIdentity, offsets: &Offsets) -> Result<(), GroupError> {
         if member.generation < 0 && !self.has_members() {
             return Ok(());
         }
-        self.header.membership.current_member(member)?;
+        self.header.membership.check_commit(member, offsets.values().map(|offset| &offset.0))?;
         if self.header.membership.state() == ConsumerGroupState::CompletingRebalance {
             return Err(GroupError::RebalanceInProgress);
         }
@@ -398,9 +405,12 @@ impl ConsumerGroup {
         self.delete(index, expired, by_offset);
     }
 
-    /// Returns whether the consumer group has no members, no offsets, and no change in `hour` or the previous one.
+    /// Returns whether the consumer group has no members, offsets or settings, and no change in `hour` or the previous one.
+    /// A share group always stays, because its subscriptions do.
     pub(super) fn is_abandoned(&self, hour: u64) -> bool {
         !self.has_members()
+            && self.header.membership.settings.is_empty()
+            && self.header.membership.group_type() != GroupType::Share
             && self.offsets.is_empty()
             && self.pending.0.is_empty()
             && hour.saturating_sub(self.written_hour) > 1

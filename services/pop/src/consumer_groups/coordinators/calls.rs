@@ -39,7 +39,7 @@ pub(super) struct TaskHandle {
     pub(super) memory: Budget,
 }
 
-/// A join, sync, heartbeat or leave.
+/// A call to a group coordinator.
 #[derive(Clone)]
 pub(super) struct MemberCall {
     pub(super) request: Call,
@@ -139,7 +139,7 @@ impl ReplySender {
     pub(super) fn new(call: &MemberCall, memory: Reservation) -> (Self, oneshot::Receiver<Reply<Response>>) {
         let (sender, receiver) = oneshot::channel();
         let margin = PENDING_MARGIN.min(call.deadline.saturating_duration_since(Instant::now()) / 2);
-        let adds_bytes = matches!(call.request, Call::Join(_) | Call::Sync(_));
+        let adds_bytes = may_add_bytes(&call.request);
         (
             Self {
                 sender,
@@ -221,6 +221,8 @@ impl WaitingCalls {
             group_coordinator::Response::Sync(response) => Response::Sync(response),
             group_coordinator::Response::Heartbeat(response) => Response::Heartbeat(response),
             group_coordinator::Response::Leave(response) => Response::Leave(response),
+            group_coordinator::Response::Reconcile(response) => Response::Reconcile(response),
+            group_coordinator::Response::Update => Response::Update(v1::UpdateConsumerGroupResponse {}),
         };
         // The caller may have given up.
         let _ = self.senders.remove(&call).expect("a call is answered once").sender.send(Ok(response));
@@ -237,10 +239,43 @@ pub(super) fn consumer_group(request: &Call) -> &str {
         Call::Sync(request) => &request.consumer_group,
         Call::Heartbeat(request) => &request.consumer_group,
         Call::Leave(request) => &request.consumer_group,
+        Call::Reconcile(call) => call.request.as_ref().map_or("", |request| &request.consumer_group),
+        Call::Update(request) => &request.consumer_group,
     }
 }
 
-/// Returns the response of a consumer group that has no members.
+/// Returns the caller of a join, or of a reconciliation that joins.
+pub(super) fn joining_member(request: &Call) -> Option<&str> {
+    match request {
+        Call::Join(join) => Some(&join.member_id),
+        Call::Reconcile(call) => {
+            let member = call.request.as_ref()?.member.as_ref()?;
+            (member.generation == 0).then_some(&member.member_id)
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the call creates a missing consumer group.
+pub(super) fn creates(request: &Call) -> bool {
+    match request {
+        Call::Join(join) => join.member_id.is_empty(),
+        other => matches!(other, Call::Update(_)) || joining_member(other).is_some(),
+    }
+}
+
+/// Returns whether the call itself can make the membership larger.
+pub(super) fn may_add_bytes(request: &Call) -> bool {
+    match request {
+        Call::Join(_) | Call::Sync(_) | Call::Update(_) => true,
+        Call::Heartbeat(_) | Call::Leave(_) => false,
+        Call::Reconcile(call) => call.request.as_ref().is_some_and(|request| {
+            request.topics.is_some() || request.pattern.is_some() || request.rack_id.is_some()
+        }),
+    }
+}
+
+/// Returns the response of a consumer group that has no members, to a call that does not [create](creates) it.
 pub(super) fn unknown_member(request: &Call) -> Response {
     let error = i32::from(GroupError::UnknownMemberId);
     match request {
@@ -252,6 +287,9 @@ pub(super) fn unknown_member(request: &Call) -> Response {
         Call::Heartbeat(_) => Response::Heartbeat(v1::HeartbeatConsumerGroupResponse { error }),
         Call::Leave(request) => {
             Response::Leave(v1::LeaveConsumerGroupResponse { errors: vec![error; request.members.len()] })
+        }
+        Call::Reconcile(_) | Call::Update(_) => {
+            Response::Reconcile(v1::ReconcileConsumerGroupResponse { error, ..Default::default() })
         }
     }
 }

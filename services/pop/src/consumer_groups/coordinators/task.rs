@@ -10,23 +10,25 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use trunkline_api::v1::Membership;
 use trunkline_api::{Code, Message as _, Status, status};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Budget, Caller, Cost, Guard as _, Reservation};
+use trunkline_types::ConsumerGroupName;
+use trunkline_types::access::NamePattern;
 use trunkline_types::limits::CLOCK_JUMP_MAX;
-use trunkline_types::{ConsumerGroupName, TopicName};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::{
-    AcquireConsumerGroup, ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest, Route,
-    SaveMembership, StoredConsumerGroup,
+    AcquireConsumerGroup, ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest,
+    ReconcileMember, Route, SaveMembership, StoredConsumerGroup,
 };
 
-use super::calls::{Command, Growth, MemberCall, TaskHandle, WaitingCalls};
+use super::calls::{self, Command, Growth, MemberCall, TaskHandle, WaitingCalls};
+use super::catalog::{Found, TopicFinder};
 use crate::shared::Shared;
 use crate::shared::ownership::registry::Registration;
 use crate::shared::ownership::{Unanswered, this_node};
@@ -39,10 +41,8 @@ const CONFIRM_AFTER: Duration = Duration::from_secs(2);
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 /// The bytes that a task counts in addition to the name and the membership.
 const TASK_OVERHEAD_BYTES: usize = 16 * 1_024;
-/// The pause before each check for added partitions, and the timeout of its lookups.
-const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of topics that one such check looks up because they are not cached.
-const GROWTH_LOOKUPS_MAX: usize = 16;
+/// The pause between two lookups of the subscribed topics.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry delay of the error for a size limit.
 const FULL_RETRY: Duration = Duration::from_secs(10);
@@ -52,6 +52,7 @@ pub(super) struct TaskContext {
     pub(super) shared: Arc<Shared>,
     /// Counts the memberships and the waiting calls.
     pub(super) memory: Budget,
+    topics: TopicFinder,
     pub(super) running: Gauge,
     rebalances: Counter,
     expired_members: Counter,
@@ -60,7 +61,14 @@ pub(super) struct TaskContext {
 impl TaskContext {
     pub(super) fn new(shared: Arc<Shared>, memory: Budget, registry: &mut Registry) -> Self {
         let (running, rebalances, expired_members) = Default::default();
-        let context = Self { shared, memory, running, rebalances, expired_members };
+        let context = Self {
+            topics: TopicFinder::new(shared.clone()),
+            shared,
+            memory,
+            running,
+            rebalances,
+            expired_members,
+        };
         let to = registry.sub_registry_with_prefix("pop");
         to.register(
             "coordinated_consumer_groups",
@@ -74,34 +82,10 @@ impl TaskContext {
         );
         to.register(
             "expired_members",
-            "Members of consumer groups that were removed because they did not send a heartbeat, join or sync in time",
+            "Members of consumer groups that were removed because they did not send a heartbeat, join, sync or release partitions in time",
             context.expired_members.clone(),
         );
         context
-    }
-
-    /// Pauses, and then returns whether one of the `watched` topics has more than the given number of partitions.
-    async fn has_grown(&self, mut watched: Vec<(String, u32)>) -> bool {
-        sleep(GROWTH_CHECK_INTERVAL).await;
-        // The start is random, so that missing topics cannot use up the lookups of every check.
-        let start = usize::try_from(self.shared.ctx.process.random()).unwrap_or(0) % watched.len().max(1);
-        watched.rotate_left(start);
-        let (deadline, mut lookups) = (Instant::now() + GROWTH_CHECK_INTERVAL, 0);
-        for (name, covered) in watched {
-            let Ok(name) = TopicName::new(name) else { continue };
-            let mut id = self.shared.topics.cached(&name).await;
-            if id.is_none() && lookups < GROWTH_LOOKUPS_MAX {
-                lookups += 1;
-                id = self.shared.topics.find_unconfirmed(&name, deadline).await;
-            }
-            if let Some(id) = id
-                && let Ok(Some(count)) = self.shared.topics.partition_count(&name, id, deadline).await
-                && count.get() > covered
-            {
-                return true;
-            }
-        }
-        false
     }
 }
 
@@ -143,13 +127,15 @@ struct Task<'a> {
     /// Time 0 of `machine`.
     origin: Instant,
     saves: u64,
-    /// The sender of the last join, sync or leave. Each save counts toward its rate quota, even if it has cancelled its call.
+    /// The sender of the last call, other than a classic heartbeat. Each save counts toward its rate quota, even if it has cancelled its call.
     payer: Caller,
     confirmed_at: Instant,
     /// At most one save and one confirmation.
     requests: FuturesUnordered<BoxFuture<'a, Result<Completed, Unanswered>>>,
-    /// At most one check for added partitions. If there are any, its result is the generation that lacks them.
-    growth_check: FuturesUnordered<BoxFuture<'a, Option<i32>>>,
+    /// At most one lookup of topics.
+    lookups: FuturesUnordered<BoxFuture<'a, Found>>,
+    /// The result of the last lookup, and the time at which the next is due.
+    last_lookup: (Found, Instant),
     /// The responses that wait for a confirmation.
     responses: Vec<(CallId, Response)>,
     memory: Option<Reservation>,
@@ -174,7 +160,8 @@ impl<'a> Task<'a> {
             payer: Caller::UNRESTRICTED,
             confirmed_at,
             requests: FuturesUnordered::new(),
-            growth_check: FuturesUnordered::new(),
+            lookups: FuturesUnordered::new(),
+            last_lookup: (Found::default(), Instant::now()),
             responses: Vec::new(),
             memory: None,
         })
@@ -188,12 +175,12 @@ impl<'a> Task<'a> {
         let mut commands = Vec::new();
         loop {
             let (slept_at, wake_at) = (Instant::now(), self.wake_at(calls));
-            let mut outdated_generation = None;
+            let mut found = None;
             let completed = tokio::select! {
                 biased;
                 Some(result) = self.requests.next() => Some(result.map_err(|reason| self.stop(reason, calls))?),
-                Some(generation) = self.growth_check.next() => {
-                    outdated_generation = generation;
+                Some(result) = self.lookups.next() => {
+                    found = Some(result);
                     None
                 }
                 _ = inbox.recv_many(&mut commands, INBOX_MAX) => None,
@@ -204,7 +191,7 @@ impl<'a> Task<'a> {
                 return Ok(());
             }
             let now_ms = u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let mut may_have_resized = self.memory.is_none() || completed.is_some();
+            let mut may_have_resized = self.memory.is_none() || completed.is_some() || found.is_some();
             if let Some(Completed { started, is_save }) = completed {
                 self.confirmed_at = self.confirmed_at.max(started);
                 if is_save {
@@ -213,7 +200,7 @@ impl<'a> Task<'a> {
             }
             for (MemberCall { request, payer, .. }, sender) in commands.drain(..) {
                 if !matches!(request, Call::Heartbeat(_)) {
-                    may_have_resized = true;
+                    may_have_resized |= calls::may_add_bytes(&request);
                     self.payer =
                         Caller::new(payer.map_or(Authentication::Disabled, Authentication::Principal));
                 }
@@ -222,11 +209,12 @@ impl<'a> Task<'a> {
                     calls.record_growth(call, growth);
                 }
             }
-            if let Some(generation) = outdated_generation {
-                self.machine.partitions_added(now_ms, generation);
+            if let Some(found) = found {
+                self.machine.set_catalog(now_ms, found.catalog.clone());
+                self.last_lookup = (found, Instant::now() + LOOKUP_INTERVAL);
             }
             self.machine.tick(now_ms);
-            self.start_growth_check();
+            self.start_lookup();
             for call in calls.take_due() {
                 self.machine.time_out(now_ms, call);
             }
@@ -240,20 +228,21 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn start_growth_check(&self) {
-        if self.growth_check.is_empty()
-            && let Some((generation, watched)) = self.machine.watched_topics()
-        {
-            let context = self.context;
-            self.growth_check
-                .push(async move { context.has_grown(watched).await.then_some(generation) }.boxed());
+    fn start_lookup(&mut self) {
+        let (previous, due_at) = &mut self.last_lookup;
+        if self.lookups.is_empty() && (self.machine.awaits_catalog() || *due_at <= Instant::now()) {
+            *due_at = Instant::now() + LOOKUP_INTERVAL;
+            if let Some(lookup) = self.machine.lookup() {
+                self.lookups.push(self.context.topics.find(lookup, std::mem::take(previous)).boxed());
+            }
         }
     }
 
     fn wake_at(&self, calls: &WaitingCalls) -> Instant {
         let tick_at = self.machine.next_tick_ms().map(|ms| self.origin + Duration::from_millis(ms));
         let confirm_at = self.may_confirm(calls).then_some(self.confirmed_at + CONFIRM_AFTER);
-        let times = [tick_at, confirm_at, calls.next_pending_at()].into_iter().flatten();
+        let lookup_at = self.lookups.is_empty().then_some(self.last_lookup.1);
+        let times = [tick_at, confirm_at, lookup_at, calls.next_pending_at()].into_iter().flatten();
         times.fold(Instant::now() + CLOCK_JUMP_MAX / 2, Instant::min)
     }
 
@@ -274,9 +263,8 @@ impl<'a> Task<'a> {
 
     /// Passes a call to the state machine, and returns how it has made the membership larger, if it has.
     fn handle(&mut self, now_ms: u64, call: CallId, request: Call) -> Option<Growth> {
-        let is_new_member = matches!(&request, Call::Join(join) if !self.machine.has_member(&join.member_id));
-        let bytes_before =
-            matches!(request, Call::Join(_) | Call::Sync(_)).then(|| self.machine.counted_bytes());
+        let is_new_member = calls::joining_member(&request).is_some_and(|id| !self.machine.has_member(id));
+        let bytes_before = calls::may_add_bytes(&request).then(|| self.machine.counted_bytes());
         match request {
             Call::Join(request) => {
                 let process = &self.context.shared.ctx.process;
@@ -288,6 +276,14 @@ impl<'a> Task<'a> {
                 self.machine.heartbeat(now_ms, call, &request.member.unwrap_or_default())
             }
             Call::Leave(request) => self.machine.leave(now_ms, call, &request.members),
+            Call::Reconcile(ReconcileMember { request, allowed_prefixes, allowed_names }) => {
+                let patterns = |names: Vec<String>, exact| {
+                    names.into_iter().map(move |prefix| NamePattern { prefix, exact })
+                };
+                let allowed = patterns(allowed_prefixes, false).chain(patterns(allowed_names, true));
+                self.machine.reconcile(now_ms, call, request.unwrap_or_default(), allowed.collect());
+            }
+            Call::Update(request) => self.machine.update(call, request.settings),
         }
         let has_grown = bytes_before.is_some_and(|bytes| self.machine.counted_bytes() > bytes);
         has_grown.then_some(Growth { save: self.saves + 1, is_new_member })

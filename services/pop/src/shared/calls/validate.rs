@@ -13,9 +13,9 @@ use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, EXPIRED_RANGES_MAX,
-    KEY_SHARDS_MAX, NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PEER_NUMBER_MAX, POP_MESSAGES_MAX,
-    READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
-    UNACKNOWLEDGED_MAX,
+    KEY_SHARDS_MAX, NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PARTITIONS_MAX, PEER_NUMBER_MAX,
+    POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX,
+    TOKENS_MAX, UNACKNOWLEDGED_MAX,
 };
 use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
@@ -214,13 +214,28 @@ pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Res
     if token.check() == check { Ok(token) } else { Err(DeliveryError::ForeignToken(field()).into()) }
 }
 
-/// Validates a Seek. Returns the subscription's names and the target position.
+/// A partition, or `None` for all, and the position to which it moves.
+pub(crate) type SeekTarget = (Option<u32>, v1::start_position::At);
+
+/// Validates a Seek. Returns the subscription's names and the targets.
 pub(crate) fn seek(
     request: &v1::SeekRequest,
-) -> Result<(TopicName, ConsumerName, v1::start_position::At), PopError> {
+) -> Result<(TopicName, ConsumerName, Vec<SeekTarget>), PopError> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
-    Ok((topic, consumer, seek_target(request.to)?))
+    at_most("message_ids", request.message_ids.len(), PARTITIONS_MAX as usize, "entries")?;
+    if request.message_ids.is_empty() {
+        return Ok((topic, consumer, vec![(request.partition, seek_target(request.to)?)]));
+    }
+    if request.to.is_some() || request.partition.is_some() || request.message_ids.values().any(|id| *id == 0)
+    {
+        return Err(invalid(
+            "message_ids",
+            "must be at least 1, and cannot be combined with to or partition",
+        ));
+    }
+    let target = |(partition, id): (&u32, &u64)| (Some(*partition), v1::start_position::At::MessageId(*id));
+    Ok((topic, consumer, request.message_ids.iter().map(target).collect()))
 }
 
 /// Validates the field `to` of a Seek or a ResetOffsets.
@@ -442,19 +457,23 @@ mod tests {
             consumer: "c".to_owned(),
             to,
             seek_id: seek_id.to_owned(),
-            partition: None,
+            ..Default::default()
         };
         let to = |at| Some(v1::StartPosition { at: Some(at) });
         let time =
             |seconds| v1::start_position::At::Time(prost_types::Timestamp { seconds, nanos: 1_999_999 });
         assert_eq!(
-            seek(&request(to(time(5)), "x")).unwrap().2,
+            seek(&request(to(time(5)), "x")).unwrap().2[0].1,
             v1::start_position::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
         );
         for (request, expected) in [
             (request(None, ""), "to must be set to latest, earliest, a message ID or a time"),
             (request(to(v1::start_position::At::MessageId(0)), ""), "to.message_id must be at least 1"),
             (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
+            (
+                v1::SeekRequest { message_ids: [(0, 1)].into(), ..request(Some(latest()), "") },
+                "message_ids must be at least 1, and cannot be combined with to or partition",
+            ),
             (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
         ] {
             assert_eq!(seek(&request).unwrap_err().to_status().message(), expected);

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_api::share_groups;
 use trunkline_api::v1::{self, Provenance, ProvenanceKind};
 use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_types::limits::PRODUCER_RANGES_MAX;
@@ -26,6 +27,15 @@ const ATTEMPTS: &str = "trunkline-dead-letter-attempts";
 const TOPIC: &str = "trunkline-dead-letter-topic";
 const MESSAGE_ID: &str = "trunkline-dead-letter-message-id";
 const CONSUMER: &str = "trunkline-dead-letter-consumer";
+/// The further attributes of a share group's dead letter (KIP-1191).
+const KAFKA_HEADERS: [&str; 6] = [
+    "__dlq.errors.topic",
+    "__dlq.errors.partition",
+    "__dlq.errors.offset",
+    "__dlq.errors.group",
+    "__dlq.errors.delivery.count",
+    "__dlq.errors.message",
+];
 /// The number of keys per producer ID. An allocated key may never be pushed, which leaves a gap. Even if
 /// every other key is skipped, the producer stays within its limit of sequence ranges.
 const KEYS_PER_PRODUCER: u64 = 2 * PRODUCER_RANGES_MAX as u64;
@@ -72,13 +82,14 @@ impl FailedSubscription {
             (MESSAGE_ID, failed.partitioned_id().to_string()),
             (CONSUMER, self.key.consumer.as_str().to_owned()),
         ];
+        let for_kafka = self.kafka_headers(&failed, exhausted);
         // Without an error text, the message's own attribute is still removed, because it would pass for that text.
         let replace = |(name, value): (&str, String)| {
             let own = content.remove_attribute(name);
             content.attributes.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
             own.map(|own| (name.to_owned(), own))
         };
-        let replaced_attributes = added.into_iter().filter_map(replace).collect();
+        let replaced_attributes = added.into_iter().chain(for_kafka).filter_map(replace).collect();
         let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
         let original_id = redrive.map_or(failed.message_id, |earlier| earlier.original_id);
         let provenance = self.provenance(ProvenanceKind::DeadLetter, failed.partition, original_id);
@@ -86,6 +97,24 @@ impl FailedSubscription {
         let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
         let provenance = Provenance { previous_publish_time: publish_time(&failed), ..provenance };
         copy(content, provenance, dedup_key)
+    }
+
+    /// Returns the [`KAFKA_HEADERS`] of a share group's dead letter, or none for another subscription.
+    fn kafka_headers(
+        &self,
+        failed: &v1::ReceivedMessage,
+        ExhaustedMessage { counts, error, .. }: &ExhaustedMessage<CachedMessage>,
+    ) -> Vec<(&'static str, String)> {
+        let Some(group) = share_groups::group_name(self.key.consumer.as_str()) else { return Vec::new() };
+        // A rejection has used up the remaining attempts without deliveries.
+        let (count, cause) = match error.as_deref() {
+            Some(share_groups::REJECTED) => (counts.nacks, share_groups::REJECTED),
+            _ => (counts.deliveries, "the record has reached its delivery limit"),
+        };
+        let (topic, partition, offset) = (self.topic.to_string(), failed.partition, failed.message_id - 1);
+        let values =
+            [topic, partition.to_string(), offset.to_string(), group, count.to_string(), cause.to_owned()];
+        KAFKA_HEADERS.into_iter().zip(values).collect()
     }
 
     /// Parses a message of the dead letter topic, and restores its original attributes. Returns `None` unless its
@@ -97,6 +126,9 @@ impl FailedSubscription {
                 .map(|name| content.remove_attribute(name).unwrap_or_default());
         if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
             return None;
+        }
+        if share_groups::group_name(&consumer).is_some() {
+            KAFKA_HEADERS.iter().for_each(|name| drop(content.remove_attribute(name)));
         }
         let (original_partition, original_id, is_verified) = match received.provenance.as_deref() {
             // A subscription of the dead letter topic has had this dead letter redriven. The copy is only meant for it.

@@ -33,7 +33,7 @@ use crate::subscriptions::dead_letters::{
 
 /// Timeout of one push of dead letters without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between two warnings that the dead letters of one subscription are blocked.
+/// Minimum interval between two warnings that the dead letters of one subscription are blocked or discarded.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time between two retries of blocked dead letters.
 const BLOCKED_RETRY_MAX: Duration = Duration::from_secs(30);
@@ -42,6 +42,8 @@ const BLOCKED_RETRY_MAX: Duration = Duration::from_secs(30);
 pub(super) struct DeadLetters {
     /// The dead letter topic, if the subscription has one.
     to: Option<TopicName>,
+    /// Whether the policy gives messages up, instead of pushing them.
+    discards: bool,
     /// The owner of the dead-letter policy.
     owner: Caller,
     /// See [`StoredSubscription::dead_letter_owner`].
@@ -66,6 +68,7 @@ impl DeadLetters {
     pub(super) fn new(of: &Dispatched, acquired: &StoredSubscription) -> Self {
         Self {
             to: dead_letter_topic(acquired),
+            discards: discards(acquired),
             owner: of.context.dead_letters.owner(acquired),
             authority: acquired.dead_letter_owner.clone(),
             warned_at: None,
@@ -82,7 +85,7 @@ impl DeadLetters {
 
     /// Adopts the dead letter topic and the owner of updated options.
     pub(super) fn configure(&mut self, of: &Dispatched, current: &StoredSubscription) {
-        self.to = dead_letter_topic(current);
+        (self.to, self.discards) = (dead_letter_topic(current), discards(current));
         self.owner = of.context.dead_letters.owner(current);
         self.authority.clone_from(&current.dead_letter_owner);
         self.blocked = None;
@@ -128,11 +131,22 @@ impl DeadLetters {
         self.queued.push(dead);
     }
 
-    /// Starts pushing the queued dead letters. Returns a failure event for those whose push cannot start.
+    /// Starts pushing the queued dead letters. Returns the event for those that are discarded, or whose push cannot start.
     pub(super) fn start_pushes(
         &mut self,
         Dispatched { context, key, topic, epoch, .. }: &Dispatched,
+        counter: &Counter,
     ) -> Option<Event<CachedMessage>> {
+        if self.discards {
+            let moved = Vec::from_iter(self.queued.drain(..).map(|exhausted| exhausted.id));
+            let (id, count) = (unpack(*moved.first()?), moved.len());
+            counter.inc_by(count as u64);
+            context.metrics.record_dead_letters("discarded", count);
+            if self.is_warning_due() {
+                warn!(%topic, consumer = %key.consumer, %id, count, "messages are given up; there is no dead-letter topic");
+            }
+            return Some(Event::DeadLettersPushed { moved, failed: Vec::new(), retry_ms: 0 });
+        }
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
         for exhausted in std::mem::take(&mut self.queued) {
             let id = exhausted.id;
@@ -188,8 +202,7 @@ impl DeadLetters {
             let is_blocked = error.code() == Code::PermissionDenied
                 || error.is_rpc_with(reason::QUOTA_EXCEEDED)
                 || matches!(error, PopError::Compacted(_));
-            if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                self.warned_at = Some(Instant::now());
+            if is_blocked && self.is_warning_due() {
                 warn!(
                     %topic, consumer = %key.consumer, %id, %error,
                     "a dead letter is blocked; the message is kept"
@@ -206,6 +219,15 @@ impl DeadLetters {
         Some(Event::DeadLettersPushed { moved, failed: Vec::from_iter(failed), retry_ms })
     }
 
+    /// Returns `true` at most once per [`WARNING_INTERVAL`].
+    fn is_warning_due(&mut self) -> bool {
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            self.warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Returns the delay of a blocked dead letter. It grows with the age of the blockage, because each retry costs a commit,
     /// and only an administrator can remove the cause.
     fn blocked_delay_ms(&mut self) -> u64 {
@@ -216,4 +238,8 @@ impl DeadLetters {
         }
         u64::try_from((*retry_at - now).as_millis()).unwrap_or(0)
     }
+}
+
+fn discards(subscription: &StoredSubscription) -> bool {
+    subscription.options.iter().flat_map(|options| &options.dead_letter).any(|policy| policy.discard)
 }

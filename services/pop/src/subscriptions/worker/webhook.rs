@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::tombstones::missed_notice;
 use trunkline_api::v1::{self, StallReason};
-use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack};
+use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack, NackKind};
 use trunkline_delivery::token::Token;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan};
@@ -380,7 +380,7 @@ impl Sender {
                 token,
                 delay_ms: failure.retry_after().and_then(|delay| u64::try_from(delay.as_millis()).ok()),
                 error: Some(failure.to_string().into()),
-                is_rate_limited: failure.is_rate_limited(),
+                kind: if failure.is_rate_limited() { NackKind::RateLimited } else { NackKind::Failed },
             }]),
         };
         self.settle(op).await;

@@ -414,7 +414,7 @@ async fn error_text_of_a_nack_needs_the_consume_permission() {
     cluster.topics.push("t", 1).await;
     let tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
     let (topic, consumer, error) = ("t".to_owned(), "c".to_owned(), "secret".to_owned());
-    let request = v1::NackRequest { topic, consumer, tokens, delay: None, error };
+    let request = v1::NackRequest { topic, consumer, tokens, delay: None, error, reject: false };
     cluster.call("nyc", pop_service::NACK, &request, TIMEOUT).await.unwrap();
     for (name, expected) in [("alice", "secret"), ("bob", "")] {
         cluster.act_as(principal(name));

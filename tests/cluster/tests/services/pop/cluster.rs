@@ -311,7 +311,7 @@ impl TestCluster {
             consumer: "c".to_owned(),
             to: Some(v1::StartPosition { at: Some(to) }),
             seek_id: seek_id.to_owned(),
-            partition: None,
+            ..Default::default()
         };
         let response = self.call(at, pop_service::SEEK, &request, TIMEOUT).await?;
         Ok(response.subscription.unwrap())

@@ -5,7 +5,7 @@ use super::*;
 
 pub(super) fn with_dead_letters() -> v1::SubscriptionOptions {
     let dead_letter =
-        Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 2, ttl_expired: false });
+        Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 2, ..Default::default() });
     v1::SubscriptionOptions {
         dead_letter,
         ack_deadline: Some(prost_types::Duration { seconds: 2, nanos: 0 }),
@@ -47,7 +47,7 @@ async fn error_text_survives_forwarding_and_takeover() {
     cluster.topics.push("t", 1).await;
     let tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
     let (topic, consumer, error) = ("t".to_owned(), "c".to_owned(), "no such user".to_owned());
-    let nack = v1::NackRequest { topic, consumer, tokens, delay: None, error };
+    let nack = v1::NackRequest { topic, consumer, tokens, delay: None, error, reject: false };
     cluster.call("sea", pop_service::NACK, &nack, Duration::from_secs(5)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     cluster.pops["nyc"].process.crash();
@@ -235,7 +235,7 @@ async fn update_adds_dead_letter_topic() {
         "the message is out of attempts"
     );
     assert_eq!(cluster.topics.bodies("dead").await.len(), 1);
-    let itself = Some(v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2, ttl_expired: false });
+    let itself = Some(v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2, ..Default::default() });
     let itself = v1::SubscriptionOptions { dead_letter: itself, ..Default::default() };
     let error = cluster.update_to("sea", itself).await.unwrap_err();
     assert_eq!(error.message(), "options.dead_letter.topic is the topic itself");

@@ -23,7 +23,14 @@ pub(super) async fn nack(
 ) -> Result<(), Status> {
     let (topic, consumer) = ("t".to_owned(), "c".to_owned());
     let delay = Some(prost_types::Duration { seconds, nanos: 0 });
-    let request = v1::NackRequest { topic, consumer, tokens: tokens.to_vec(), delay, error: String::new() };
+    let request = v1::NackRequest {
+        topic,
+        consumer,
+        tokens: tokens.to_vec(),
+        delay,
+        error: String::new(),
+        reject: false,
+    };
     cluster.call(at, pop_service::NACK, &request, TIMEOUT).await.map(drop)
 }
 

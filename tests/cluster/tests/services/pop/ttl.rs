@@ -46,7 +46,12 @@ async fn subscription_skips_expired_messages_but_read_returns_them() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_message_is_dead_lettered_and_redriven_without_its_ttl() {
-    let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ttl_expired: true });
+    let dead_letter = Some(v1::DeadLetterPolicy {
+        topic: "dead".to_owned(),
+        attempts: 5,
+        ttl_expired: true,
+        discard: false,
+    });
     let cluster = cluster(v1::SubscriptionOptions { dead_letter, ..options(v1::AckMode::Explicit) }).await;
     expire(&cluster).await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), [3]);
@@ -68,7 +73,12 @@ async fn expired_message_is_dead_lettered_and_redriven_without_its_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn seek_backward_dead_letters_only_unfinished_messages() {
-    let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ttl_expired: true });
+    let dead_letter = Some(v1::DeadLetterPolicy {
+        topic: "dead".to_owned(),
+        attempts: 5,
+        ttl_expired: true,
+        discard: false,
+    });
     let cluster = cluster(v1::SubscriptionOptions { dead_letter, ..options(v1::AckMode::Explicit) }).await;
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap();
     ack(&cluster, "nyc", &tokens(&deliveries[1..])).await.unwrap();

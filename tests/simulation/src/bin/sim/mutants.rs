@@ -59,6 +59,7 @@ pub(crate) fn run(options: &Options) -> bool {
 }
 
 /// Returns the scenario that must catch `mutant`.
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn scenario_of(mutant: Mutant) -> Scenario {
     let case = |case| Scenario::Faults(Profile::Case(case));
     match mutant {
@@ -115,6 +116,8 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         Mutant::StrandedWriteOrdered => Scenario::StrandedWrites(Stranded::InStore),
         Mutant::WriteInTransitAccepted => Scenario::StrandedWrites(Stranded::InTransit),
         Mutant::CommitEpochIgnored => Scenario::PausedGateway,
+        Mutant::PartitionReleasedUnconfirmed => Scenario::ConsumerProtocol,
+        Mutant::RejectedRecordDiscarded => Scenario::ShareGroup,
         Mutant::EmptyLogsUnreported => Scenario::LostPayload,
         Mutant::ScrubEndsEarly => Scenario::BitRot,
         Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Scenario::Upgrade,

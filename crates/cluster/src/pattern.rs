@@ -1,4 +1,4 @@
-//! The regular expression with which ListTransactions selects transactional IDs (KIP-1152).
+//! The regular expressions with which Kafka's clients select topics (KIP-848) and transactional IDs (KIP-1152).
 
 use regex_automata::dfa::{Automaton as _, StartKind, dense};
 use regex_automata::nfa::thompson;
@@ -10,11 +10,12 @@ use trunkline_types::limits::TRANSACTIONAL_ID_BYTES_MAX;
 const COMPILER_BYTES_MAX: usize = 32 << 10;
 
 /// A compiled expression. It works on bytes, and takes one step for each.
-pub(super) struct Pattern(dense::DFA<Vec<u32>>);
+#[derive(Debug)]
+pub struct Pattern(dense::DFA<Vec<u32>>);
 
 impl Pattern {
     /// Returns `None` if `expression` is invalid or too large.
-    pub(super) fn new(expression: &str) -> Option<Self> {
+    pub fn new(expression: &str) -> Option<Self> {
         if expression.len() > TRANSACTIONAL_ID_BYTES_MAX {
             return None;
         }
@@ -30,7 +31,7 @@ impl Pattern {
     }
 
     /// Returns whether all of `text` matches.
-    pub(super) fn matches(&self, text: &str) -> bool {
+    pub fn matches(&self, text: &str) -> bool {
         let found = self.0.try_search_fwd(&Input::new(text).anchored(Anchored::Yes));
         matches!(found, Ok(Some(end)) if end.offset() == text.len())
     }
