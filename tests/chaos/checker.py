@@ -10,6 +10,7 @@ import math
 import signal
 import sys
 
+import group_rules
 import kafka_rules
 import transaction_rules
 from history import ACKED, DATACENTERS, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, STORED, load
@@ -365,6 +366,7 @@ RULES = [
     requests_get_consecutive_ids,
     *kafka_rules.RULES,
     *transaction_rules.RULES,
+    *group_rules.RULES,
     processes_exit_only_as_documented,
     no_node_panics_or_diverges,
     memory_is_bounded,

@@ -33,6 +33,12 @@ transaction_read    api, partition, values, offsets: committed records from the 
 transaction_deliver values, offsets: from a subscription to COPIES
 transaction_offset  partition, offset: the copiers' committed offset at the end
 transaction_copier  the error after which a copier started again
+
+Runs of more than two minutes also have a consumer group whose server assigns, and a share group.
+
+group_owner   partitions, and `since` when the member has had each: a commit for all of them
+share_accept  values: records that a member has accepted; after an error, the server may not know that
+group_end     values: the share group's dead letters; `start` is after the last fault and the last write
 """
 
 import json
@@ -48,6 +54,8 @@ ACKED, STORED, NOT_STORED, UNKNOWN = "A", "S", "N", "?"
 COMMITTED, ABORTED = "committed", "aborted"
 # The partition into which a consumer group copies the records of all other transactions.
 COPIES = "kafka-copies/0"
+# The number of partitions that the consumer group of `group_owner` divides.
+OWNED_PARTITIONS = 6
 # The value of a payload that no client has sent.
 CORRUPT = -1
 

@@ -18,6 +18,7 @@ import report
 import rolling_upgrade
 from cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
+from group_workload import GroupWorkload
 from kafka_workload import KafkaWorkload
 from machines import SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
@@ -25,6 +26,8 @@ from transaction_workload import TransactionWorkload
 from workload import Workload, abort_on_thread_error, connect, spawn
 
 RECOVERY_SECONDS = 180
+# Only longer runs have groups whose server assigns, because a lost member can delay a recovery by its session of 45 s.
+SHORT_RUN_MINUTES = 2
 
 
 class Run:
@@ -33,7 +36,7 @@ class Run:
         self.supervisor, self.finished = Supervisor(machines), threading.Event()
         self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines.recorder, connect(machines), seed)
         self.kafka = KafkaWorkload(machines, self.workload)
-        self.transactions = None
+        self.transactions = self.groups = None
 
     def start_transactions(self):
         """An upgrade calls this only after it has finalized, because the old binary may lack transactions."""
@@ -49,9 +52,11 @@ class Run:
         self.workload.stop("producers")
         if recovered:
             self.recover(await_copy=True)
+        patience = RECOVERY_SECONDS if recovered else 10
+        if self.groups:
+            self.groups.finish(patience)
         self.workload.stop("consumers")
         self.log("reading every topic in every datacenter")
-        patience = RECOVERY_SECONDS if recovered else 10
         readers = itertools.product([self.workload.read_everything, self.kafka.read_everything], DATACENTERS)
         for thread in [spawn(functools.partial(read, name, patience)) for read, name in readers]:
             thread.join()
@@ -63,6 +68,9 @@ class Run:
 
     def inject_rounds(self, minutes):
         self.start_transactions()
+        if minutes > SHORT_RUN_MINUTES:
+            self.groups = GroupWorkload(self.kafka)
+            self.groups.start()
         deadline = time.monotonic() + minutes * 60
         for number, (target, faults) in enumerate(plan(self.seed), 1):
             # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.

@@ -3,11 +3,12 @@
 import itertools
 
 import checker
+import group_rules
 import kafka_rules
 import pytest
 import transaction_rules
 from checker import DATACENTERS, History, stores
-from history import ABORTED, COMMITTED, COPIES, CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED, UNKNOWN
+from history import ABORTED, COMMITTED, COPIES, CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED, OWNED_PARTITIONS, UNKNOWN
 
 TOPIC, TEMPORARY = 7, 8
 NYC_CUT_OFF = [
@@ -89,6 +90,16 @@ def transactions(*events, outcome=COMMITTED, fenced=False, a=(0, 1), b=(2,), cop
         *(committed_read(*log, 110, datacenter=name, final=True) for name in DATACENTERS for log in logs.items()),
         *events,
     )
+
+
+def owner(datacenter, since, at, partitions=(0,), **fields):
+    return call("group_owner", at, datacenter=datacenter, partitions=partitions, since=[since] * len(partitions), **fields)
+
+
+def groups(*events, accepted=(0,), dead=(3,), owned=OWNED_PARTITIONS, last_commit=96):
+    """A valid history in which the share group accepts the value 0 and gives up 3, and nyc owns every partition from 80 s on."""
+    final = owner("nyc", 80, last_commit, range(owned)), call("group_end", 95, values=dead)
+    return kafka(call("share_accept", 25, values=accepted), *final, *events)
 
 
 ABSENT = {"a": [0], "b": []}
@@ -221,6 +232,12 @@ EXAMPLES = [
     (transaction_rules.transactions_end, transactions(protocols=[1]), transactions()),
     (transaction_rules.transactions_end, transactions()[:-1], transactions()),
     (transaction_rules.transactions_end, transactions(copies=[], offset=-1), transactions()),
+    (group_rules.no_partition_has_two_owners, groups(owner("sea", 70, 81)), groups(owner("sea", 70, 79.5))),
+    (group_rules.no_partition_has_two_owners, groups(owner("sea", 85, 86)), groups(owner("sea", 70, 86, error="UNKNOWN_MEMBER_ID"))),
+    (group_rules.every_partition_gets_an_owner, groups(owned=OWNED_PARTITIONS - 1), groups()),
+    (group_rules.every_partition_gets_an_owner, groups(last_commit=94), groups()),
+    (group_rules.share_group_loses_nothing, groups(dead=[]), groups(accepted=[0, 3], dead=[])),
+    (group_rules.share_group_loses_nothing, groups(accepted=[], dead=[0, 3]), groups(dead=[0, 3])),
     (
         checker.processes_exit_only_as_documented,
         history(exit(2, "replace the node")),

@@ -83,8 +83,11 @@ class Tools:
         found = re.findall(rf"^{group} +\S+ +(\d+) +(\d+) ", output.stdout, re.MULTILINE)
         return {int(partition): int(offset) for partition, offset in found}
 
-    def configs(self, topic, arguments="--describe"):
-        return self("ConfigCommand", f"--entity-type topics --entity-name {topic} {arguments}")
+    def share_groups(self, arguments):
+        return self("consumer.group.ShareGroupCommand", arguments)
+
+    def configs(self, name, arguments="--describe", kind="topics"):
+        return self("ConfigCommand", f"--entity-type {kind} --entity-name {name} {arguments}")
 
 
 class Program:

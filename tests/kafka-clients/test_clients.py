@@ -5,6 +5,9 @@ SASL PLAIN. It produces each line of its input as a key and value, and consumes 
 ends, it commits and exits. It reports these events, one per line:
 
     produced PARTITION OFFSET VALUE, received PARTITION OFFSET VALUE
+
+Java and franz-go also report `assigned COUNT`, the number of partitions that they own. They take further arguments
+SETTING=VALUE: `group.protocol`, `group.instance.id`, and `pattern`, which selects the topics to consume.
 """
 
 import contextlib
@@ -24,6 +27,7 @@ TOPIC, GROUP, PARTITIONS = "orders", "billing", 3
 FAILOVER_SECONDS = 15
 # These producers are idempotent by default. The others can store a retried record twice.
 IDEMPOTENT = ("java", "franz-go")
+CLASSIC, CONSUMER = "group.protocol=classic", "group.protocol=consumer"
 
 
 @pytest.fixture(scope="session")
@@ -37,9 +41,9 @@ def command(tmp_path_factory):
         return directory
 
     def of(library):
-        if library == "java":
-            jars = run(APACHE_KAFKA, "classpath").stdout.strip()
-            return ["java", "-cp", f"{build('java', 'javac', '-cp', jars, 'Client.java')}:{jars}", "Client"]
+        if library in ("java", "java-share"):
+            jars, main = run(APACHE_KAFKA, "classpath").stdout.strip(), "Client" if library == "java" else "ShareClient"
+            return ["java", "-cp", f"{build('java', 'javac', '-cp', jars, 'Client.java', 'ShareClient.java')}:{jars}", main]
         if library in ("kafkajs", "platformatic"):
             return ["node", build("node", "npm", "ci", "--silent", "--ignore-scripts") / f"{library}.mjs"]
         return [HERE / "kcat-client"] if library == "kcat" else [build("go", "go", "build", "-o", "client", ".") / "client", library]
@@ -49,14 +53,17 @@ def command(tmp_path_factory):
 
 class Application(Program):
     def __init__(self, cluster, name, command, datacenter, *settings, topic=TOPIC, group=GROUP):
-        # KafkaJS reconnects only to its bootstrap addresses once it has lost all connections.
-        brokers = DATACENTERS if name == "kafkajs" else [datacenter]
+        # KafkaJS reconnects only to its bootstrap addresses once it has lost all connections, and kafka-go always does.
+        brokers = DATACENTERS if name in ("kafkajs", "kafka-go") else [datacenter]
         addresses = ",".join(port_for(cluster, broker, datacenter) for broker in brokers)
         super().__init__(cluster, name, [*command, addresses, topic, group, *settings])
         self.sent = []
 
     def records(self, event):
         return [(int(partition), int(offset), value) for partition, offset, value in self.find(rf"{event} (\d+) (\d+) (\S+)")]
+
+    def owns(self, count):
+        return self.find(r"assigned (\d+)")[-1:] == [str(count)]
 
     def send(self, count):
         for _ in range(count):
@@ -99,14 +106,24 @@ def cluster(request, tmp_path):
         cluster.assert_no_panic()
 
 
+@pytest.fixture
+def secure_dev(tmp_path):
+    with Dev(tmp_path) as cluster:
+        yield cluster.launch("none", "--secure")
+        cluster.assert_no_panic()
+
+
 @pytest.mark.parametrize("secure", [False, True], ids=["plaintext", "secured"])
-@pytest.mark.parametrize("library", ["java", "franz-go", "sarama", "kafkajs", "kcat"])
-def test_client_survives_the_loss_of_its_datacenter(command, cluster, library, secure):
+@pytest.mark.parametrize(
+    "library, protocol",
+    [*((one, CLASSIC) for one in ("java", "franz-go", "sarama", "kafka-go", "kafkajs", "kcat")), ("java", CONSUMER), ("franz-go", CONSUMER)],
+)
+def test_client_survives_the_loss_of_its_datacenter(command, cluster, library, protocol, secure):
     start = command(library)
     cluster.begin(secure)
     nyc, sea = (Tools(cluster.kafka(datacenter), cluster) for datacenter in ("nyc", "sea"))
     sea.create(TOPIC, PARTITIONS)
-    program = Application(cluster, library, start, "sea")
+    program = Application(cluster, library, start, "sea", protocol)
     program.send(10)
     program.wait_for_all()
 
@@ -134,31 +151,71 @@ def test_client_survives_the_loss_of_its_datacenter(command, cluster, library, s
     assert ends.items() <= nyc.committed(GROUP).items()
 
 
-def test_client_with_only_flexible_versions_writes_reads_and_commits(command, dev):
-    with connect(dev) as broker:
+def test_client_with_only_flexible_versions_writes_reads_and_commits(command, secure_dev):
+    with connect(secure_dev) as broker:
         assert broker.create(TOPIC, PARTITIONS) == "NONE"
-        program = Application(dev, "platformatic", command("platformatic"), "nyc")
+        program = Application(secure_dev, "platformatic", command("platformatic"), "nyc")
         program.send(10)
         program.wait_for_all()
         program.wait_for(lambda: sum(broker.committed(GROUP).values()) == 10)
         program.finish()
 
 
-def test_static_member_moves_to_another_datacenter_without_a_rebalance(command, dev):
-    java, nyc = command("java"), Tools(dev.kafka("nyc"))
+@pytest.mark.parametrize("library, protocol", [("java", CLASSIC), ("java", CONSUMER), ("franz-go", CONSUMER)])
+def test_static_member_moves_to_another_datacenter_without_a_rebalance(command, secure_dev, library, protocol):
+    start, nyc = command(library), Tools(secure_dev.kafka("nyc"), secure_dev)
     nyc.create(TOPIC, 2)
-    other = Application(dev, "other", java, "mci")
-    static = Application(dev, "static", java, "nyc", "group.instance.id=one")
-    static.wait_for(lambda: static.find(r"assigned (\d+)")[-1:] == other.find(r"assigned (\d+)")[-1:] == ["1"])
+    other = Application(secure_dev, "other", start, "mci", protocol)
+    static = Application(secure_dev, "static", start, "nyc", protocol, "group.instance.id=one")
+    static.wait_for(lambda: static.owns(1) and other.owns(1))
     assignments = other.find(r"assigned (\d+)")
     static.finish()
     assert " one " in nyc.groups(f"--describe --group {GROUP} --members")
 
-    moved = Application(dev, "moved", java, "sea", "group.instance.id=one")
+    moved = Application(secure_dev, "moved", start, "sea", protocol, "group.instance.id=one")
     moved.send(20)
     moved.wait_for(lambda: moved.records("received") and len(moved.records("received") + other.records("received")) == 20)
     assert moved.find(r"assigned (\d+)") == ["1"]
     assert other.find(r"assigned (\d+)") == assignments
+
+
+@pytest.mark.parametrize("library", ["java", "franz-go"])
+def test_pattern_selects_a_topic_that_is_created_later(command, secure_dev, library):
+    with connect(secure_dev) as broker:
+
+        def fill(topic):
+            assert broker.create(topic) == "NONE"
+            broker.write(topic, topic.encode())
+
+        fill("orders-us")
+        program = Application(secure_dev, library, command(library), "sea", CONSUMER, "pattern=^orders-[a-z]{2}$")
+        program.wait_for(lambda: program.records("received"))
+        fill("orders-europe")
+        fill("orders-eu")
+        program.wait_for(lambda: [value for *_, value in program.records("received")] == ["orders-us", "orders-eu"] and program.owns(2))
+        program.finish()
+        assert broker.committed(GROUP) == {("orders-us", 0): 1, ("orders-eu", 0): 1}
+
+
+@pytest.mark.parametrize("library", ["java", "franz-go"])
+def test_running_group_changes_its_protocol_and_back(command, secure_dev, library):
+    """Each member is replaced by one of the other protocol, with which it first shares the partitions."""
+    members, written = [], []
+    with connect(secure_dev) as broker:
+        assert broker.create(TOPIC, 2) == "NONE"
+
+        def check(group_type, *running):
+            running[-1].wait_for(lambda: all(member.owns(2 // len(running)) for member in running))
+            assert [one.group_type for one in broker.ListGroups().groups] == [group_type]
+            written.extend((partition, broker.write(TOPIC, b"m", partition=partition), "m") for partition in (0, 1))
+            running[-1].wait_for(lambda: sorted(one for member in members for one in member.records("received")) == sorted(written))
+
+        for datacenter, protocol in zip(DATACENTERS, (CLASSIC, CONSUMER, CLASSIC)):
+            members.append(Application(secure_dev, datacenter, command(library), datacenter, protocol))
+            if len(members) > 1:
+                check("consumer", *members[-2:])
+                members[-2].finish()
+            check(protocol.removeprefix("group.protocol="), members[-1])
 
 
 def seconds_until(conditions, timeout):
@@ -192,14 +249,14 @@ def test_timeouts_of_a_silent_broker_and_a_dead_member(command, processes, is_tu
             clients[name][1].read(1)
         program.send(1)
         program.wait_for_all()
-        survivor.wait_for(lambda: survivor.find(r"assigned (\d+)")[-1:] == dead.find(r"assigned (\d+)")[-1:] == ["1"])
+        survivor.wait_for(lambda: survivor.owns(1) and dead.owns(1))
 
         dead.process.kill()
         for name in processes.nodes_in("sea"):
             processes.signal(name, signal.SIGSTOP)
             stack.callback(processes.signal, name, signal.SIGCONT)
         program.send(1)
-        conditions["dead member"] = lambda: survivor.find(r"assigned (\d+)")[-1] == "2"
+        conditions["dead member"] = lambda: survivor.owns(2)
         conditions["java writes"] = lambda: len(program.records("produced")) == 2
         conditions["java reads"] = lambda: len({*program.records("received")}) == 2
         for name, (producer, consumer) in clients.items():

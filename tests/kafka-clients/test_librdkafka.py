@@ -17,10 +17,10 @@ from kafka_programs import APACHE_KAFKA, HERE, apache_kafka, run
 UNSUPPORTED = {
     "0011": "Produce reports one error per batch, not the invalid records",
     "0081": "replica assignments, ACLs, SCRAM, broker settings, operations on the cluster, and committed leader epochs",
-    "0109": "ACLs",
-    "0115": "ACLs",
+    "0109": "ACLs for anonymous clients",
+    "0115": "ACLs for anonymous clients",
     "0118": "needs the first rebalance to wait more than 1 s",
-    "0119": "ACLs",
+    "0119": "ACLs for anonymous clients",
 }
 # The last case of these tests expects the end of a transaction to take an offset. A test stops at its first failure, so this
 # text in its log shows that all other cases have passed.

@@ -24,6 +24,12 @@ def tools(cluster):
     return Tools(cluster.kafka(), cluster)
 
 
+def columns(output, *names):
+    """Some columns of a printed table, as a set of rows. No cell may contain a space or be empty."""
+    header, *rows = (line.split() for line in output.splitlines() if line.strip())
+    return {tuple(row[header.index(name)] for name in names) for row in rows}
+
+
 def test_topics(tools, topic):
     tools.create(topic, 2, "--replication-factor 3 --config segment.ms=60000")
     tools("TopicCommand", f"--alter --topic {topic} --partitions 3")
@@ -61,15 +67,21 @@ def test_offsets_log_dirs_and_deleted_records(tools, topic, tmp_path):
     assert tools.consume(topic, 6) == LINES[4:]
 
 
-def test_consumer_groups(cluster, tools, topic):
+@pytest.mark.parametrize("protocol, assignor", [("classic", "range"), ("consumer", "uniform")])
+def test_consumer_groups(cluster, tools, topic, protocol, assignor):
     group = f"g-{topic}"
     reset = f"--reset-offsets --group {group} --topic {topic} --to-offset 3 --execute"
     tools.create(topic)
     tools.produce(topic, LINES)
-    member = Program(cluster, group, tools.command("consumer.ConsoleConsumer", f"--topic {topic} --group {group} --from-beginning"))
+    joining = f"--group {group} --command-property group.protocol={protocol}"
+    member = Program(cluster, group, tools.command("consumer.ConsoleConsumer", f"--topic {topic} {joining} --from-beginning"))
     member.wait_for(lambda: tools.committed(group) == {0: 10})
     assert re.search(rf"^{group} +Stable", tools.groups("--list --state stable"), re.MULTILINE)
     assert group not in tools.groups("--list --state empty")
+    assert re.search(rf"^{group} +{protocol.title()} +consumer", tools("GroupsCommand", "--list"), re.MULTILINE)
+    assert re.search(rf"^{group} .* {assignor} +Stable +1", tools.groups(f"--describe --group {group} --state"), re.MULTILINE)
+    members = columns(tools.groups(f"--describe --group {group} --members --verbose"), "CURRENT-ASSIGNMENT", "TARGET-ASSIGNMENT")
+    assert members == {(f"{topic}:0", f"{topic}:0" if protocol == "consumer" else "-")}
     refused = subprocess.run(tools.command("consumer.group.ConsumerGroupCommand", reset), capture_output=True, text=True)
     assert "inactive" in refused.stdout + refused.stderr
 
@@ -78,11 +90,49 @@ def test_consumer_groups(cluster, tools, topic):
     assert tools.committed(group) == {0: 10}
     tools.groups(reset)
     assert tools.committed(group) == {0: 3}
-    assert tools.consume(topic, 7, f"--group {group}") == LINES[3:]
+    assert tools.consume(topic, 7, joining) == LINES[3:]
     assert "Successful" in tools.groups(f"--delete-offsets --group {group} --topic {topic}")
     assert tools.committed(group) == {}
     tools.groups(f"--delete --group {group}")
     assert group not in tools.groups("--list")
+
+
+def test_group_configs(tools, topic):
+    tools.configs(topic, "--alter --add-config consumer.session.timeout.ms=50000,share.delivery.count.limit=3", "groups")
+    tools.configs(topic, "--alter --delete-config consumer.session.timeout.ms", "groups")
+    assert re.findall(r"^ +(\S+=\S+) sensitive", tools.configs(topic, kind="groups"), re.MULTILINE) == ["share.delivery.count.limit=3"]
+    assert "share.record.lock.duration.ms=30000" in tools.configs(topic, "--describe --all", "groups")
+
+
+def test_share_groups(cluster, tools, topic):
+    group = f"g-{topic}"
+    consumer, reset = f"--topic {topic} --group {group}", f"--reset-offsets --group {group} --topic {topic} --to-offset 3 --execute"
+
+    def offsets():
+        return columns(tools.share_groups(f"--describe --group {group} --offsets"), "TOPIC", "START-OFFSET", "LAG")
+
+    tools.create(topic)
+    tools.produce(topic, LINES)
+    tools.configs(group, "--alter --add-config share.auto.offset.reset=earliest", "groups")
+    member = Program(cluster, group, tools.command("consumer.ConsoleShareConsumer", consumer))
+    member.wait_for(lambda: member.find("(line .)") == LINES)
+    wait_until(lambda: offsets() == {(topic, "10", "0")})
+    assert re.search(rf"^{group} +Share +share", tools("GroupsCommand", "--list --share"), re.MULTILINE)
+    assert group not in tools.groups("--list")
+    assert re.search(rf"^{group} .* Stable +1", tools.share_groups(f"--describe --group {group} --state"), re.MULTILINE)
+    assert columns(tools.share_groups(f"--describe --group {group} --members"), "ASSIGNMENT") == {(f"{topic}:0",)}
+    refused = subprocess.run(tools.command("consumer.group.ShareGroupCommand", reset), capture_output=True, text=True)
+    assert "not empty" in refused.stdout + refused.stderr
+
+    member.process.terminate()
+    wait_until(lambda: group in tools.share_groups("--list --state empty"))
+    tools.share_groups(reset)
+    assert offsets() == {(topic, "3", "7")}
+    assert tools("consumer.ConsoleShareConsumer", f"{consumer} --max-messages 7 --timeout-ms {PATIENCE * 1000}").splitlines() == LINES[3:]
+    assert "Successful" in tools.share_groups(f"--delete-offsets --group {group} --topic {topic}")
+    assert topic not in tools.share_groups(f"--describe --group {group}").split()
+    assert "successful" in tools.share_groups(f"--delete --group {group}")
+    assert group not in tools.share_groups("--list")
 
 
 def test_transactions(secured, topic):
@@ -92,14 +142,13 @@ def test_transactions(secured, topic):
     client.push(b"held")
     partition = f"--topic {topic} --partition 0"
 
-    def columns(arguments, *names):
-        header, *rows = (line.split() for line in tools("TransactionsCommand", arguments).splitlines())
-        return {tuple(row[header.index(name)] for name in names) for row in rows}
+    def listed(arguments, *names):
+        return columns(tools("TransactionsCommand", arguments), *names)
 
-    assert columns("list", "TransactionalId", "TransactionState") >= {(first.name, "Ongoing"), (second.name, "Ongoing")}
-    assert columns(f"describe --transactional-id {first.name}", "TopicPartitions") == {(f"{topic}-0",)}
+    assert listed("list", "TransactionalId", "TransactionState") >= {(first.name, "Ongoing"), (second.name, "Ongoing")}
+    assert listed(f"describe --transactional-id {first.name}", "TopicPartitions") == {(f"{topic}-0",)}
     tools("TransactionsCommand", f"abort {partition} --start-offset 0")
-    assert columns(f"describe-producers {partition}", "ProducerId", "CurrentTransactionStartOffset") == {(str(second.epoch[0]), "1")}
+    assert listed(f"describe-producers {partition}", "ProducerId", "CurrentTransactionStartOffset") == {(str(second.epoch[0]), "1")}
     tools("TransactionsCommand", f"forceTerminateTransaction --transactionalId {second.name}")
     assert payloads(client.read(1)) == [b"held"]
     assert first.commit() == second.commit() == "PRODUCER_FENCED"
@@ -111,12 +160,6 @@ def test_performance_tools(tools, topic):
     assert sum(tools.offsets(topic).values()) == 20_000
     names, values = tools("ConsumerPerformance", f"--topic {topic} --num-records 20000 --timeout {PATIENCE * 1000}").splitlines()[-2:]
     assert dict(zip(names.split(", "), values.split(", ")))["data.consumed.in.nMsg"] == "20000"
-
-
-def test_new_group_protocol_fails_with_an_explanation(shared, topic):
-    command = Tools(shared.kafka()).command("consumer.ConsoleConsumer", f"--topic {topic} --command-property group.protocol=consumer")
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
-    assert "does not support the new CONSUMER group protocol" in done.stderr
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])

@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn errors_name_field_and_limit() {
         type Change = fn(&mut SubscriptionOptions);
-        let cases: [(Change, &str); 11] = [
+        let cases: [(Change, &str); 12] = [
             (
                 |o| o.start = Some(StartPosition { at: Some(At::MessageId(0)) }),
                 "start.message_id must be at least 1",

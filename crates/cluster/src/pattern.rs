@@ -25,7 +25,7 @@ impl Pattern {
             .configure(config.determinize_size_limit(Some(COMPILER_BYTES_MAX)))
             .syntax(syntax::Config::new().unicode(false).utf8(false).nest_limit(32))
             .thompson(thompson::Config::new().utf8(false).nfa_size_limit(Some(COMPILER_BYTES_MAX)))
-            .build(expression)
+            .build(&unquote(expression))
             .ok()
             .map(Self)
     }
@@ -37,6 +37,24 @@ impl Pattern {
     }
 }
 
+/// Escapes the text between `\Q` and `\E`. RE2 has this syntax, and Java's `Pattern.quote` writes it.
+fn unquote(mut rest: &str) -> String {
+    let mut expression = String::new();
+    while let Some((plain, escaped)) = rest.split_once('\\') {
+        expression.push_str(plain);
+        if let Some(quoted) = escaped.strip_prefix('Q') {
+            let literal;
+            (literal, rest) = quoted.split_once("\\E").unwrap_or((quoted, ""));
+            expression.extend(literal.bytes().map(|byte| format!("\\x{byte:02x}")));
+        } else {
+            let mut characters = escaped.chars();
+            expression.extend(['\\'].into_iter().chain(characters.next()));
+            rest = characters.as_str();
+        }
+    }
+    expression + rest
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -46,6 +64,8 @@ mod tests {
         for (expression, expected) in [
             (r"(?i)^JOB-\d+.*?$", Some(true)),
             ("job|job-12é", Some(true)),
+            (r"\Qjob-\E\d+\Qé", Some(true)),
+            (r"\Qjob.*\E|\\Q", Some(false)),
             ("job", Some(false)),
             ("ob.*", Some(false)),
             (".*-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", Some(false)),

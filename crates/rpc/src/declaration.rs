@@ -268,7 +268,13 @@ pub fn subscription_target(topic: &str, consumer: &str) -> String {
 pub fn new_subscription_target(topic: &str, consumer: &str, options: Option<&SubscriptionOptions>) -> String {
     let mut fields = vec![subscription_target(topic, consumer)];
     if let Some(options) = options {
-        fields.extend(options.dead_letter.as_ref().map(|policy| dead_letter_target(&policy.topic)));
+        fields.extend(
+            options
+                .dead_letter
+                .iter()
+                .filter(|policy| !policy.discard)
+                .map(|policy| dead_letter_target(&policy.topic)),
+        );
         fields.extend(options.webhook.as_ref().map(webhook_target));
     }
     fields.join(" ")

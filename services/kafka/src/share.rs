@@ -74,7 +74,10 @@ pub(crate) struct ShareSession(Mutex<Option<Session>>);
 
 impl ShareSession {
     pub(crate) async fn fetch(&self, call: &Call, request: ShareFetchRequest) -> ShareFetchResponse {
-        let result = self.run(call, request).await;
+        self.respond(call, self.run(call, request, true).await)
+    }
+
+    fn respond(&self, call: &Call, result: Result<Results, Failure>) -> ShareFetchResponse {
         let lock_timeout_ms = self.0.locked().as_ref().map_or(0, Session::lock_timeout_ms);
         let mut response = ShareFetchResponse {
             throttle_time_ms: call.throttle_time_ms(),
@@ -118,7 +121,7 @@ impl ShareSession {
             lock_timeout_ms,
             topics,
             node_endpoints,
-        } = self.fetch(call, request).await;
+        } = self.respond(call, self.run(call, request, false).await);
         let convert = |_: &str, result: ShareFetchResult| ShareAcknowledgeResult {
             index: result.index,
             error_code: result.acknowledge_error_code,
@@ -136,7 +139,8 @@ impl ShareSession {
         }
     }
 
-    async fn run(&self, call: &Call, request: ShareFetchRequest) -> Result<Results, Failure> {
+    /// Only a request that `is_fetch` adds its partitions to the session. Java does that also when it asks for no records.
+    async fn run(&self, call: &Call, request: ShareFetchRequest, is_fetch: bool) -> Result<Results, Failure> {
         let (mut results, mut settlements) = (Results::default(), Vec::new());
         // A closed session is dropped after its last acknowledgements.
         let (client, mut topics, _closed) = {
@@ -152,7 +156,7 @@ impl ShareSession {
             }
             let fetches =
                 request.max_records > 0 && !request.is_renew_ack && request.session_epoch != CLOSE_EPOCH;
-            let topics = session.update_partitions(&request, fetches)?;
+            let topics = session.update_partitions(&request, is_fetch, fetches)?;
             (session.client(call), topics, slot.take_if(|_| request.session_epoch == CLOSE_EPOCH))
         };
         let fetch = async {

@@ -132,6 +132,12 @@ fn reset_target(request: &v1::ResetOffsetsRequest) -> String {
     names.join(" ") + if request.dry_run { " dry_run=true" } else { "" }
 }
 
+fn update_target(request: &v1::UpdateConsumerGroupRequest) -> String {
+    let settings =
+        group_settings::ALL.iter().filter_map(|(name, ..)| Some(target(name, request.settings.get(*name)?)));
+    Vec::from_iter([target("consumer_group", &request.consumer_group)].into_iter().chain(settings)).join(" ")
+}
+
 fn delete_offsets_target(request: &v1::DeleteOffsetsRequest) -> String {
     let mut fields = vec![target("consumer_group", &request.consumer_group)];
     fields.extend(request.topics.iter().take(AUDITED_TOPICS_MAX).map(|one| target("topic", &one.topic)));
@@ -177,7 +183,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
     const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> = reading();
     const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> = reading();
     const UPDATE_CONSUMER_GROUP: Declaration<v1::UpdateConsumerGroupRequest> =
-        group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
+        group(Limits::SHORT, Audit::Target(update_target));
     const DELETE_CONSUMER_GROUP: Declaration<v1::DeleteConsumerGroupRequest> =
         group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
 

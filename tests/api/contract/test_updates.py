@@ -42,6 +42,7 @@ SUBSCRIPTION = {
     "dead_letter.topic": ("updates-dead", "updates-other", "--dead-letter updates-other"),
     "dead_letter.attempts": (7, 8, "--attempts 8"),
     "dead_letter.ttl_expired": (True, False, "--dead-letter-ttl-expired=false"),
+    "dead_letter.discard": (False, False, None),
     "filter": ("attributes:a", "attributes:b", "--filter attributes:b"),
     "processing_time_max": ("600s", "1200s", "--processing-time-max 20m"),
     "delete_after_idle": ("600s", "1200s", "--delete-after-idle 20m"),
@@ -111,6 +112,10 @@ def test_native_apis_change_one_option(resource):
                 assert set(known[name]) == set(inner.fields_by_name), "add the new field to the table"
                 json_part = inner.fields_by_name[part].json_name
             resource.set({path: new})
+            if path == "dead_letter.discard":
+                # It excludes the topic, so only its default can be set here.
+                resource.assert_changed({})
+                continue
             # Each API gets the new value in the form in which it has returned it.
             as_json, as_python = resource.json(), getattr(package, f"describe_{resource.noun}")(*resource.names).options
             resource.assert_changed({path: new})

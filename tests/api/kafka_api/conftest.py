@@ -11,6 +11,14 @@ def broker(shared):
         yield connection
 
 
+@pytest.fixture
+def admin(secured, topic):
+    """A connection of the superuser, who has created the topic."""
+    with connect(secured) as connection:
+        assert connection.create(topic) == "NONE"
+        yield connection
+
+
 @pytest.fixture(params=list(LIBRARIES))
 def library(request):
     return request.param

@@ -13,6 +13,7 @@ import aiokafka.abc
 import confluent_kafka
 import jwt
 import kafka
+import pytest
 from client import TIMEOUT, wait_until
 from credentials import PLAINTEXT
 from kafka.net.sasl.oauth import AbstractTokenProvider
@@ -80,11 +81,22 @@ class Librdkafka:
             self.client.subscribe([topic])
 
     def poll(self):
-        if (one := self.client.poll(POLL_MS / 1000)) is None:
-            return []
+        return [] if (one := self.client.poll(POLL_MS / 1000)) is None else [self.to_record(one)]
+
+    @staticmethod
+    def to_record(one):
         if one.error():
             raise confluent_kafka.KafkaException(one.error())
-        return [Record(one.value(), one.key(), tuple(one.headers() or ()), one.timestamp()[1], one.offset(), one.partition())]
+        return Record(one.value(), one.key(), tuple(one.headers() or ()), one.timestamp()[1], one.offset(), one.partition())
+
+
+class LibrdkafkaWithConsumerProtocol(Librdkafka):
+    """Uses KIP-848, in which the server sets the timeouts of a member."""
+
+    def start_consumer(self, topic, partitions):
+        self.settings = {name: value for name, value in self.settings.items() if name not in ("session.timeout.ms", "heartbeat.interval.ms")}
+        self.settings["group.protocol"] = "consumer"
+        super().start_consumer(topic, partitions)
 
 
 class KafkaPython(AbstractTokenProvider):
@@ -179,6 +191,10 @@ class Aiokafka(aiokafka.abc.AbstractTokenProvider):
 
 
 LIBRARIES = {"librdkafka": Librdkafka, "kafka-python": KafkaPython, "aiokafka": Aiokafka}
+KIP_848 = "librdkafka-848"
+VARIANTS = LIBRARIES | {KIP_848: LibrdkafkaWithConsumerProtocol}
+# For a test whose consumers join their group.
+with_both_protocols = pytest.mark.parametrize("library", VARIANTS)
 
 
 class Background(contextlib.AbstractContextManager):
@@ -211,7 +227,7 @@ class Background(contextlib.AbstractContextManager):
 
 class Producer(Background):
     def __init__(self, library, address, credential=PLAINTEXT, tokens=None, **settings):
-        self.library = LIBRARIES[library](address, credential, tokens, settings)
+        self.library = VARIANTS[library](address, credential, tokens, settings)
         self.library.start_producer()
         self.step = self.library.run_callbacks
 
@@ -234,7 +250,7 @@ class Consumer(Background):
 
     def __init__(self, library, address, topic, credential=PLAINTEXT, tokens=None, partitions=None, **settings):
         defaults = {"group_id": topic, "auto_offset_reset": "earliest", "auto_commit_interval_ms": 200}
-        self.library = LIBRARIES[library](address, credential, tokens, defaults | settings)
+        self.library = VARIANTS[library](address, credential, tokens, defaults | settings)
         self.records, self.assignments = [], [set()]
         self.library.start_consumer(topic, partitions)
 
@@ -251,6 +267,22 @@ class Consumer(Background):
         """Waits for at least `count` records, and returns all."""
         wait_until(lambda: len(self.records) >= count)
         return list(self.records)
+
+
+class ShareConsumer(Background):
+    """librdkafka's share consumer, in the group that is named like the topic. It rejects the records with the value `poison`."""
+
+    def __init__(self, address, topic, credential=PLAINTEXT, tokens=None, poison=None, **settings):
+        defaults = {"group_id": topic, "share_acknowledgement_mode": "explicit"}
+        self.client = confluent_kafka.ShareConsumer(Librdkafka(address, credential, tokens, defaults | settings).settings)
+        self.client.subscribe([topic])
+        self.records, self.poison, self.close = [], poison, self.client.close
+
+    def step(self):
+        kinds = confluent_kafka.AcknowledgeType
+        for one in self.client.poll(POLL_MS / 1000):
+            self.records.append(record := Librdkafka.to_record(one))
+            self.client.acknowledge(one, kinds.REJECT if record.value == self.poison else kinds.ACCEPT)
 
 
 class Load(Background):

@@ -11,7 +11,7 @@ import pytest
 from client import TIMEOUT, stays, wait_until
 from cluster import DATACENTERS
 
-from kafka_api.libraries import Consumer, Load, Producer
+from kafka_api.libraries import Consumer, Load, Producer, with_both_protocols
 from kafka_api.wire import Connection, Record, batch, connect, leaders_for, values
 
 pytestmark = pytest.mark.slow
@@ -40,11 +40,13 @@ def check_failover(cluster, library, lose_sea, restore_sea):
             load.check_read(consumer)
 
 
+@with_both_protocols
 def test_clients_outlast_a_killed_datacenter(processes, library):
     sea = processes.launch(kafka=True).nodes_in("sea")
     check_failover(processes, library, lambda: processes.kill(*sea), lambda: processes.restart(*sea))
 
 
+@with_both_protocols
 def test_clients_outlast_a_cut_off_datacenter(dev, library):
     check_failover(dev, library, lambda: dev.cli("cut", "sea"), lambda: dev.cli("heal", "sea"))
 

@@ -7,7 +7,7 @@ import pytest
 from client import MIB, seconds, stays, wait_until
 from credentials import DAY
 
-from kafka_api.libraries import Consumer, Load, Producer
+from kafka_api.libraries import Consumer, Load, Producer, with_both_protocols
 from kafka_api.wire import EARLIEST, Record, batch, connect, values
 
 pytestmark = pytest.mark.slow
@@ -23,6 +23,7 @@ def test_retention_counts_from_the_write_and_not_from_the_timestamp(broker, topi
     stays(lambda: values(broker.fetch(topic).records) == [b"dated last month"], 3)
 
 
+@with_both_protocols
 def test_consumer_behind_deleted_records_resumes_at_the_start(shared, broker, sea, topic, library):
     assert broker.create(topic) == "NONE"
     broker.write(topic, b"a", b"b", b"c", b"d")

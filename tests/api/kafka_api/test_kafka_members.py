@@ -140,13 +140,3 @@ def test_consumer_that_does_not_join_resumes_elsewhere(shared, broker, topic, li
             assert values(consumer.read(1)) == [datacenter.encode()]
             wait_until(lambda: broker.committed(topic) == {(topic, 0): offset + 1})
             assert broker.group(topic).group_state == "Empty"
-
-
-def test_librdkafka_with_the_newer_group_protocol_gets_no_partitions(shared, broker, topic):
-    assert broker.create(topic) == "NONE"
-    broker.write(topic, b"x")
-    with Consumer("librdkafka", shared.kafka(), topic, group_protocol="consumer") as newer:
-        with Consumer("librdkafka", shared.kafka(), topic, group_id=f"{topic}-classic") as classic:
-            classic.read(1)
-        stays(lambda: not newer.partitions and not newer.records, 5)
-        assert broker.group(topic).group_state == "Dead"

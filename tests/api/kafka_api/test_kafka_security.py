@@ -8,7 +8,7 @@ import pytest
 from client import stays, wait_until
 from credentials import HOUR, Credential
 
-from kafka_api.libraries import Consumer, Load, Producer
+from kafka_api.libraries import Consumer, Load, Producer, with_both_protocols
 from kafka_api.wire import Connection, batch, connect, values
 
 slow = pytest.mark.slow
@@ -19,14 +19,6 @@ def user(cluster, name, *permissions, quota=None):
     grants = [f"acl grant {name} {permission} --prefix {name}" for permission in permissions]
     cluster.change_policy(*grants, *[f"quota set --principal {name} {quota}"] if quota else [])
     return cluster.principal(name)
-
-
-@pytest.fixture
-def admin(secured, topic):
-    """A connection of the superuser, who has created the topic."""
-    with connect(secured) as connection:
-        assert connection.create(topic) == "NONE"
-        yield connection
 
 
 @pytest.mark.parametrize("library", ["librdkafka", pytest.param("kafka-python", marks=slow), pytest.param("aiokafka", marks=slow)])
@@ -88,6 +80,7 @@ def test_rate_quota_is_the_throttle_time(secured, admin, topic):
 
 
 @slow
+@with_both_protocols
 def test_quota_slows_clients_without_errors(secured, admin, topic, library):
     credential = user(secured, topic, "push,consume", "group", quota="--bytes-per-second 20KiB")
     written, began = [b"%1024d" % number for number in range(150)], time.monotonic()
@@ -109,6 +102,7 @@ def test_prefix_quota_is_a_policy_violation(secured, admin, topic):
 
 
 @slow
+@with_both_protocols
 def test_clients_outlast_their_tokens(secured, admin, topic, library):
     user(secured, topic, "push,consume", "group")
     access = {"credential": Credential(secured.ca), "tokens": lambda: secured.certs.token(topic, ttl=8)}

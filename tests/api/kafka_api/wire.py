@@ -15,6 +15,8 @@ from kafka.protocol import admin, consumer, metadata, producer, sasl
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
+from kafka_api import schemas
+
 # The lowest and the highest version of each API that the gateway serves.
 VERSIONS = {
     **dict(Produce=(3, 13), Fetch=(4, 18), ListOffsets=(1, 11), Metadata=(0, 13), InitProducerId=(0, 5)),
@@ -24,6 +26,11 @@ VERSIONS = {
     **dict(DescribeConfigs=(1, 4), AlterConfigs=(0, 2), IncrementalAlterConfigs=(0, 1)),
     **dict(AddPartitionsToTxn=(0, 3), AddOffsetsToTxn=(0, 4), TxnOffsetCommit=(0, 6), EndTxn=(0, 5)),
     **dict(ListTransactions=(0, 2), DescribeTransactions=(0, 0), DescribeProducers=(0, 0), WriteTxnMarkers=(1, 2)),
+    **dict(DescribeAcls=(1, 3), CreateAcls=(1, 3), DeleteAcls=(1, 3)),
+    **dict(ElectLeaders=(0, 2), AlterPartitionReassignments=(0, 1), ListPartitionReassignments=(0, 0)),
+    **dict(ConsumerGroupHeartbeat=(0, 1), ConsumerGroupDescribe=(0, 1), ShareGroupHeartbeat=(1, 1), ShareGroupDescribe=(1, 1)),
+    **dict(ShareFetch=(1, 2), ShareAcknowledge=(1, 2)),
+    **dict(DescribeShareGroupOffsets=(0, 1), AlterShareGroupOffsets=(0, 0), DeleteShareGroupOffsets=(0, 0)),
     **dict(ApiVersions=(0, 5), SaslHandshake=(0, 1), SaslAuthenticate=(0, 2)),
 }
 # The first versions that identify a topic by its ID.
@@ -31,15 +38,17 @@ TOPIC_ID_VERSIONS = dict(Produce=13, Fetch=13, OffsetCommit=10, OffsetFetch=10)
 # The highest versions that have the names of topics, and a single group.
 DEFAULT_VERSIONS = dict(Produce=12, Fetch=12, OffsetCommit=9, OffsetFetch=7, FindCoordinator=3)
 UNKNOWN_ID = uuid.UUID(int=12345)
-MESSAGES = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()}
+MESSAGES = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()} | schemas.MESSAGES
 # Kafka's names of the errors that kafka-python lacks or names differently.
 ERRORS = {0: "NONE", 6: "NOT_LEADER_OR_FOLLOWER", 10: "MESSAGE_TOO_LARGE", 17: "INVALID_TOPIC_EXCEPTION", 128: "INVALID_REGULAR_EXPRESSION"}
+ERRORS |= dict(enumerate(["FENCED_MEMBER_EPOCH", "UNRELEASED_INSTANCE_ID", "UNSUPPORTED_ASSIGNOR", "STALE_MEMBER_EPOCH"], 110))
+ERRORS |= dict(enumerate(["INVALID_RECORD_STATE", "SHARE_SESSION_NOT_FOUND", "INVALID_SHARE_SESSION_EPOCH"], 121))
 # In the order of their numbers.
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
 # The base offset of a batch that is acknowledged without an offset.
 NO_OFFSET = -(1 << 40)
-TOPIC_RESOURCE = 2
+TOPIC_RESOURCE, GROUP_RESOURCE = 2, 32
 SET, DELETE, APPEND, SUBTRACT = range(4)
 TIMEOUT_MS = int(TIMEOUT * 1000)
 
@@ -92,10 +101,12 @@ def to_fields(schema, message, version):
     fields = Fields()
     for name, field in schema.fields.items():
         # The tagged structures are hints at leaders and epochs.
-        if not field.for_version_q(version) or field.is_struct():
+        if not field.for_version_q(version) or field.is_struct() and field.tag is not None:
             continue
         value = getattr(message, name)
-        if value and field.is_struct_array():
+        if value is not None and field.is_struct():
+            value = to_fields(field, value, version)
+        elif value and field.is_struct_array():
             value = [to_fields(field, item, version) for item in value]
         elif name.endswith("error_code"):
             value = ERRORS.get(value) or errors.for_code(value).message
@@ -146,14 +157,14 @@ class Requests:
     def describe(self, topic, create=False, **fields):
         return self.Metadata(topics=[{"name": topic}], allow_auto_topic_creation=create, **fields).topics[0]
 
-    def settings(self, topic, keys=None, **fields):
-        """The values of a topic's settings, by name."""
-        resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configuration_keys": keys}
+    def settings(self, topic, keys=None, kind=TOPIC_RESOURCE, **fields):
+        """The values of the settings of a topic or a group, by name."""
+        resource = {"resource_type": kind, "resource_name": topic, "configuration_keys": keys}
         return {one.name: one.value for one in self.DescribeConfigs(resources=[resource], **fields).results[0].configs}
 
-    def alter(self, topic, settings, operation=SET, **fields):
+    def alter(self, topic, settings, operation=SET, kind=TOPIC_RESOURCE, **fields):
         configs = [{"name": name, "config_operation": operation, "value": value} for name, value in settings.items()]
-        resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
+        resource = {"resource_type": kind, "resource_name": topic, "configs": configs}
         return self.IncrementalAlterConfigs(resources=[resource], **fields).responses[0].error_code
 
     def replace_settings(self, topic, settings, **fields):
@@ -207,6 +218,30 @@ class Requests:
 
     def group(self, group, **fields):
         return self.DescribeGroups(groups=[group], **fields).groups[0]
+
+    def consumer_group(self, group, **fields):
+        return self.ConsumerGroupDescribe(group_ids=[group], **fields).groups[0]
+
+    def share_group(self, group, **fields):
+        return self.ShareGroupDescribe(group_ids=[group], **fields).groups[0]
+
+    def delete_group(self, group, **fields):
+        return self.DeleteGroups(groups_names=[group], **fields).results[0].error_code
+
+    def share_offsets(self, group, **fields):
+        """The start offset and the lag of a share group, by topic and partition."""
+        topics = self.DescribeShareGroupOffsets(groups=[{"group_id": group, "topics": None}], **fields).groups[0].topics
+        return {(topic.topic_name, one.partition_index): (one.start_offset, one.lag) for topic in topics for one in topic.partitions}
+
+    def move_share_group(self, group, topic, offsets, **fields):
+        """`offsets` has the new start offset of each partition. Returns the error of the group, or else of the first partition."""
+        partitions = [{"partition_index": index, "start_offset": offset} for index, offset in offsets.items()]
+        response = self.AlterShareGroupOffsets(group_id=group, topics=[{"topic_name": topic, "partitions": partitions}], **fields)
+        return response.responses[0].partitions[0].error_code if response.error_code == "NONE" else response.error_code
+
+    def delete_share_offsets(self, group, topic, **fields):
+        response = self.DeleteShareGroupOffsets(group_id=group, topics=[{"topic_name": topic}], **fields)
+        return response.responses[0].error_code if response.error_code == "NONE" else response.error_code
 
 
 class Connection(Requests, contextlib.AbstractContextManager):

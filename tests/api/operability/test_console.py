@@ -125,7 +125,7 @@ def test_consumer_group_is_reset_and_deleted(shared, console, nyc, topic):
     query = urlencode({"name": name})
     shared.cli("consumer-groups", "reset", name, topic, "--offset", "1", "--yes")
     page = console.wait_for(f"{topic} 0 1 2", "/consumer-group", name=name)
-    listing = console.wait_for("Empty 0 2", "/consumer-groups", topic=topic)
+    listing = console.wait_for("classic Empty 0 2", "/consumer-groups", topic=topic)
     review = console.post(f"/consumer-group/review-reset?{query}", topic=topic, to="3")
     assert "New offset 0 1 2" in review.text
     assert f"{topic} 0 2 1" in console.submit(f"/consumer-group/reset?{query}", **review.hidden_fields()).text

@@ -1,5 +1,6 @@
 """Every RPC of the proto descriptors, a well-formed request for it, and a way to call it on any listener."""
 
+import contextlib
 import hashlib
 import importlib
 import json
@@ -109,6 +110,8 @@ def consumer_group_requests(name, topic):
         "JoinConsumerGroup": group | {"protocol_type": "consumer", "properties": properties, "require_member_id": True},
         **dict.fromkeys(["SyncConsumerGroup", "HeartbeatConsumerGroup"], group | {"member": member}),
         "LeaveConsumerGroup": group | {"members": [member]},
+        "ReconcileConsumerGroup": group | {"group_type": "GROUP_TYPE_CONSUMER", "member": member},
+        "UpdateConsumerGroup": group | {"settings": {"share.delivery.count.limit": "3"}},
         "CommitOffsets": group | {"offsets": [{"topic": topic, "offset": 2}]},
         "ResetOffsets": group | {"topic": topic, "to": {"earliest": {}}},
         "DeleteOffsets": group | {"topics": [{"topic": topic, "partitions": [0]}]},
@@ -346,8 +349,12 @@ class Target:
     def cluster_map(self):
         return json.loads(self.status().map)
 
+    def group_settings(self):
+        with contextlib.suppress(ApiError):
+            return dict(BY_NAME["ConsumerGroupService/GetConsumerGroup"].call(self.client.channel, {"consumer_group": self.topic}).membership.settings)
+
     def topic_state(self):
-        """The topics, the number of messages, the subscriptions with their deliveries, the offsets and the transactions."""
+        """The topics, the number of messages, the subscriptions with their deliveries, the consumer group and the transactions."""
         topics = list(self.client.ListTopics(prefix=self.topic).topics)
         if self.topic not in [topic.name for topic in topics]:
             return {"topics": topics}
@@ -357,6 +364,7 @@ class Target:
             "messages": self.client.GetTopic().watermark,
             "subscriptions": list(listed.subscriptions),
             "offsets": list(BY_NAME["ConsumerGroupService/GetOffsets"].call(self.client.channel, {"consumer_group": self.topic}).offsets),
+            "settings": self.group_settings(),
             "transactions": BY_NAME["TransactionService/ListTransactions"].call(self.client.channel, {"transactional_id": self.topic}),
             "outstanding": [status.outstanding for status in listed.statuses],
         }

@@ -332,7 +332,7 @@ CHANGES = {
     "PushService": "Push PushStream",
     "PopService": "Subscribe Pop Ack Nack Release Seek UpdateSubscription DeleteSubscription",
     "TopicService": "CreateTopic UpdateTopic DeleteTopic",
-    "ConsumerGroupService": "CommitOffsets ResetOffsets DeleteOffsets DeleteConsumerGroup",
+    "ConsumerGroupService": "CommitOffsets ResetOffsets DeleteOffsets UpdateConsumerGroup DeleteConsumerGroup",
     "TransactionService": "InitProducer",
     "TransactionCoordinatorService": "ChangeTransaction",
     "OffsetService": "ChangeConsumerGroup",

@@ -11,6 +11,7 @@ from pair import Pair
 KAFKA = ROOT / "tests/kafka-clients/apache-kafka"
 # With one partition for offsets, one loaded consumer group means that all are. Empty consumer groups must not expire during a test.
 SETTINGS = ["offsets.topic.num.partitions=1", "offsets.retention.check.interval.ms=86400000", "transaction.state.log.num.partitions=1"]
+SETTINGS += [f"share.coordinator.state.topic.{name}=1" for name in ("num.partitions", "replication.factor", "min.isr")]
 
 
 @pytest.fixture(scope="session")

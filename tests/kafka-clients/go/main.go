@@ -1,4 +1,4 @@
-// franz-go and sarama as clients of test_clients.py. An additional first argument names the library.
+// franz-go, sarama and kafka-go as clients of test_clients.py. An additional first argument names the library.
 package main
 
 import (
@@ -10,10 +10,13 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/IBM/sarama"
+	"github.com/segmentio/kafka-go"
+	kafkaplain "github.com/segmentio/kafka-go/sasl/plain"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 )
@@ -24,7 +27,17 @@ var (
 )
 
 func main() {
-	map[string]func(){"franz-go": runFranz, "sarama": runSarama}[library]()
+	map[string]func(){"franz-go": runFranz, "franz-go-share": runFranzShare, "sarama": runSarama, "kafka-go": runKafkaGo}[library]()
+}
+
+// setting returns the value of an argument NAME=VALUE, or the empty string.
+func setting(name string) string {
+	for _, argument := range os.Args[5:] {
+		if value, found := strings.CutPrefix(argument, name+"="); found {
+			return value
+		}
+	}
+	return ""
 }
 
 func check(err error) {
@@ -57,13 +70,44 @@ func run(produce func(line string), consume func(context.Context)) {
 	consuming.Wait()
 }
 
-func runFranz() {
-	options := []kgo.Opt{kgo.SeedBrokers(address), kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic)}
+func connectFranz(options ...kgo.Opt) *kgo.Client {
 	if ca != "" {
 		options = append(options, kgo.DialTLSConfig(tlsConfig()), kgo.SASL(plain.Auth{User: "token", Pass: token}.AsMechanism()))
 	}
-	client, err := kgo.NewClient(options...)
+	client, err := kgo.NewClient(append(options, kgo.SeedBrokers(address))...)
 	check(err)
+	return client
+}
+
+func runFranz() {
+	owned := 0
+	count := func(sign int, changed map[string][]int32) {
+		for _, partitions := range changed {
+			owned += sign * len(partitions)
+			fmt.Println("assigned", owned)
+		}
+	}
+	options := []kgo.Opt{
+		kgo.ConsumerGroup(group),
+		kgo.ConsumeTopics(topic),
+		kgo.OnPartitionsAssigned(func(_ context.Context, _ *kgo.Client, added map[string][]int32) { count(1, added) }),
+		kgo.OnPartitionsRevoked(func(ctx context.Context, client *kgo.Client, revoked map[string][]int32) {
+			if err := client.CommitUncommittedOffsets(ctx); err != nil {
+				log.Print(err)
+			}
+			count(-1, revoked)
+		}),
+	}
+	if setting("group.protocol") == "consumer" {
+		options = append(options, kgo.ServerSideBalancer())
+	}
+	if id := setting("group.instance.id"); id != "" {
+		options = append(options, kgo.InstanceID(id))
+	}
+	if pattern := setting("pattern"); pattern != "" {
+		options = append(options, kgo.ConsumeRegex(), kgo.ConsumeTopics(pattern))
+	}
+	client := connectFranz(options...)
 	defer client.Close()
 	run(func(line string) {
 		client.Produce(context.Background(), &kgo.Record{Topic: topic, Key: []byte(line), Value: []byte(line)}, func(r *kgo.Record, err error) {
@@ -119,4 +163,33 @@ func runSarama() {
 	if err := consumer.Close(); !errors.Is(err, sarama.ErrNotCoordinatorForConsumer) {
 		check(err)
 	}
+}
+
+func runKafkaGo() {
+	transport, dialer := &kafka.Transport{}, &kafka.Dialer{Timeout: 10 * time.Second}
+	if ca != "" {
+		transport.TLS, transport.SASL = tlsConfig(), kafkaplain.Mechanism{Username: "token", Password: token}
+		dialer.TLS, dialer.SASLMechanism = transport.TLS, transport.SASL
+	}
+	brokers := strings.Split(address, ",")
+	// By default, the writer requests no acknowledgement, and its ten attempts can end before a failover does.
+	writer := &kafka.Writer{Addr: kafka.TCP(brokers...), Topic: topic, Transport: transport, RequiredAcks: kafka.RequireAll, MaxAttempts: 100, BatchSize: 1}
+	writer.Completion = func(sent []kafka.Message, err error) {
+		check(err)
+		fmt.Println("produced", sent[0].Partition, sent[0].Offset, string(sent[0].Value))
+	}
+	config := kafka.ReaderConfig{Brokers: brokers, GroupID: group, Topic: topic, Dialer: dialer, MaxWait: time.Second}
+	// A reader that has lost its coordinator joins as a new member, and waits for the session of the old one to expire.
+	config.SessionTimeout, config.HeartbeatInterval, config.JoinGroupBackoff = 6*time.Second, time.Second, time.Second
+	reader := kafka.NewReader(config)
+	run(func(line string) {
+		check(writer.WriteMessages(context.Background(), kafka.Message{Key: []byte(line), Value: []byte(line)}))
+	}, func(ctx context.Context) {
+		if message, err := reader.ReadMessage(ctx); err != nil {
+			log.Print(err)
+		} else {
+			fmt.Println("received", message.Partition, message.Offset, string(message.Value))
+		}
+	})
+	check(errors.Join(writer.Close(), reader.Close()))
 }

@@ -7,19 +7,19 @@ import java.util.Properties;
 import java.util.concurrent.CompletableFuture;
 import org.apache.kafka.clients.consumer.ConsumerRebalanceListener;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.SubscriptionPattern;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Kafka's own library as a client of test_clients.py. It also takes SETTING=VALUE arguments, and reports `assigned COUNT`. */
+/** Kafka's own library as a client of test_clients.py. Every setting is passed on to it. */
 public class Client {
-    public static void main(String[] args) throws Exception {
+    static Properties settings(String[] args) {
         var settings = new Properties();
         settings.put("bootstrap.servers", args[0]);
         settings.put("group.id", args[2]);
-        settings.put("auto.offset.reset", "earliest");
         if (System.getenv("TRUNKLINE_CA") != null) {
             settings.put("security.protocol", "SASL_SSL");
             settings.put("ssl.truststore.type", "PEM");
@@ -31,16 +31,26 @@ public class Client {
         for (var setting : List.of(args).subList(3, args.length)) {
             settings.put(setting.split("=")[0], setting.split("=")[1]);
         }
+        return settings;
+    }
 
+    public static void main(String[] args) throws Exception {
+        var settings = settings(args);
+        settings.put("auto.offset.reset", "earliest");
         var producing = CompletableFuture.runAsync(() -> produce(settings, args[1]));
         try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
-            consumer.subscribe(List.of(args[1]), new ConsumerRebalanceListener() {
+            var listener = new ConsumerRebalanceListener() {
                 public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
-                    System.out.println("assigned " + partitions.size());
+                    System.out.println("assigned " + consumer.assignment().size());
                 }
 
                 public void onPartitionsRevoked(Collection<TopicPartition> partitions) {}
-            });
+            };
+            if (settings.containsKey("pattern")) {
+                consumer.subscribe(new SubscriptionPattern(settings.getProperty("pattern")), listener);
+            } else {
+                consumer.subscribe(List.of(args[1]), listener);
+            }
             while (!producing.isDone()) {
                 for (var record : consumer.poll(Duration.ofMillis(100))) {
                     System.out.println("received " + record.partition() + " " + record.offset() + " " + record.value());

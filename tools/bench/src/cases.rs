@@ -42,6 +42,8 @@ pub(crate) enum Scenario {
     Transactions,
     /// Measures transactions with offsets, on the clusters of [`Scenario::Stretched`].
     StretchedTransactions(Workload),
+    /// Measures a share group and a consumer group of KIP-848, on three Trunkline servers and on three Kafka brokers.
+    Groups,
     /// Applies the load to a secured cluster and to a plaintext one.
     Security(Workload),
     /// Applies the load alone, and during four concurrent pushes of 100 MB.
@@ -441,6 +443,7 @@ static CASES: &[Case] = &[
         0,
     ),
     Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
+    Case::new("kafka-groups", "Java's consumers, no WAN delay", Scenario::Groups, 0).repeated().unpublished(),
     // For `make profile`. The cluster is configured as for `full-real`, so that the difference is the cost of pops.
     Case::load(
         "full-unpopped",

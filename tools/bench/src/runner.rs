@@ -127,9 +127,10 @@ impl<'a> Runner<'a> {
 fn peers(case: &Case) -> &'static [Peer] {
     match case.scenario {
         Scenario::Comparison { peers, .. } => peers,
-        Scenario::Stretched(_) | Scenario::Transactions | Scenario::StretchedTransactions(_) => {
-            &[Peer::Kafka]
-        }
+        Scenario::Stretched(_)
+        | Scenario::Transactions
+        | Scenario::StretchedTransactions(_)
+        | Scenario::Groups => &[Peer::Kafka],
         _ => &[],
     }
 }

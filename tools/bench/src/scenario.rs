@@ -3,6 +3,7 @@
 mod comparison;
 mod compression;
 mod delay_proxy;
+mod groups;
 mod interference;
 mod kafka;
 mod load;
@@ -59,6 +60,7 @@ impl<'a> Fixtures<'a> {
             (Scenario::Transactions, Some(Peer::Kafka)) => {
                 self.kafka = Some(transactions::start_kafka(run).await?);
             }
+            (Scenario::Groups, Some(Peer::Kafka)) => self.kafka = Some(groups::start_kafka(run).await?),
             (Scenario::Compression { .. }, _) if self.log.is_empty() => {
                 self.log = compression::log_lines(run).await?;
             }
@@ -109,6 +111,7 @@ pub(crate) async fn measure(
         Scenario::Stretched(workload) => stretched::trunkline(run, generator, workload).await,
         Scenario::Transactions => transactions::local(run, peer.and(fixtures.kafka.as_mut())).await,
         Scenario::StretchedTransactions(workload) => transactions::over_wan(run, peer, workload).await,
+        Scenario::Groups => groups::measure(run, peer.and(fixtures.kafka.as_mut())).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
         Scenario::Overload { rates } => return overload::measure(run, rates).await,

@@ -160,14 +160,15 @@ impl Session {
         Ok(())
     }
 
-    /// Adds and forgets partitions. If the request `fetches`, returns those of the session, beginning with another topic each
-    /// time.
+    /// Forgets partitions, and `adds` the named ones. If the request `fetches`, returns those of the session, beginning with
+    /// another topic each time.
     pub(super) fn update_partitions(
         &mut self,
         request: &ShareFetchRequest,
+        adds: bool,
         fetches: bool,
     ) -> Result<Vec<Topic<i32>>, Failure> {
-        for topic in request.topics.iter().filter(|_| request.max_records > 0) {
+        for topic in request.topics.iter().filter(|_| adds) {
             self.topics
                 .entry(topic.id)
                 .or_default()

@@ -90,8 +90,8 @@ impl SubscriptionAdmin {
         for _ in 0..ATTEMPTS_MAX {
             let current = seen.options.clone().unwrap_or_default();
             let options = changes.apply_to(&current)?;
-            if let Some(policy) = &options.dead_letter {
-                caller.add_to_record(|| dead_letter_target(&policy.topic));
+            if let Some(topic) = options.dead_letter_topic() {
+                caller.add_to_record(|| dead_letter_target(topic.as_str()));
             }
             if let Some(webhook) = &options.webhook {
                 caller.add_to_record(|| webhook_target(webhook));

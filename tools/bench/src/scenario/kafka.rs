@@ -111,7 +111,7 @@ pub(super) async fn start_defined(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-fn java(jars: &Path) -> Command {
+pub(super) fn java(jars: &Path) -> Command {
     let mut java = Command::new("java");
     java.arg("-classpath").arg(jars.join("*"));
     java

@@ -175,6 +175,7 @@ impl Driver {
             Response::Sync(response) => response.error(),
             Response::Heartbeat(response) => response.error(),
             Response::Leave(response) => response.errors().next().unwrap(),
+            other => panic!("{other:?} is no response of the classic protocol"),
         }
     }
 
