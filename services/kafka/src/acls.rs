@@ -10,8 +10,6 @@ mod mapping;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
 
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
@@ -23,8 +21,6 @@ use trunkline_kafka_wire::messages::{
 };
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Network, Peer, TrafficClass};
-use trunkline_transport::GrpcTransport;
-use trunkline_transport::admission::Presented;
 use trunkline_types::access::Permission;
 use trunkline_wire::internal::{GrantRequest, ListGrantsRequest, RevokeRequest, access_service};
 
@@ -34,41 +30,12 @@ use self::mapping::{
 use crate::admin::error_fields;
 use crate::call::{Call, run_all};
 use crate::error::{Failure, Operation};
+use crate::forwarding::Token;
 
 /// Maximum number of ACLs or filters in one request.
 const ENTRIES_MAX: usize = 1_000;
 /// Maximum number of matches of all filters of one deletion, which bounds its response.
 const MATCHES_MAX: usize = 10_000;
-
-/// The admin listener that serves a gateway's requests for ACLs.
-#[derive(Clone, Debug)]
-pub struct AdminEndpoint {
-    /// Its `HOST:PORT`.
-    pub address: String,
-    /// A transport with a client's TLS, and without a credential.
-    pub transport: GrpcTransport,
-}
-
-/// The token with which a client has authenticated. `Debug` does not print it.
-#[derive(Clone)]
-pub(crate) struct Token(Arc<str>);
-
-impl Token {
-    pub(crate) fn new(presented: Presented<'_>) -> Option<Self> {
-        let token = match presented {
-            Presented::Token(token) => token,
-            Presented::Header(header) => std::str::from_utf8(header).ok()?.split_once(' ')?.1.trim_ascii(),
-            Presented::Nothing | Presented::Ticket(_) => return None,
-        };
-        Some(Self(token.into()))
-    }
-}
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token")
-    }
-}
 
 /// Calls the admin listener for one request.
 struct AccessClient<'a> {

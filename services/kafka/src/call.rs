@@ -17,8 +17,8 @@ use trunkline_rpc::{Budget, CallContext, PauseDetector, Process, Router};
 use trunkline_types::MutexExt as _;
 use trunkline_types::access::Permission;
 
-use crate::acls::{AdminEndpoint, Token};
 use crate::error::{Failure, Operation};
+use crate::forwarding::{AdminEndpoint, Token};
 use crate::read_ahead::ReadAhead;
 
 /// Maximum number of concurrent native calls of one request.

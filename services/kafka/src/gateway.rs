@@ -11,10 +11,10 @@ use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
-use crate::acls::AdminEndpoint;
 use crate::call::Backend;
 use crate::connection::{self, Service};
 use crate::dispatch::ConnectionHandlers;
+use crate::forwarding::AdminEndpoint;
 use crate::locator::Locator;
 use crate::metrics::Metrics;
 use crate::options::{Brokers, Options};

@@ -12,6 +12,7 @@ mod connection;
 mod dispatch;
 mod error;
 mod fetch;
+mod forwarding;
 mod gateway;
 mod groups;
 mod locator;
@@ -28,6 +29,6 @@ mod topic_ids;
 mod topics;
 mod transactions;
 
-pub use acls::AdminEndpoint;
+pub use forwarding::AdminEndpoint;
 pub use gateway::Gateway;
 pub use options::{Brokers, Options};

@@ -74,9 +74,9 @@ fn start_server() -> (Fixture, Resets) {
 async fn tables_escape_names() {
     let (fixture, _) = start_server();
     for (args, expected) in [
-        ("consumer-groups list", r"a\x1b[2J unknown 0 5 1.000s b unknown 0 5 9.000s"),
-        ("lag", r"b unknown 0 5 9.000s a\x1b[2J unknown 0 5 1.000s"),
-        ("lag --top 1", "LAG TIME b unknown 0 5 9.000s"),
+        ("consumer-groups list", r"a\x1b[2J classic unknown 0 5 1.000s b classic unknown 0 5 9.000s"),
+        ("lag", r"b classic unknown 0 5 9.000s a\x1b[2J classic unknown 0 5 1.000s"),
+        ("lag --top 1", "LAG TIME b classic unknown 0 5 9.000s"),
         (
             "consumer-groups describe g",
             r"\x1b:7 TOPIC PARTITION OFFSET LAG LAG TIME a 0 10 5 2.000s a 1 50 ? ?",
@@ -98,7 +98,7 @@ async fn changes_need_confirmation_and_report_rejections() {
         ("reset g a --to 2h --dry-run", Exit::Done, "nothing was changed"),
         ("delete-offsets g a", Exit::Usage, "deletes 2 offsets"),
         ("delete-offsets g a --yes", Exit::Failed, "subscribes to the topic"),
-        ("delete g", Exit::Usage, "offsets in all topics"),
+        ("delete g", Exit::Usage, "subscriptions in all topics"),
         ("delete g --yes", Exit::Failed, "has members"),
     ] {
         let (exit, out, err) = fixture.run(&format!("consumer-groups {args}")).await;

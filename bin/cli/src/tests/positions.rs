@@ -208,7 +208,8 @@ async fn json_has_the_options_as_the_flags_spell_them() {
     let (_, out, _) = start_server().0.run(&format!("subscriptions update orders billing {flags}")).await;
     let expected = json!({
         "ackMode": "on-next-pop", "retry": { "min": "1.500s", "max": "300s" }, "filter": "",
-        "deadLetter": { "topic": "dead", "attempts": 9, "ttlExpired": false }, "labels": { "team": "mail" },
+        "deadLetter": { "topic": "dead", "attempts": 9, "ttlExpired": false, "discard": false },
+        "labels": { "team": "mail" },
     });
     assert_eq!(objects(&out)[0]["subscription"]["options"], expected);
 }
