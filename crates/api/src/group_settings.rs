@@ -65,7 +65,10 @@ pub fn check(settings: &BTreeMap<String, String>) -> Result<(), Status> {
                 format!("from {min} to {max}"),
             ),
             Choice(words) => (words.contains(&value.as_str()), words.join(" or ")),
-            Topic => (TopicName::new(value.as_str()).is_ok(), "the name of a topic".to_owned()),
+            Topic => (
+                TopicName::new(value.as_str()).is_ok() && crate::check::new_topic_name(value).is_ok(),
+                "the name of a topic".to_owned(),
+            ),
             OffsetReset => (
                 value == "latest" || value == "earliest" || reset_age(value).is_some(),
                 "latest, earliest, or a duration such as by_duration:PT2H".to_owned(),
@@ -107,7 +110,7 @@ impl<'a> GroupSettings<'a> {
     }
 }
 
-/// Parses `by_duration:PnDTnHnMnS` (KIP-1106), in which each part is optional.
+/// Parses a value such as `by_duration:P1DT2H3M4.5S` (KIP-1106), in which each part is optional.
 pub(crate) fn reset_age(value: &str) -> Option<Duration> {
     let text = value.strip_prefix("by_duration:")?.to_ascii_uppercase();
     let mut rest = text.strip_prefix('P').filter(|rest| rest.ends_with(['D', 'H', 'M', 'S']))?;
@@ -137,6 +140,7 @@ mod tests {
         for (name, value, problem) in [
             (DELIVERY_LIMIT, "1", "must be from 2 to 10"),
             (DEAD_LETTER_TOPIC, "a b", "must be the name of a topic"),
+            (DEAD_LETTER_TOPIC, "__consumer_offsets", "must be the name of a topic"),
             (OFFSET_RESET, "none", "must be latest, earliest"),
             ("retention.ms", "", "not a setting"),
         ] {
