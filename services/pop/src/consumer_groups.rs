@@ -78,11 +78,12 @@ impl ConsumerGroupServer {
         }
     }
 
-    /// A consumer group with offsets has consumers, even if none has ever joined it.
-    async fn has_offsets(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<bool, PopError> {
+    /// Returns whether `name` has offsets and is no share group. It then has consumers, even if none has ever joined it.
+    async fn has_consumers(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<bool, PopError> {
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
         let found = self.shared.offsets.find(name, query, deadline).await?;
-        Ok(found.is_some_and(|stored| !stored.offsets.is_empty()))
+        let summary = found.filter(|stored| !stored.offsets.is_empty()).and_then(|stored| stored.summary);
+        Ok(summary.is_some_and(|summary| summary.group_type() != GroupType::Share))
     }
 
     /// Returns the router for the calls that other pop servers forward.
@@ -269,7 +270,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
         };
         if check_reconcile(&request)? == 0 {
             self.shared.guard.admit(caller, Cost::Change, bytes as u64, deadline).await?;
-            if request.group_type() == GroupType::Share && self.has_offsets(&name, deadline).await? {
+            if request.group_type() == GroupType::Share && self.has_consumers(&name, deadline).await? {
                 return refuse(GroupError::WrongGroupType);
             }
         } else if request.topics.is_some() || request.pattern.is_some() {
