@@ -1,4 +1,4 @@
-//! What a gateway needs to call an admin listener for its client.
+//! The admin listener's address and the client's token, which the gateway uses to forward requests for ACLs.
 
 use std::fmt;
 use std::sync::Arc;

@@ -113,7 +113,8 @@ pub(super) struct Acquired {
 
 /// Adds the records of one of `topics` to `results`, or the errors of some.
 ///
-/// Of several topics, the first is tried alone, because the records that the others would return in vain are locked meanwhile.
+/// A response has only one topic, and the records that other Pops return stay locked until they are released. It therefore
+/// pops the first topic without waiting, and all topics only if that one has no records.
 pub(super) async fn acquire(
     call: &Call,
     client: &Client,
