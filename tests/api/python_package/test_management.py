@@ -41,6 +41,7 @@ SUBSCRIPTION_OPTIONS = {
     "dead_letter_topic": "dead",
     "max_attempts": 3,
     "dead_letter_ttl_expired": True,
+    "dead_letter_discard": False,
     "key_delivery": "one-at-a-time",
     "delete_after_idle": 3600,
     "labels": {"team": "shop"},
@@ -82,6 +83,7 @@ def test_subscription_options_are_set_and_changed(package, nyc, topic):
     options = SUBSCRIPTION_OPTIONS | {"dead_letter_topic": f"{topic}-dead"}
     assert package.subscribe(topic, "c", **options).options == options
     assert package.update_subscription(topic, "c", max_attempts=9, labels=None).options == options | {"max_attempts": 9, "labels": {}}
+    assert package.update_subscription(topic, "c", dead_letter_topic=None, dead_letter_discard=True).options["max_attempts"] == 9
     assert package.update_subscription(topic, "c", dead_letter_topic=None).options["max_attempts"] is None
     nyc.push({"attributes": {"a": ""}})
     wait_until(lambda: package.describe_subscription(topic, "c").status["lag_messages"] == 1)

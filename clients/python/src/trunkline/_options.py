@@ -83,6 +83,7 @@ class SubscriptionOptions(TypedDict, total=False):
     filter: Selects messages by their attributes, for example `attributes.region = "eu"`.
     retry_delay: The first and the longest delay before a redelivery. It doubles with each attempt.
     dead_letter_topic: Receives the messages that have failed `max_attempts` times.
+    dead_letter_discard: Gives up such messages instead. An update to `dead_letter_topic=None` alone ends that too.
     max_attempts: Defaults to 5.
     dead_letter_ttl_expired: Also makes dead letters of the messages whose TTL has passed.
     key_delivery: "unordered" lets messages with the same key be processed concurrently. It cannot be changed.
@@ -100,6 +101,7 @@ class SubscriptionOptions(TypedDict, total=False):
     dead_letter_topic: str | None
     max_attempts: int | None
     dead_letter_ttl_expired: bool | None
+    dead_letter_discard: bool | None
     key_delivery: Literal["in-order", "one-at-a-time", "unordered"] | None
     delete_after_idle: Seconds | None
     labels: Mapping[str, str | None] | None
@@ -111,6 +113,7 @@ _PATHS = {
     "dead_letter_topic": "dead_letter.topic",
     "max_attempts": "dead_letter.attempts",
     "dead_letter_ttl_expired": "dead_letter.ttl_expired",
+    "dead_letter_discard": "dead_letter.discard",
 }
 
 
@@ -132,6 +135,8 @@ def encode_options(kind: type, options: Mapping[str, Any], is_update: bool = Fal
             case "max_attempts", 0:
                 # The server would take it for the default.
                 raise ValueError("max_attempts must be at least 1; for no limit, set no dead_letter_topic")
+            case "dead_letter_discard", False if not is_update:
+                continue
             case "webhook", str():
                 value = {"url": value}
             case _, Mapping() if is_update:
@@ -139,7 +144,8 @@ def encode_options(kind: type, options: Mapping[str, Any], is_update: bool = Fal
         policy, _, field = path_of(name).rpartition(".")
         set_field(getattr(message, policy) if policy else message, field, value, name)
     needs_topic = kind is SubscriptionOptions and (not is_update or "dead_letter_topic" in options)
-    if needs_topic and message.HasField("dead_letter") and not message.dead_letter.topic:
+    discards = options.get("dead_letter_discard")
+    if needs_topic and message.HasField("dead_letter") and not (message.dead_letter.topic or discards):
         raise ValueError("dead_letter_topic must name a topic, also to use max_attempts or dead_letter_ttl_expired")
     return message
 
@@ -163,7 +169,7 @@ def update_paths(changes: Mapping[str, Any]) -> list[str]:
     paths = []
     for name, value in changes.items():
         match name, value:
-            case "dead_letter_topic", None:
+            case "dead_letter_topic", None if not changes.get("dead_letter_discard"):
                 paths.append("dead_letter")
             case "webhook", str():
                 paths.append("webhook.url")
