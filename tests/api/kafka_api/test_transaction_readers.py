@@ -119,6 +119,25 @@ def test_aborted_value_replaces_no_key(shared, nyc, topic):
         assert table == {b"k": b"k2"}
 
 
+def test_member_of_the_consumer_protocol_commits_in_transactions_until_it_has_left(shared, broker, topic):
+    def copy(offset):
+        job.open(b"output").client.send_offsets_to_transaction([confluent_kafka.TopicPartition(topic, 0, offset)], group, TIMEOUT)
+        job.commit()
+
+    assert broker.create(topic) == broker.create(f"{topic}-output") == "NONE"
+    broker.write(topic, b"a", b"b")
+    settings = {"group_id": topic, "group_protocol": "consumer", "enable_auto_commit": False, "auto_offset_reset": "earliest"}
+    with confluent_kafka.Consumer(Librdkafka(shared.kafka("sea"), shared.admin(), None, settings).settings) as consumer:
+        consumer.subscribe([topic])
+        wait_until(lambda: consumer.poll(0.1))
+        job, group = Writer(shared, f"{topic}-output"), consumer.consumer_group_metadata()
+        copy(1)
+    with pytest.raises(confluent_kafka.KafkaException, match="UNKNOWN_MEMBER_ID"):
+        copy(2)
+    job.abort()
+    assert broker.committed(topic) == {(topic, 0): 1}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, COMPACT], ids=["plain", "compacted"])
 def test_backup_has_the_output_of_its_offsets(dev, tmp_path, options):
