@@ -94,7 +94,7 @@ use crate::position::{AckSummary, StoredErrors};
 use diagnosis::Activity;
 use messages::MessageState;
 use prefetch::ReadNeed;
-use response::{Response, start_dead_letters};
+use response::{Response, selected_partitions, start_dead_letters};
 use settlement::Settlement;
 use waiting::{Blocked, WaitingPops};
 
@@ -561,6 +561,7 @@ impl<M: Payload> Dispatcher<M> {
         self.waiting.serve(|pop, has_redeliveries, reads_started| {
             let is_ordinary = !has_redeliveries
                 && pop.shard.is_none()
+                && selected_partitions(pop, &messages.ledger).is_none()
                 && !messages.ledger.outstanding().has_own(&pop.into());
             if is_ordinary && let Some(blocked) = exhausted {
                 return Err(blocked);

@@ -80,6 +80,9 @@ pub struct Pop {
     pub acked_tokens: Vec<Token>,
     /// If set, restricts keyed messages to the keys of this shard.
     pub shard: Option<KeyShard>,
+    /// If not empty, the ascending numbers of the only partitions to deliver from. Applies only with unordered keys and
+    /// explicit acks.
+    pub partitions: Vec<u32>,
     /// For a Consume stream, the number of responses that the stream has received. If a request repeats a
     /// round, the earlier response of that round was lost, and its deliveries are undone.
     pub round: u64,

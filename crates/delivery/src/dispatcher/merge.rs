@@ -123,6 +123,10 @@ impl Merge {
         self.end == MessageId::MAX
     }
 
+    pub(crate) fn partition_count(&self) -> usize {
+        self.sources.len()
+    }
+
     /// Returns the ID after the last merged one.
     pub(crate) fn end(&self) -> MessageId {
         self.end

@@ -5,14 +5,15 @@
 //!
 //! Failing messages (see `ledger::ready`) precede the pending ones when it is their turn, and otherwise get the room that is left.
 
-use trunkline_types::MessageId;
+use trunkline_types::{MessageId, Partition};
 
 use super::dead_letters::POSTPONE_MS;
 use super::effect::{DeliveredMessage, Effect, Pop};
-use super::ledger::{Attempt, KeyOwner};
+use super::ledger::{Attempt, KeyOwner, Ledger};
 use super::merge::Merge;
 use super::messages::MessageState;
 use super::payload::{BatchSize, Payload};
+use super::policy::{AckMode, KeyDelivery};
 use super::skips::skip_removed;
 use super::waiting::Blocked;
 use crate::token::{DeliveryToken, TokenKey};
@@ -36,6 +37,8 @@ pub(super) struct Response<'a, M> {
     pop: &'a Pop,
     now_ms: u64,
     owner: KeyOwner,
+    /// See [`selected_partitions`].
+    partitions: Option<&'a [u32]>,
     /// Until [`Response::sign`], each token is unsigned, and has the merged ID of its own message.
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
@@ -115,6 +118,7 @@ impl<'a, M: Payload> Response<'a, M> {
             pop,
             now_ms,
             owner,
+            partitions: selected_partitions(pop, &state.ledger),
             deliveries,
             bytes: 0,
             has_failing: false,
@@ -159,7 +163,7 @@ impl<'a, M: Payload> Response<'a, M> {
         while !self.pop.options.skips_failing
             && let Some(id) = state.ledger.outstanding_mut().ready_mut().next_failing(self.pop.shard)
         {
-            self.offer(id, state)?;
+            self.offer_or_pass(id, state)?;
             self.has_failing |= self.deliveries.last().is_some_and(|last| last.token.id == id);
         }
         Ok(())
@@ -178,15 +182,35 @@ impl<'a, M: Payload> Response<'a, M> {
     }
 
     fn add_pending(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
-        while let Some(id) = state.ledger.outstanding_mut().next_for(&self.owner, self.pop.shard) {
-            self.offer(id, state)?;
+        loop {
+            let outstanding = state.ledger.outstanding_mut();
+            let passed = outstanding.ready().next_passed(|partition| self.selects(partition));
+            let next = outstanding.next_for(&self.owner, self.pop.shard).into_iter().chain(passed).min();
+            let Some(id) = next else { return Ok(()) };
+            self.offer_or_pass(id, state)?;
         }
+    }
+
+    /// Like [`Self::offer`], for a pending message that may be in a partition which the Pop excludes.
+    fn offer_or_pass(&mut self, id: MessageId, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        let Some(partition) = self.excluded_partition(id, state) else { return self.offer(id, state) };
+        state.ledger.outstanding_mut().ready_mut().pass(id, partition);
         Ok(())
+    }
+
+    fn selects(&self, partition: Partition) -> bool {
+        self.partitions.is_none_or(|numbers| numbers.binary_search(&partition.get()).is_ok())
+    }
+
+    /// Returns the partition of message `id`, if the Pop excludes it.
+    fn excluded_partition(&self, id: MessageId, state: &MessageState<M>) -> Option<Partition> {
+        let partition = self.partitions.and_then(|_| state.ledger.merge().partitioned(id))?.partition;
+        (!self.selects(partition)).then_some(partition)
     }
 
     fn add_new(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
         loop {
-            let MessageState { ledger, prefetcher, reservations, .. } = &mut *state;
+            let MessageState { ledger, prefetcher, reservations, .. } = &*state;
             let id = prefetcher.first_new(ledger);
             // Check the window first. Nothing is read beyond it, so the absence of a message there cannot be
             // confirmed.
@@ -205,6 +229,7 @@ impl<'a, M: Payload> Response<'a, M> {
             let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
             let outstanding = ledger.outstanding();
             if is_other_shard
+                || self.excluded_partition(id, state).is_some()
                 || ledger.is_waiting_copy(id)
                 || outstanding.inherited_delay(id, self.now_ms).is_some()
                 || outstanding
@@ -231,6 +256,7 @@ impl<'a, M: Payload> Response<'a, M> {
         while end < limit
             && !state.ledger.acks().is_acknowledged(end)
             && !state.ledger.is_waiting_copy(end)
+            && self.excluded_partition(end, state).is_none()
             && state.ledger.outstanding().inherited(end).is_none()
             && let Ok(message) = self.check(end, state)
             && state.ledger.policy().key_of(message).is_none()
@@ -321,6 +347,14 @@ impl<'a, M: Payload> Response<'a, M> {
         };
         first.is_some_and(|first| ledger.is_suspect(first, client) || ledger.is_suspect(id, client))
     }
+}
+
+/// Returns [`Pop::partitions`], if they apply and exclude one that exists.
+pub(super) fn selected_partitions<'a>(pop: &'a Pop, ledger: &Ledger) -> Option<&'a [u32]> {
+    let (policy, last) = (ledger.policy(), ledger.merge().partition_count() - 1);
+    let applies = (policy.key_delivery, policy.ack_mode) == (KeyDelivery::Unordered, AckMode::Explicit);
+    let has_all = pop.partitions.get(last).is_some_and(|number| *number as usize == last);
+    (applies && !has_all && !pop.partitions.is_empty()).then_some(&pop.partitions)
 }
 
 /// Returns message `id`, unless it is not in memory or no client may receive it. Retention must not have removed it.

@@ -149,6 +149,7 @@ fn plain_pop(number: u64, client: Client, messages_max: u64, until_ms: u64) -> P
         client,
         acked_tokens: Vec::new(),
         shard: None,
+        partitions: Vec::new(),
         round: 0,
         messages_max,
         bytes_max: 1 << 20,

@@ -32,6 +32,7 @@ impl World {
             client: client(client_number),
             acked_tokens: self.to_acknowledge[client_number].iter().map(|&token| token.into()).collect(),
             shard: None,
+            partitions: Vec::new(),
             round: self.rounds[server],
             messages_max,
             bytes_max: 3_500,

@@ -17,7 +17,7 @@ use trunkline_api::{Status, ack_token, share_groups};
 use trunkline_kafka_wire::messages::{AcquiredRecords, ShareFetchRequest};
 use trunkline_kafka_wire::{Topic, Uuid};
 use trunkline_rpc::{Budget, CallContext};
-use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, DEADLINE_DEFAULT, POP_MESSAGES_MAX};
+use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, DEADLINE_DEFAULT, PARTITIONS_MAX, POP_MESSAGES_MAX};
 
 use super::Results;
 use crate::call::{Backend, Call, millis};
@@ -173,6 +173,12 @@ fn start_pops(
             max_bytes: u64::try_from(request.max_bytes).unwrap_or(0).clamp(1, BYTES_MAX),
             wait: wait.try_into().ok(),
             delivery: Some(v1::DeliveryOptions { count_large_payloads: true, ..Default::default() }),
+            partitions: topic
+                .partitions
+                .iter()
+                .map(|index| index.cast_unsigned())
+                .filter(|index| *index < PARTITIONS_MAX)
+                .collect(),
             accept_batches: true,
             ..Default::default()
         };
@@ -221,7 +227,8 @@ pub(super) async fn subscribe(
     call.native(pop_service::SUBSCRIBE, request).await.map(drop)
 }
 
-/// Moves the deliveries of `response` into `results`. Leaves those of partitions that the member does not fetch yet.
+/// Moves the deliveries of `response` into `results`. Leaves those of partitions that the member does not fetch, which
+/// arrive only if a native client has given the subscription other options.
 async fn encode(
     call: &Call,
     topic: &Topic<i32>,

@@ -33,6 +33,7 @@ pub(crate) struct PopCall {
     /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) ack_tokens: Vec<Token>,
     pub(crate) key_shard: Option<KeyShard>,
+    pub(crate) partitions: Box<[u32]>,
     /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
     pub(crate) round: u64,
     /// 0 if a quota has rejected the Pop, which then only acknowledges.

@@ -364,6 +364,7 @@ impl Worker {
             client: call.client,
             acked_tokens: call.ack_tokens,
             shard: call.key_shard,
+            partitions: call.partitions.into(),
             round: call.round,
             messages_max: call.messages_max,
             bytes_max: call.bytes_max,

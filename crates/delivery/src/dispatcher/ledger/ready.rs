@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::MessageId;
 use trunkline_types::limits::UNACKNOWLEDGED_MAX;
+use trunkline_types::{MessageId, Partition};
 
 use super::keys::{Head, KeyOwner};
 use crate::dispatcher::client::{Key, KeyShard};
@@ -113,6 +113,8 @@ pub(crate) struct Ready {
     failing: Option<Box<Failing>>,
     /// Messages without a key, which any client may receive.
     unkeyed: BTreeSet<MessageId>,
+    /// Like `unkeyed`, for those that a Pop has passed because of their partition.
+    passed: BTreeMap<Partition, BTreeSet<MessageId>>,
     free: FreeKeys,
     /// Messages that only the current owner of their key may receive.
     own: BTreeMap<KeyOwner, BTreeSet<MessageId>>,
@@ -139,7 +141,9 @@ impl Ready {
 
     /// Reverses [`Self::add`].
     pub(super) fn remove(&mut self, id: MessageId) {
-        self.unkeyed.remove(&id);
+        if !self.unkeyed.remove(&id) {
+            self.passed.retain(|_, ids| !(ids.remove(&id) && ids.is_empty()));
+        }
         self.free.remove(id);
         if let Some(failing) = &mut self.failing
             && let Some(rank) = failing.ranks.remove(&id)
@@ -147,6 +151,22 @@ impl Ready {
             failing.unkeyed.remove(&rank);
             failing.free.remove(rank);
         }
+    }
+
+    /// Files a message without a key under its partition, so that a Pop which excludes that examines it only once.
+    pub(crate) fn pass(&mut self, id: MessageId, partition: Partition) {
+        self.remove(id);
+        self.passed.entry(partition).or_default().insert(id);
+    }
+
+    /// Returns the lowest ID that was [passed](Self::pass) in a partition that `is_wanted`.
+    pub(crate) fn next_passed(&self, is_wanted: impl Fn(Partition) -> bool) -> Option<MessageId> {
+        self.passed
+            .iter()
+            .filter(|(partition, _)| is_wanted(**partition))
+            .filter_map(|(_, ids)| ids.first())
+            .min()
+            .copied()
     }
 
     /// Replaces the deliverable message of `key`. It has a `rank` if it is failing.
@@ -180,7 +200,7 @@ impl Ready {
         }
     }
 
-    /// Returns the lowest ID that `owner` may receive. The keys that it already holds are within its shard.
+    /// Returns the lowest ID that `owner` may receive, apart from passed ones. The keys that it already holds are within its shard.
     pub(super) fn next(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<MessageId> {
         let own = self.own.get(owner).and_then(BTreeSet::first).copied();
         [own, self.unkeyed.first().copied(), self.free.first(shard)].into_iter().flatten().min()

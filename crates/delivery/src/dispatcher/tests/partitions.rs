@@ -629,3 +629,23 @@ proptest! {
         prop_assert_eq!(world.positions(), lengths);
     }
 }
+
+#[test]
+fn pop_leaves_the_partitions_that_it_excludes_to_other_clients() {
+    fn pop_from(world: &mut World, partitions: &[u32], messages_max: u64) -> Vec<String> {
+        world.calls += 1;
+        let pop = plain_pop(world.calls, named("selective"), messages_max, world.now_ms);
+        world.step(Event::Pop(Pop { partitions: partitions.to_vec(), ..pop }));
+        world.response().expect("the Pop is answered at once").names()
+    }
+    let unordered = |ownership: &mut Ownership| ownership.policy.key_delivery = KeyDelivery::Unordered;
+    let mut world = World::with(&[3, 2, 5_000], 2, unordered);
+    assert_eq!(pop_from(&mut world, &[1], 9), ["1:1", "1:2"]);
+    assert!(pop_from(&mut world, &[1, 7], 9).is_empty());
+    world.logs[1].end += 1;
+    world.step(Event::Time);
+    assert_eq!(pop_from(&mut world, &[1], 1), ["1:3"]);
+    assert_eq!(world.pop("other", 3).names(), ["1", "2", "2:1"]);
+    assert_eq!(pop_from(&mut world, &[0, 1], 9), ["3"]);
+    assert_eq!(pop_from(&mut world, &[0, 1, 2], 1), ["2:2"]);
+}

@@ -63,6 +63,7 @@ pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName),
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), POP_BYTES_MAX, "bytes")?;
     wait(request.wait)?;
     key_shard("key_shard", request.key_shard)?;
+    partitions(&request.partitions)?;
     delivery_options(request.delivery)?;
     Ok(names)
 }
@@ -112,6 +113,14 @@ pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Opti
         return Err(invalid(format!("{field}.index"), format!("is {index}, must be below count, {count}")));
     }
     Ok(Some(KeyShard { index, count }))
+}
+
+/// Validates the field `partitions` of a Pop.
+fn partitions(numbers: &[u32]) -> Result<&[u32], PopError> {
+    if numbers.is_sorted_by(|a, b| a < b) && numbers.last().is_none_or(|last| *last < PARTITIONS_MAX) {
+        return Ok(numbers);
+    }
+    Err(invalid("partitions", format!("must ascend, and be below {PARTITIONS_MAX}")))
 }
 
 /// Validates a nack's delay and returns it in milliseconds.
@@ -167,6 +176,7 @@ pub(crate) fn pop_call(
         principal,
         ack_tokens: tokens("ack_tokens", &request.ack_tokens, key)?,
         key_shard: key_shard("key_shard", request.key_shard)?,
+        partitions: partitions(&request.partitions)?.into(),
         round,
         messages_max: u64::from(request.max_messages.max(1)),
         bytes_max: content_bytes_max(request.max_bytes),
