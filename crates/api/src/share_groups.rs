@@ -11,7 +11,10 @@ use crate::group_settings::{
 };
 use crate::status::invalid;
 use crate::v1::start_position::At;
-use crate::v1::{AckMode, DeadLetterPolicy, Earliest, KeyDelivery, StartPosition, SubscriptionOptions};
+use crate::v1::{
+    AckMode, DeadLetterPolicy, Earliest, KeyDelivery, ListSubscriptionsRequest, ListSubscriptionsResponse,
+    StartPosition, Subscription, SubscriptionOptions,
+};
 
 /// The error text of the nack for a record that a member has rejected.
 pub const REJECTED: &str = "a member of the share group has rejected the record";
@@ -40,6 +43,25 @@ pub fn group_name(consumer: &str) -> Option<String> {
     };
     let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
     String::from_utf8(bytes.collect::<Option<_>>()?).ok()
+}
+
+/// Returns the subscriptions that have the name `consumer`. `list` makes one `ListSubscriptions` call.
+///
+/// # Errors
+/// The first error of `list`.
+pub async fn subscriptions<F: Future<Output = Result<ListSubscriptionsResponse, Status>>>(
+    consumer: String,
+    list: impl Fn(ListSubscriptionsRequest) -> F,
+) -> Result<Vec<Subscription>, Status> {
+    let (mut all, mut request) = (Vec::new(), ListSubscriptionsRequest { consumer, ..Default::default() });
+    loop {
+        let page = list(request.clone()).await?;
+        all.extend(page.subscriptions);
+        if page.next_page_token.is_empty() {
+            return Ok(all);
+        }
+        request.page_token = page.next_page_token;
+    }
 }
 
 /// Returns the options of a subscription that a share group creates at `now_ms`, in milliseconds since the Unix epoch.

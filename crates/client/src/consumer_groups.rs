@@ -125,6 +125,9 @@ fn check(error: GroupError) -> Result<(), Status> {
         GroupError::TopicAuthorizationFailed => permission_denied(
             "offsets need the consume or manage permission on their topic; see `trunkline acl grant`",
         ),
+        GroupError::WrongGroupType => Status::failed_precondition(
+            "a share group has subscriptions instead of offsets; move those with `trunkline seek`",
+        ),
         other => Status::unknown(format!("the server returned {}", other.as_str_name())),
     })
 }

@@ -18,12 +18,11 @@ mod outbox;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
 use trunkline_api::v1::{
     GroupError, GroupType, JoinConsumerGroupRequest, MemberIdentity, Membership,
-    ReconcileConsumerGroupRequest, SyncConsumerGroupRequest,
+    ReconcileConsumerGroupRequest, SyncConsumerGroupRequest, UpdateConsumerGroupRequest,
 };
 use trunkline_types::access::NamePattern;
 
@@ -117,10 +116,15 @@ impl GroupCoordinator {
         }
     }
 
-    /// Handles `UpdateConsumerGroup`, whose `settings` are valid.
-    pub fn update(&mut self, call: CallId, settings: BTreeMap<String, String>) {
+    /// Handles `UpdateConsumerGroup`, whose settings are valid.
+    pub fn update(&mut self, now_ms: u64, call: CallId, request: UpdateConsumerGroupRequest) {
+        if request.as_share_group
+            && let Ok(converted) = conversion::to_assigning(self.membership(), GroupType::Share)
+        {
+            self.convert(now_ms, converted);
+        }
         let (membership, outbox) = self.parts();
-        membership.settings.extend(settings);
+        membership.settings.extend(request.settings);
         membership.settings.retain(|_, value| !value.is_empty());
         outbox.mark_changed();
         outbox.respond_when_saved(call, "", Response::Update);

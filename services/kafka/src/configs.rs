@@ -80,9 +80,7 @@ async fn describe(
         // The empty name selects the values that were changed for all brokers.
         BROKER if query.resource_name.is_empty() => Vec::new(),
         BROKER => broker_configs(call, topics),
-        GROUP => {
-            group_configs(&settings_of(call, &query.resource_name).await.map_err(AdminError::Group)?.settings)
-        }
+        GROUP => group_configs(&settings_of(call, &query.resource_name).await.map_err(AdminError::Group)?),
         _ => {
             return reject(
                 ErrorCode::INVALID_REQUEST,
@@ -245,14 +243,16 @@ async fn alter_group(call: &Call, changes: ResourceChanges, mode: Mode) -> Resul
     }
     group_settings::check(&settings).map_err(|error| invalid_config(error.message().to_owned()))?;
     if mode.replaces_all || mode.validate_only {
-        for name in
-            settings_of(call, &changes.resource_name).await.map_err(AdminError::Group)?.settings.into_keys()
-        {
+        for name in settings_of(call, &changes.resource_name).await.map_err(AdminError::Group)?.into_keys() {
             settings.entry(name).or_default();
         }
     }
     if !mode.validate_only {
-        let request = UpdateConsumerGroupRequest { consumer_group: changes.resource_name, settings };
+        let request = UpdateConsumerGroupRequest {
+            consumer_group: changes.resource_name,
+            settings,
+            as_share_group: false,
+        };
         call.native(consumer_group_service::UPDATE_CONSUMER_GROUP, request)
             .await
             .map_err(AdminError::Group)?;

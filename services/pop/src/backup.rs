@@ -27,6 +27,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderFindTopicResponse;
 
+use crate::consumer_groups::ConsumerGroupServer;
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::access::{AccessControl, holder_names};
@@ -45,12 +46,16 @@ pub(crate) struct BackupServer {
 }
 
 impl BackupServer {
-    pub(crate) fn new(shared: &Arc<Shared>, dispatch: Arc<DispatchRouter>) -> Self {
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        dispatch: Arc<DispatchRouter>,
+        consumer_groups: Arc<ConsumerGroupServer>,
+    ) -> Self {
         Self {
             access: shared.access.clone(),
             offsets: OffsetCopier { shared: shared.clone() },
-            saver: Saver { shared: shared.clone(), dispatch },
-            restorer: Restorer::new(shared.clone()),
+            saver: Saver { shared: shared.clone(), dispatch, consumer_groups: consumer_groups.clone() },
+            restorer: Restorer::new(shared.clone(), consumer_groups),
         }
     }
 }

@@ -13,8 +13,9 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, timeout};
+use trunkline_api::status::reason;
 use trunkline_api::v1::{self, GroupError, GroupType};
-use trunkline_api::{Message as _, group_settings};
+use trunkline_api::{Code, Message as _, group_settings};
 use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::pattern::Pattern;
 use trunkline_ports::services::{ConsumerGroupService, MembershipService as _};
@@ -86,6 +87,61 @@ impl ConsumerGroupServer {
         Ok(summary.is_some_and(|summary| summary.group_type() != GroupType::Share))
     }
 
+    /// Returns the share group to which the subscriptions of `consumer` belong, if there is one.
+    pub(crate) async fn save_share_group(
+        &self,
+        consumer: &str,
+        deadline: Instant,
+    ) -> Result<Option<v1::SavedShareGroup>, PopError> {
+        let Some(name) = share_groups::name_of(consumer) else { return Ok(None) };
+        let (owner, membership) = self.find_membership(&name, deadline).await?;
+        let is_share_group = membership.group_type() == GroupType::Share;
+        Ok(is_share_group.then_some(v1::SavedShareGroup { owner, settings: membership.settings }))
+    }
+
+    /// Creates the share group of `consumer`. One that has settings is in use, and stays as it is.
+    pub(crate) async fn restore_share_group(
+        &self,
+        consumer: &str,
+        v1::SavedShareGroup { owner, settings }: v1::SavedShareGroup,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let name = share_groups::name_of(consumer)
+            .ok_or_else(|| invalid("subscription.share_group", "needs the consumer name of a share group"))?;
+        group_settings::check(&settings)?;
+        if !self.find_membership(&name, deadline).await?.1.settings.is_empty()
+            || self.has_consumers(&name, deadline).await?
+        {
+            return Ok(());
+        }
+        let request = v1::UpdateConsumerGroupRequest {
+            consumer_group: name.to_string(),
+            settings,
+            as_share_group: true,
+        };
+        match self.coordinators.run_for(&name, Call::Update(request), owner, deadline).await {
+            // A size limit must not keep the topic hidden. The members get the same error when they join.
+            Err(error)
+                if error.code() == Code::ResourceExhausted && !error.is_rpc_with(reason::OVERLOADED) =>
+            {
+                tracing::warn!(consumer_group = %name, %error, "cannot restore the settings of a share group");
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns the owner and the membership, which are empty for a missing consumer group.
+    async fn find_membership(
+        &self,
+        name: &ConsumerGroupName,
+        deadline: Instant,
+    ) -> Result<(u64, v1::Membership), PopError> {
+        let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
+        let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default();
+        Ok((stored.owner, stored.membership.unwrap_or_default()))
+    }
+
     /// Returns the router for the calls that other pop servers forward.
     pub(crate) fn internal_router(&self) -> Router {
         self.coordinators.clone().into_router()
@@ -136,7 +192,9 @@ fn reset_target(request: &v1::ResetOffsetsRequest) -> String {
 fn update_target(request: &v1::UpdateConsumerGroupRequest) -> String {
     let settings =
         group_settings::ALL.iter().filter_map(|(name, ..)| Some(target(name, request.settings.get(*name)?)));
-    Vec::from_iter([target("consumer_group", &request.consumer_group)].into_iter().chain(settings)).join(" ")
+    let fields =
+        Vec::from_iter([target("consumer_group", &request.consumer_group)].into_iter().chain(settings));
+    fields.join(" ") + if request.as_share_group { " as_share_group=true" } else { "" }
 }
 
 fn delete_offsets_target(request: &v1::DeleteOffsetsRequest) -> String {
@@ -356,10 +414,14 @@ impl ConsumerGroupService for ConsumerGroupServer {
     async fn update_consumer_group(
         &self,
         context: CallContext,
-        request: v1::UpdateConsumerGroupRequest,
+        mut request: v1::UpdateConsumerGroupRequest,
     ) -> Result<v1::UpdateConsumerGroupResponse, PopError> {
         let name = self.authorize(&context.caller, &request.consumer_group)?;
         group_settings::check(&request.settings)?;
+        if request.as_share_group {
+            trunkline_api::share_groups::consumer_name(name.as_str())?;
+            request.as_share_group = !self.has_consumers(&name, deadline(&context)).await?;
+        }
         self.share_groups.update(&context, &name, &request.settings).await?;
         self.coordinators.run(&name, Call::Update(request), &context.caller, deadline(&context)).await?;
         Ok(v1::UpdateConsumerGroupResponse {})
@@ -491,9 +553,11 @@ impl ListingHandler {
         let mut page = self.page(patterns, topic, &request, deadline).await?;
         if request.with_lag && !page.consumer_groups.is_empty() {
             let snapshot = self.lag_scans.recent(deadline).await.ok();
+            let all = snapshot.as_ref().map(|snapshot| (snapshot.offsets(), snapshot.share_groups()));
             for summary in &mut page.consumer_groups {
-                let total = snapshot.as_ref().map(|snapshot| {
-                    snapshot.offsets().total(&summary.name, |lag| match topic {
+                let total = all.as_ref().map(|(offsets, shared)| {
+                    let lags = if summary.group_type() == GroupType::Share { shared } else { *offsets };
+                    lags.total(&summary.name, |lag| match topic {
                         Some(id) => lag.topic_id == id,
                         None => self.shared.access.shows_offsets(caller, &lag.topic),
                     })

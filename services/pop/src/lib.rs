@@ -115,7 +115,7 @@ pub fn start(
         let transactions =
             Arc::new(TransactionServer { shared: shared.clone(), consumer_groups: consumer_groups.clone() });
         let log = Arc::new(LogServer { shared: shared.clone(), pacer });
-        let backup = Arc::new(BackupServer::new(&shared, dispatch.clone()));
+        let backup = Arc::new(BackupServer::new(&shared, dispatch.clone(), consumer_groups.clone()));
         let peer = Arc::new(PeerServer { ctx: ctx.clone(), dispatch: dispatch.clone() });
         ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
         ctx.process.spawn("orphan-scan", subscriptions::orphan_scan::run(dispatch.clone()));

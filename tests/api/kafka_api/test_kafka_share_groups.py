@@ -72,7 +72,8 @@ def test_name_belongs_to_one_kind_of_group(shared, queue, topic, join):
     join(shared)
     assert Member(queue, topic).join() == queue.commit(topic, topic, 0) == queue.consumer_group(topic).error_code == "GROUP_ID_NOT_FOUND"
     assert Member(queue, f"{topic}-joined").join() == queue.commit(f"{topic}-committed", topic, 0) == "NONE"
-    assert [ShareMember(queue, f"{topic}-{name}").join() for name in ("joined", "committed")] == ["GROUP_ID_NOT_FOUND"] * 2
+    for group in (f"{topic}-joined", f"{topic}-committed"):
+        assert queue.move_share_group(group, topic, {0: 0}) == ShareMember(queue, group).join() == "GROUP_ID_NOT_FOUND"
 
 
 def test_each_acknowledgement_has_its_effect(shared, queue, topic, join):
@@ -177,6 +178,20 @@ def test_one_session_serves_several_topics_and_partitions(shared, queue, topic, 
     wait_until(lambda: queue.share_offsets(topic) == dict.fromkeys(places, (3, 0)))
 
 
+def test_paused_partition_holds_up_no_other_partition_or_member(shared, queue, nyc, topic, join):
+    other = f"{topic}-other"
+    assert queue.create(other, 2) == "NONE"
+    pausing, member = (join(shared, partitions=2, topics=[other]) for _ in range(2))
+    pausing.assigned = dict.fromkeys(pausing.assigned, [1])
+    queue.write(other, *[b"paused"] * 100)
+    assert pausing.fetch(max_records=1) == pausing.fetch(max_records=1) == []
+    queue.write(other, b"fetched", partition=1)
+    assert deliveries(pausing.take(max_records=1)) == [(b"fetched", 1)]
+    assert deliveries(member.take(100)) == [(b"paused", 1)] * 100
+    with fails("INVALID_ARGUMENT", field="partitions"):
+        nyc.Pop(partitions=[1, 1])
+
+
 def test_offsets_are_moved_and_deleted_while_the_group_is_empty(shared, queue, nyc, topic, join):
     queue.write(topic, b"a", b"b", b"c")
     assert queue.move_share_group(topic, topic, {0: 2}) == "NONE"
@@ -219,6 +234,9 @@ def test_commands_and_the_console_show_the_group(shared, queue, topic, join):
     wait_until(lambda: topic in console.get(page.link("The lag")).text)
     assert "dead letters to" not in shared.cli("subscriptions", "list", "--topic", topic).stdout
     assert "Its dead letters" not in console.wait_for("Caught up", "/subscription", topic=topic, consumer=consumer).text
+    queue.write(topic, b"waiting")
+    wait_until(lambda: [topic, "share", "stable", "1", "1"] in [line.split()[:5] for line in shared.cli("consumer-groups", "list").stdout.splitlines()])
+    assert "trunkline seek" in shared.cli("consumer-groups", "reset", topic, topic, "--to", "earliest", "--yes", check=False).stderr
 
 
 def test_native_clients_reject_discard_and_seek_partitions(nyc, topic):
@@ -370,7 +388,7 @@ def test_changes_and_denials_are_audited(processes, join):
 
 
 @slow
-def test_restore_keeps_the_progress_and_the_dead_letter_policy(dev, tmp_path, topic, join):
+def test_restore_keeps_the_progress_and_the_settings(dev, tmp_path, topic, join):
     with connect(dev) as broker:
         assert broker.create(topic) == "NONE"
         configure(broker, topic, {DEAD_LETTER_TOPIC: "dead"})
@@ -380,12 +398,17 @@ def test_restore_keeps_the_progress_and_the_dead_letter_policy(dev, tmp_path, to
         dev.cli("backup", "create", "--to", tmp_path / "backups")
         assert broker.delete_group(topic) == broker.delete(topic) == "NONE"
         dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", topic)
+        assert (broker.settings(topic, kind=GROUP_RESOURCE)[DEAD_LETTER_TOPIC], Member(broker, topic).join()) == ("dead", "GROUP_ID_NOT_FOUND")
+        # A group that is in use keeps its settings.
+        configure(broker, topic, {RESET: "latest"})
+        dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", topic, "--as", "copy")
+        assert broker.settings(topic, kind=GROUP_RESOURCE)[RESET] == "latest"
         member = join(dev, "sea")
         acquired = member.take()
         assert [one.record.value for one in acquired] == [b"open"]
         assert member.acknowledge(acquired, REJECT) == "NONE"
         assert values(broker.read("dead", 1)) == [b"open"]
-        wait_until_done(broker, topic, 2)
+        wait_until(lambda: broker.share_offsets(topic)[topic, 0] == (2, 0))
 
 
 @slow

@@ -1,7 +1,7 @@
 //! Tests of the groups whose server assigns. The clients follow the protocol, and the driver checks that no two of them ever use
 //! the same partition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use trunkline_api::consumer_groups::encode_assignment;

@@ -1,6 +1,6 @@
 //! ListGroups, DescribeGroups and DeleteGroups.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 use trunkline_api::method::Unary;
@@ -107,27 +107,31 @@ pub(super) fn authorized_operations(call: &Call, name: &str, requested: bool) ->
     }
 }
 
-/// Returns the membership of a consumer group, which has its settings. That of a missing one is empty.
-pub(crate) async fn settings_of(call: &Call, name: &str) -> Result<v1::Membership, Status> {
-    let request = v1::GetConsumerGroupRequest { consumer_group: name.to_owned() };
-    match read_part(call, service::GET_CONSUMER_GROUP, request).await {
-        Err(error) if error.code() == Code::NotFound => Ok(v1::Membership::default()),
-        result => Ok(result?.0.membership.unwrap_or_default()),
+/// Returns the settings of a consumer group. A missing one has none.
+pub(crate) async fn settings_of(call: &Call, name: &str) -> Result<BTreeMap<String, String>, Status> {
+    match read_group(call, name).await {
+        Err(error) if error.code() == Code::NotFound => Ok(BTreeMap::new()),
+        result => Ok(result?.0.settings),
     }
 }
 
+/// Like [`read_part`], for the membership of a consumer group.
+pub(super) async fn read_group(
+    call: &Call,
+    name: &str,
+) -> Result<(v1::Membership, Option<Reservation>), Status> {
+    let request = v1::GetConsumerGroupRequest { consumer_group: name.to_owned() };
+    let (found, held) = read_part(call, service::GET_CONSUMER_GROUP, request).await?;
+    Ok((found.membership.unwrap_or_default(), held))
+}
+
 async fn describe(call: &Call, group_id: String) -> (DescribedGroup, Option<Reservation>) {
-    let request = v1::GetConsumerGroupRequest { consumer_group: group_id.clone() };
-    let found = read_part(call, service::GET_CONSUMER_GROUP, request).await.and_then(|(found, held)| {
-        match found.membership.as_ref().map(v1::Membership::group_type).unwrap_or_default() {
-            v1::GroupType::Unspecified => Ok((found, held)),
-            other => {
-                Err(status::not_found(format!("this is a {} group, and not a classic one", other.label())))
-            }
-        }
+    let found = read_group(call, &group_id).await.and_then(|(found, held)| match found.group_type() {
+        v1::GroupType::Unspecified => Ok((found, held)),
+        other => Err(status::not_found(format!("this is a {} group, and not a classic one", other.label()))),
     });
     let (group, reservation) = match found {
-        Ok((found, reservation)) => (description(found.membership.unwrap_or_default()), reservation),
+        Ok((found, reservation)) => (description(found), reservation),
         Err(error) if error.code() == Code::NotFound => {
             let error_code = if call.version < NOT_FOUND_VERSION {
                 ErrorCode::NONE

@@ -10,7 +10,7 @@ use trunkline_kafka_wire::messages::{
 use trunkline_kafka_wire::{ErrorCode, Topic};
 use trunkline_rpc::Reservation;
 
-use super::admin::{authorized_operations, distinct, read_part, state_name};
+use super::admin::{authorized_operations, distinct, read_group, state_name};
 use super::members::{client_properties, deadline};
 use super::{call_as_member, code_of, fail_with_limit, record_denial};
 use crate::call::{Call, run_all};
@@ -207,12 +207,14 @@ pub(crate) async fn membership_of(
     name: &str,
     group_type: GroupType,
 ) -> Result<(v1::Membership, Option<Reservation>), Failure> {
-    let request = v1::GetConsumerGroupRequest { consumer_group: name.to_owned() };
-    let found = read_part(call, service::GET_CONSUMER_GROUP, request).await;
-    let (found, held) = found.map_err(|error| call.fail(&error, Operation::Group))?;
-    let membership = found.membership.filter(|membership| membership.group_type() == group_type);
-    let message = || format!("{name:.255} is not a {} group", group_type.label());
-    Ok((membership.ok_or_else(|| Failure::new(ErrorCode::GROUP_ID_NOT_FOUND, message()))?, held))
+    let found = read_group(call, name).await.map_err(|error| call.fail(&error, Operation::Group))?;
+    if found.0.group_type() == group_type {
+        return Ok(found);
+    }
+    Err(Failure::new(
+        ErrorCode::GROUP_ID_NOT_FOUND,
+        format!("{name:.255} is not a {} group", group_type.label()),
+    ))
 }
 
 fn describe_member(call: &Call, membership: &v1::Membership, member: &v1::Member) -> ConsumerMember {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trunkline_api::group_settings::GroupSettings;
 use trunkline_api::v1::{self, GroupType, consumer_group_service, pop_service};
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Status, share_groups};
 use trunkline_kafka_wire::messages::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredShareOffset, AlteredShareTopic,
     DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
@@ -47,10 +47,11 @@ async fn describe_group(
     let wanted = match named {
         Some(named) => named.into_iter().map(|topic| (topic.name, Some(topic.partitions))).collect(),
         None => {
-            let all = subscribed_topics(call, consumer)
-                .await
-                .map_err(|error| call.fail(&error, Operation::Group))?;
-            Vec::from_iter(all.into_iter().map(|name| (name, None)))
+            let list =
+                |request| async { Ok(read_part(call, pop_service::LIST_SUBSCRIPTIONS, request).await?.0) };
+            let all = share_groups::subscriptions(consumer.clone(), list).await;
+            let all = all.map_err(|error| call.fail(&error, Operation::Group))?;
+            Vec::from_iter(all.into_iter().map(|subscription| (subscription.topic, None)))
         }
     };
     let describe = |(name, indexes): (String, Option<Vec<i32>>)| async move {
@@ -92,19 +93,6 @@ async fn describe_group(
     run_all(wanted, describe).await.into_iter().collect()
 }
 
-async fn subscribed_topics(call: &Call, consumer: &str) -> Result<Vec<String>, Status> {
-    let (mut names, mut request) =
-        (Vec::new(), v1::ListSubscriptionsRequest { consumer: consumer.to_owned(), ..Default::default() });
-    loop {
-        let (page, _) = read_part(call, pop_service::LIST_SUBSCRIPTIONS, request.clone()).await?;
-        names.extend(page.subscriptions.into_iter().map(|subscription| subscription.topic));
-        if page.next_page_token.is_empty() {
-            return Ok(names);
-        }
-        request.page_token = page.next_page_token;
-    }
-}
-
 async fn id_of(call: &Call, topics: &Topics, name: &str) -> Result<Uuid, Status> {
     Ok(kafka_id(call, topics.load(call, name, call.context.deadline).await?.topic_id))
 }
@@ -118,23 +106,13 @@ async fn empty_group(
     let consumer = check_group(call, group, &[Permission::Group])?;
     let membership = match membership_of(call, group, GroupType::Share).await {
         Err(failure) if may_be_new && failure.code == ErrorCode::GROUP_ID_NOT_FOUND => {
-            // The first member creates it, and leaves again.
-            for generation in [0, -1] {
-                let member = v1::MemberIdentity {
-                    member_id: "alter-offsets".to_owned(),
-                    instance_id: None,
-                    generation,
-                };
-                let request = v1::ReconcileConsumerGroupRequest {
-                    consumer_group: group.to_owned(),
-                    group_type: GroupType::Share.into(),
-                    member: Some(member),
-                    topics: Some(Default::default()),
-                    ..Default::default()
-                };
-                let result = call.native(consumer_group_service::RECONCILE_CONSUMER_GROUP, request).await;
-                result.map_err(|error| call.fail(&error, Operation::Group))?;
-            }
+            let request = v1::UpdateConsumerGroupRequest {
+                consumer_group: group.to_owned(),
+                as_share_group: true,
+                ..Default::default()
+            };
+            let result = call.native(consumer_group_service::UPDATE_CONSUMER_GROUP, request).await;
+            result.map_err(|error| call.fail(&error, Operation::Group))?;
             membership_of(call, group, GroupType::Share).await?.0
         }
         result => result?.0,

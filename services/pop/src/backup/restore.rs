@@ -35,6 +35,7 @@ use trunkline_wire::internal::ChunkedPayload;
 
 use super::record::{self, RestoredMessage, encode_with_gaps, last_position};
 use super::{FoundTopic, with_id};
+use crate::consumer_groups::ConsumerGroupServer;
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::access::{AccessControl, owned_by};
@@ -53,6 +54,7 @@ const CONGESTED_RATE: u64 = 4 << 20;
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
     shared: Arc<Shared>,
+    consumer_groups: Arc<ConsumerGroupServer>,
     /// Held while a large request is compressed.
     compressing: Mutex<()>,
     pacer: Pacer,
@@ -80,9 +82,9 @@ struct Destination {
 }
 
 impl Restorer {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, consumer_groups: Arc<ConsumerGroupServer>) -> Self {
         let pacer = Pacer::bulk(&shared.ctx.load, CONGESTED_RATE, Duration::from_secs(1));
-        Self { shared, compressing: Mutex::default(), pacer }
+        Self { shared, consumer_groups, compressing: Mutex::default(), pacer }
     }
 
     pub(super) async fn begin(
@@ -146,6 +148,9 @@ impl Restorer {
                 acknowledged
                     .insert(PartitionedId::pack_range(partition, MessageId::range(range.from..range.to)));
             }
+        }
+        if let Some(group) = saved.share_group {
+            self.consumer_groups.restore_share_group(&saved.consumer, group, deadline).await?;
         }
         let key = validate::key(found.id, &consumer);
         let new = NewSubscription {

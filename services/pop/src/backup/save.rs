@@ -18,6 +18,7 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
 use super::{FoundTopic, record, with_id};
+use crate::consumer_groups::ConsumerGroupServer;
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::access::received_amount;
@@ -40,6 +41,7 @@ const CONCURRENT_SUBSCRIPTIONS: usize = 16;
 pub(super) struct Saver {
     pub(super) shared: Arc<Shared>,
     pub(super) dispatch: Arc<DispatchRouter>,
+    pub(super) consumer_groups: Arc<ConsumerGroupServer>,
 }
 
 impl Saver {
@@ -119,6 +121,7 @@ impl Saver {
             instance: stored.instance,
             dead_letter_owner: stored.dead_letter_owner,
             webhook_owner: stored.webhook_owner,
+            share_group: self.consumer_groups.save_share_group(&consumer, deadline).await?,
         }))
     }
 

@@ -64,9 +64,23 @@ impl Coordinators {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<Response, PopError> {
-        let call = MemberCall::new(request, caller, deadline);
-        let acquire = |seen: Route| self.acquire_if_needed(name, seen.fencing_token, &call);
-        self.owners.run(name, &call, || self.find_route(name, deadline), acquire).await
+        self.route(name, &MemberCall::new(request, caller, deadline)).await
+    }
+
+    /// Like [`Self::run`], on behalf of the principal with the tag `owner`, and without using its rate quota.
+    pub(super) async fn run_for(
+        &self,
+        name: &ConsumerGroupName,
+        request: Call,
+        owner: u64,
+        deadline: Instant,
+    ) -> Result<Response, PopError> {
+        self.route(name, &MemberCall { request, principal_tag: owner, payer: None, deadline }).await
+    }
+
+    async fn route(&self, name: &ConsumerGroupName, call: &MemberCall) -> Result<Response, PopError> {
+        let acquire = |seen: Route| self.acquire_if_needed(name, seen.fencing_token, call);
+        self.owners.run(name, call, || self.find_route(name, call.deadline), acquire).await
     }
 
     async fn find_route(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<Route, PopError> {

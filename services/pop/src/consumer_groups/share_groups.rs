@@ -62,15 +62,14 @@ impl ShareSubscriptions {
         name: &ConsumerGroupName,
     ) -> Result<Vec<v1::Subscription>, Status> {
         let Ok(consumer) = share_groups::consumer_name(name.as_str()) else { return Ok(Vec::new()) };
-        let (mut all, mut request) =
-            (Vec::new(), v1::ListSubscriptionsRequest { consumer, ..Default::default() });
-        loop {
-            let page = self.router.call(pop_service::LIST_SUBSCRIPTIONS, context, request.clone()).await?;
-            all.extend(page.subscriptions);
-            if page.next_page_token.is_empty() {
-                return Ok(all);
-            }
-            request.page_token = page.next_page_token;
-        }
+        share_groups::subscriptions(consumer, |request| {
+            self.router.call(pop_service::LIST_SUBSCRIPTIONS, context, request)
+        })
+        .await
     }
+}
+
+/// Returns the name of the share group whose subscriptions have the name `consumer`.
+pub(super) fn name_of(consumer: &str) -> Option<ConsumerGroupName> {
+    ConsumerGroupName::new(share_groups::group_name(consumer)?).ok()
 }

@@ -165,8 +165,11 @@ pub(super) async fn share(setup: Setup) -> Vec<String> {
     let stage = Stage::start(&setup).await;
     let settings = [(OFFSET_RESET, "earliest"), (DEAD_LETTER_TOPIC, DEAD)]
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let request =
-        v1::UpdateConsumerGroupRequest { consumer_group: "workers".to_owned(), settings: settings.into() };
+    let request = v1::UpdateConsumerGroupRequest {
+        consumer_group: "workers".to_owned(),
+        settings: settings.into(),
+        as_share_group: true,
+    };
     stage.clients[0]
         .call(consumer_group_service::UPDATE_CONSUMER_GROUP, &request)
         .await

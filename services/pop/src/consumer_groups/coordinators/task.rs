@@ -283,7 +283,7 @@ impl<'a> Task<'a> {
                 let allowed = patterns(allowed_prefixes, false).chain(patterns(allowed_names, true));
                 self.machine.reconcile(now_ms, call, request.unwrap_or_default(), allowed.collect());
             }
-            Call::Update(request) => self.machine.update(call, request.settings),
+            Call::Update(request) => self.machine.update(now_ms, call, request),
         }
         let has_grown = bytes_before.is_some_and(|bytes| self.machine.counted_bytes() > bytes);
         has_grown.then_some(Growth { save: self.saves + 1, is_new_member })

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
+use trunkline_api::share_groups;
 use trunkline_api::v1::{self, StallReason};
 use trunkline_runtime::metrics::MetricWriter;
 use trunkline_types::limits::NAME_BYTES_MAX;
@@ -79,6 +80,25 @@ impl LagSnapshot {
 
     pub(crate) fn offsets(&self) -> &ConsumerGroupLags {
         &self.offsets
+    }
+
+    /// Returns the lags of the subscriptions of share groups, under the names of those groups.
+    pub(crate) fn share_groups(&self) -> ConsumerGroupLags {
+        let convert = |lag: &SubscriptionLag| {
+            let (consumer_group, topic) =
+                (share_groups::group_name(&lag.consumer)?.into(), lag.topic.clone());
+            let SubscriptionLag { topic_id, messages, age, is_current, .. } = *lag;
+            Some(ConsumerGroupLag {
+                consumer_group,
+                topic_id,
+                topic,
+                is_active: true,
+                messages,
+                age,
+                is_current,
+            })
+        };
+        ConsumerGroupLags::new(self.lags.iter().filter_map(convert).collect(), self.has_all_groups)
     }
 
     /// Returns the cache for the stall reason of each of [`Self::lags`], which the first listing by severity fills.
