@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tokio::sync::Notify;
 use trunkline_api::Status;
 use trunkline_api::v1::GroupType;
 use trunkline_kafka_wire::messages::{EndTxnResponse, ProduceRequest};
@@ -25,6 +26,9 @@ pub(crate) struct ConnectionHandlers {
     producer: Producer,
     commits: CommitQueue,
     share: ShareSession,
+    /// Ends the fetches of librdkafka that a FindCoordinator waits behind. If that takes over 100 ms, a repeated commit makes
+    /// the client drop the new coordinator again, until its member expires (confluentinc/librdkafka#3645).
+    coordinator_lookups: Notify,
     /// Has a further reference for each write of a transaction that is in flight.
     writes: Arc<()>,
     fallback: Fallback,
@@ -39,6 +43,7 @@ impl ConnectionHandlers {
             producer: Producer::new(slow_producers),
             commits: CommitQueue::default(),
             share: ShareSession::default(),
+            coordinator_lookups: Notify::new(),
             writes: Arc::default(),
             fallback: Fallback::default(),
             stray: StrayRequests::default(),
@@ -57,7 +62,11 @@ impl ConnectionHandlers {
         }
         Ok(match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
-            Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
+            Q::Fetch(request) => A::Fetch(tokio::select! {
+                biased;
+                response = fetch::fetch(call, request) => response,
+                () = self.coordinator_lookups.notified(), if call.is_librdkafka => Default::default(),
+            }),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
                 let fallback_id = self.fallback.offer(call.view.fallback_id);
@@ -90,7 +99,10 @@ impl ConnectionHandlers {
                 reassignments::alter_reassignments(call, topics, request).await,
             ),
             Q::ListPartitionReassignments(_) => A::ListPartitionReassignments(Default::default()),
-            Q::FindCoordinator(request) => A::FindCoordinator(groups::find_coordinator(call, &request)),
+            Q::FindCoordinator(request) => {
+                self.coordinator_lookups.notify_waiters();
+                A::FindCoordinator(groups::find_coordinator(call, &request))
+            }
             Q::JoinGroup(request) => A::JoinGroup(groups::join_group(call, request).await),
             Q::SyncGroup(request) => A::SyncGroup(groups::sync_group(call, request).await),
             Q::Heartbeat(request) => A::Heartbeat(groups::heartbeat(call, request).await),
