@@ -26,8 +26,8 @@ pub(crate) struct ConnectionHandlers {
     producer: Producer,
     commits: CommitQueue,
     share: ShareSession,
-    /// Ends the fetches of librdkafka that a FindCoordinator waits behind. If that takes over 100 ms, a repeated commit makes
-    /// the client drop the new coordinator again, until its member expires (confluentinc/librdkafka#3645).
+    /// Ends the wait of the fetches that a FindCoordinator is queued behind. If a lookup takes over 100 ms, a repeated commit
+    /// makes librdkafka drop the new coordinator again, until its member expires (confluentinc/librdkafka#3645).
     coordinator_lookups: Notify,
     /// Has a further reference for each write of a transaction that is in flight.
     writes: Arc<()>,
@@ -62,11 +62,9 @@ impl ConnectionHandlers {
         }
         Ok(match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
-            Q::Fetch(request) => A::Fetch(tokio::select! {
-                biased;
-                response = fetch::fetch(call, request) => response,
-                () = self.coordinator_lookups.notified(), if call.is_librdkafka => Default::default(),
-            }),
+            Q::Fetch(request) => {
+                A::Fetch(fetch::fetch(call, request, self.coordinator_lookups.notified()).await)
+            }
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
                 let fallback_id = self.fallback.offer(call.view.fallback_id);

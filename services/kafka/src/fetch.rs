@@ -7,6 +7,7 @@
 mod tests;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
@@ -34,7 +35,8 @@ const PREFIX_BYTES: usize = 16;
 /// A topic's name, and one of its entries in the request.
 type Entry<'a> = (&'a str, &'a FetchPartition);
 
-pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchResponse {
+/// Serves `request`. It stops waiting for new records when `hurry` resolves.
+pub(crate) async fn fetch(call: &Call, mut request: FetchRequest, hurry: impl Future) -> FetchResponse {
     // Other epochs belong to requests that name only the changes to a session.
     if !matches!(request.session_epoch, -1 | 0) {
         return FetchResponse {
@@ -49,9 +51,12 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchRespon
     }
     let mut reader =
         Reader { call, request: &request, bytes: 0, has_large: false, results: Vec::new(), held: Vec::new() };
-    let parts = entries.len().div_ceil(LOG_PARTITIONS_MAX);
+    let (parts, mut hurry) = (entries.len().div_ceil(LOG_PARTITIONS_MAX), pin!(hurry));
     for (index, part) in entries.chunks(LOG_PARTITIONS_MAX).enumerate() {
-        let code = match reader.read(part, index + 1 == parts).await {
+        // Only the last call of a request waits.
+        let wait =
+            if index + 1 == parts { millis(request.max_wait_ms).min(WAIT_MAX) } else { Duration::ZERO };
+        let code = match reader.read(part, wait, hurry.as_mut()).await {
             Ok(()) => continue,
             // As in Kafka, a client that has exceeded its quota gets no partitions.
             Err(error) if status::throttle_delay(&error).is_some() => {
@@ -124,29 +129,45 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Adds a result for each of `entries`, or none. Only the last call of a request waits.
-    async fn read(&mut self, entries: &[Entry<'_>], is_last: bool) -> Result<(), Status> {
+    /// Adds a result for each of `entries`, or none. Waits for records for `wait`, or until `hurry` resolves.
+    async fn read(
+        &mut self,
+        entries: &[Entry<'_>],
+        wait: Duration,
+        hurry: impl Future,
+    ) -> Result<(), Status> {
         let (call, request) = (self.call, self.request);
         if !call.view.is_leader {
             return Err(not_leader());
         }
         let size = |bytes: i32| u64::try_from(bytes).unwrap_or(0);
-        let mut partitions = Vec::with_capacity(entries.len());
-        for &(name, entry) in entries {
+        let partition = |&(name, entry): &Entry<'_>| {
             let (topic, partition) = native_partition(name, entry.index);
             // A negative offset is out of range.
             let from = u64::try_from(entry.fetch_offset).map_or(u64::MAX, |offset| offset + 1);
-            partitions.push(v1::PartitionRead { topic, partition, from, max_bytes: size(entry.max_bytes) });
-        }
-        let wait = if is_last { millis(request.max_wait_ms).min(WAIT_MAX) } else { Duration::ZERO };
-        let read = v1::ReadBatchesRequest {
-            partitions,
-            max_bytes: size(request.max_bytes).saturating_sub(self.bytes),
-            min_bytes: size(request.min_bytes).saturating_sub(self.bytes),
-            wait: wait.try_into().ok(),
-            uncommitted: request.isolation_level != READ_COMMITTED,
+            v1::PartitionRead { topic, partition, from, max_bytes: size(entry.max_bytes) }
         };
-        let response = call.native_within(wait + DEADLINE_DEFAULT, log_service::READ_BATCHES, read).await?;
+        let bytes = self.bytes;
+        let read = |wait: Duration| {
+            let read = v1::ReadBatchesRequest {
+                partitions: entries.iter().map(partition).collect(),
+                max_bytes: size(request.max_bytes).saturating_sub(bytes),
+                min_bytes: size(request.min_bytes).saturating_sub(bytes),
+                wait: wait.try_into().ok(),
+                uncommitted: request.isolation_level != READ_COMMITTED,
+            };
+            call.native_within(wait + DEADLINE_DEFAULT, log_service::READ_BATCHES, read)
+        };
+        let waited = tokio::select! {
+            biased;
+            response = read(wait) => Some(response?),
+            _ = hurry, if !wait.is_zero() => None,
+        };
+        // The first call may have been reading and not waiting. The second one is never cancelled, so the client makes progress.
+        let response = match waited {
+            Some(response) => response,
+            None => read(Duration::ZERO).await?,
+        };
         self.held.extend(call.context.reserve_response(&response));
         call.throttle(response.throttle.and_then(|delay| Duration::try_from(delay).ok()).unwrap_or_default());
         for (entry, read) in entries.iter().zip(response.results) {

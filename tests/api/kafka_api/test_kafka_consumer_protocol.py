@@ -217,11 +217,10 @@ def test_commands_show_the_group_and_respect_its_members(shared, broker, topic, 
     assert first.leave() == broker.delete_group(topic) == "NONE"
 
 
-def test_librdkafka_finds_its_coordinator_without_waiting_for_a_fetch(shared, broker, topic):
+def test_coordinator_lookup_ends_the_wait_of_a_fetch(shared, broker, topic):
     """Otherwise a commit that has failed once keeps librdkafka 2.16 away from its coordinator until the member expires."""
     assert broker.create(topic) == "NONE"
     with connect(shared) as connection:
-        connection.ApiVersions(client_software_name="librdkafka", client_software_version="2.16.0")
         connection.send("Fetch", replica_id=-1, max_wait_ms=30_000, min_bytes=1, topics=[{"topic": topic, "partitions": [{"partition": 0}]}])
         connection.send("FindCoordinator", key=topic)
-        assert (connection.receive().responses, connection.receive().error_code) == ([], "NONE")
+        assert (connection.receive().responses[0].partitions[0].error_code, connection.receive().error_code) == ("NONE", "NONE")

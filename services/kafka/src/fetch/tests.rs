@@ -1,6 +1,6 @@
 //! Fetch against a scripted `LogService`.
 
-use std::future::ready;
+use std::future::{pending, ready};
 use std::sync::Arc;
 
 use trunkline_api::batch::{BatchError, RecordBatch, header_timestamp_ms};
@@ -55,6 +55,10 @@ fn request(offsets: &[i64]) -> FetchRequest {
         |(index, &fetch_offset): (i32, &i64)| FetchPartition { index, fetch_offset, ..Default::default() };
     let partitions = (0..).zip(offsets).map(partition).collect();
     FetchRequest { topics: vec![Topic::new("t", partitions)], ..Default::default() }
+}
+
+async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
+    super::fetch(call, request, pending::<()>()).await
 }
 
 async fn results(call: &Call, offsets: &[i64]) -> Vec<FetchResult> {
