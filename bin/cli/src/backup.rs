@@ -431,10 +431,17 @@ fn print_restore(
 /// Prints everything that a restore has left out to standard error.
 fn note_omissions(context: &mut Context, report: &RestoreReport) {
     let number = report.backup;
-    for RestoredTopic { name, skipped_consumers, skipped_consumer_groups, .. } in &report.topics {
+    for RestoredTopic { name, skipped_consumers, skipped_consumer_groups, skipped_share_groups, .. } in
+        &report.topics
+    {
         for consumer_group in skipped_consumer_groups {
             context.note(&format!(
                 "warning: {name}: skipped the offsets of consumer group {consumer_group:?}, because they would exceed a size limit"
+            ));
+        }
+        for consumer in skipped_share_groups {
+            context.note(&format!(
+                "warning: {name}: skipped the share group of the subscription {consumer}, because another type of group has its name or it would exceed a size limit"
             ));
         }
         for consumer in skipped_consumers {

@@ -168,7 +168,7 @@ async fn reserve(cluster: &impl Cluster, location: &Location, selection: &Select
     let writers = begin_all(cluster, location, &unreported, selection).await?;
     let additions = stream::iter(writers).map(|(entry, writer)| async move {
         let index = index_to_restore(location, entry).await?;
-        writer.add_subscriptions(index.subscriptions).await?;
+        writer.add_subscriptions(index.subscriptions, &mut RestoredTopic::default()).await?;
         // A copy under another name must not make the consumer groups of the original unavailable.
         if index.topic.name == entry.name {
             writer.add_offsets(index.offsets).await?;
@@ -349,18 +349,17 @@ async fn fill<C: Cluster>(
     let fills = stream::iter(entry.partitions())
         .map(|(partition, entry)| fill_partition(location, transfer, slots, &writer, partition, entry));
     let have_delayed: Vec<bool> = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
+    let mut report = RestoredTopic::new(&entry.name, entry.topic_id, entry.ranges());
     // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
-    let (saved, skipped_consumers) = (subscriptions.len(), writer.add_subscriptions(subscriptions).await?);
+    writer.add_subscriptions(subscriptions, &mut report).await?;
     let (consumer_groups, skipped_consumer_groups) = (offsets.len(), writer.add_offsets(offsets).await?);
     Ok(RestoredTopic {
-        subscriptions: (saved - skipped_consumers.len()) as u64,
         consumer_groups: (consumer_groups - skipped_consumer_groups.len()) as u64,
         skipped_consumer_groups,
         has_delayed: have_delayed.contains(&true),
-        skipped_consumers,
         already_restored: writer.is_complete(),
         topic_id: writer.finish().await?,
-        ..RestoredTopic::new(&entry.name, entry.topic_id, entry.ranges())
+        ..report
     })
 }
 

@@ -47,6 +47,8 @@ pub struct RestoredTopic {
     pub skipped_consumers: Vec<String>,
     /// Consumer groups whose offsets were not restored because they would exceed a size limit.
     pub skipped_consumer_groups: Vec<String>,
+    /// Subscriptions whose share group was not restored, because its name is taken or it would exceed a size limit.
+    pub skipped_share_groups: Vec<String>,
     /// Whether an earlier attempt had completed the topic, so that this one has not changed it.
     pub already_restored: bool,
 }
@@ -165,16 +167,15 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
         })
     }
 
-    /// Creates the subscriptions.
-    ///
-    /// Returns the global consumer names that were skipped because subscriptions to other topics have them.
+    /// Creates the subscriptions, and adds them and any omissions to `report`.
     pub(crate) async fn add_subscriptions(
         &self,
         subscriptions: Vec<v1::SavedSubscription>,
-    ) -> Result<Vec<String>, Error> {
-        let mut skipped = Vec::new();
+        report: &mut RestoredTopic,
+    ) -> Result<(), Error> {
+        report.subscriptions = subscriptions.len() as u64;
         if self.is_complete {
-            return Ok(skipped);
+            return Ok(());
         }
         for subscription in subscriptions {
             let consumer = subscription.consumer.clone();
@@ -183,11 +184,16 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
                 subscription: Some(subscription),
             };
             match self.cluster.call(backup_service::RESTORE_SUBSCRIPTION, request).await {
-                Err(error) if error.code() == Code::AlreadyExists => skipped.push(consumer),
-                restored => _ = restored?,
+                Err(error) if error.code() == Code::AlreadyExists => {
+                    report.subscriptions -= 1;
+                    report.skipped_consumers.push(consumer);
+                }
+                restored => {
+                    report.skipped_share_groups.extend(restored?.share_group_skipped.then_some(consumer))
+                }
             }
         }
-        Ok(skipped)
+        Ok(())
     }
 
     /// Stores the offsets. Returns the consumer groups that were skipped because of a size limit, which must not keep the

@@ -28,7 +28,9 @@ use trunkline_types::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, MEMBERS_MAX, PAGE_B
 use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
-use trunkline_wire::internal::{FindConsumerGroupRequest, ReconcileMember, ScanConsumerGroupsRequest};
+use trunkline_wire::internal::{
+    FindConsumerGroupRequest, ReconcileMember, ScanConsumerGroupsRequest, StoredConsumerGroup,
+};
 
 use crate::error::{PopError, invalid};
 use crate::shared::Shared;
@@ -79,12 +81,10 @@ impl ConsumerGroupServer {
         }
     }
 
-    /// Returns whether `name` has offsets and is no share group. It then has consumers, even if none has ever joined it.
+    /// Returns whether `name` has offsets and is no share group.
     async fn has_consumers(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<bool, PopError> {
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
-        let found = self.shared.offsets.find(name, query, deadline).await?;
-        let summary = found.filter(|stored| !stored.offsets.is_empty()).and_then(|stored| stored.summary);
-        Ok(summary.is_some_and(|summary| summary.group_type() != GroupType::Share))
+        Ok(self.shared.offsets.find(name, query, deadline).await?.as_ref().is_some_and(has_consumers))
     }
 
     /// Returns the share group to which the subscriptions of `consumer` belong, if there is one.
@@ -94,25 +94,33 @@ impl ConsumerGroupServer {
         deadline: Instant,
     ) -> Result<Option<v1::SavedShareGroup>, PopError> {
         let Some(name) = share_groups::name_of(consumer) else { return Ok(None) };
-        let (owner, membership) = self.find_membership(&name, deadline).await?;
+        let stored = self.shared.offsets.find(&name, membership_query(), deadline).await?.unwrap_or_default();
+        let (owner, membership) = (stored.owner, stored.membership.unwrap_or_default());
         let is_share_group = membership.group_type() == GroupType::Share;
         Ok(is_share_group.then_some(v1::SavedShareGroup { owner, settings: membership.settings }))
     }
 
     /// Creates the share group of `consumer`. One that has settings is in use, and stays as it is.
+    ///
+    /// Returns `false` if the name belongs to another type of group, or if a size limit applies. Neither may keep the topic hidden.
     pub(crate) async fn restore_share_group(
         &self,
         consumer: &str,
         v1::SavedShareGroup { owner, settings }: v1::SavedShareGroup,
         deadline: Instant,
-    ) -> Result<(), PopError> {
+    ) -> Result<bool, PopError> {
         let name = share_groups::name_of(consumer)
             .ok_or_else(|| invalid("subscription.share_group", "needs the consumer name of a share group"))?;
         group_settings::check(&settings)?;
-        if !self.find_membership(&name, deadline).await?.1.settings.is_empty()
-            || self.has_consumers(&name, deadline).await?
-        {
-            return Ok(());
+        let query = FindConsumerGroupRequest { with_offsets: true, ..membership_query() };
+        let stored = self.shared.offsets.find(&name, query, deadline).await?.unwrap_or_default();
+        let is_taken = has_consumers(&stored);
+        let membership = stored.membership.unwrap_or_default();
+        if is_taken || (membership.group_type() != GroupType::Share && !membership.members.is_empty()) {
+            return Ok(false);
+        }
+        if !membership.settings.is_empty() {
+            return Ok(true);
         }
         let request = v1::UpdateConsumerGroupRequest {
             consumer_group: name.to_string(),
@@ -120,26 +128,13 @@ impl ConsumerGroupServer {
             as_share_group: true,
         };
         match self.coordinators.run_for(&name, Call::Update(request), owner, deadline).await {
-            // A size limit must not keep the topic hidden. The members get the same error when they join.
             Err(error)
                 if error.code() == Code::ResourceExhausted && !error.is_rpc_with(reason::OVERLOADED) =>
             {
-                tracing::warn!(consumer_group = %name, %error, "cannot restore the settings of a share group");
-                Ok(())
+                Ok(false)
             }
-            result => result.map(drop),
+            result => result.map(|_| true),
         }
-    }
-
-    /// Returns the owner and the membership, which are empty for a missing consumer group.
-    async fn find_membership(
-        &self,
-        name: &ConsumerGroupName,
-        deadline: Instant,
-    ) -> Result<(u64, v1::Membership), PopError> {
-        let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
-        let stored = self.shared.offsets.find(name, query, deadline).await?.unwrap_or_default();
-        Ok((stored.owner, stored.membership.unwrap_or_default()))
     }
 
     /// Returns the router for the calls that other pop servers forward.
@@ -494,6 +489,17 @@ fn check_reconcile(request: &v1::ReconcileConsumerGroupRequest) -> Result<i32, P
     Ok(member.generation)
 }
 
+/// Returns the query for a linearizable read of a consumer group's membership.
+fn membership_query() -> FindConsumerGroupRequest {
+    FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() }
+}
+
+/// Returns whether a group has offsets and is no share group. It then has consumers, even if none has ever joined it.
+fn has_consumers(stored: &StoredConsumerGroup) -> bool {
+    !stored.offsets.is_empty()
+        && stored.summary.as_ref().is_some_and(|summary| summary.group_type() != GroupType::Share)
+}
+
 fn check_sync(request: &v1::SyncConsumerGroupRequest) -> Result<(), PopError> {
     check_member(request.member.as_ref())?;
     at_most("assignments", request.assignments.len(), MEMBERS_MAX, "entries")
@@ -518,8 +524,7 @@ impl ListingHandler {
         name: ConsumerGroupName,
         deadline: Instant,
     ) -> Result<v1::GetConsumerGroupResponse, PopError> {
-        let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
-        let found = self.shared.offsets.find(&name, query, deadline).await?;
+        let found = self.shared.offsets.find(&name, membership_query(), deadline).await?;
         let stored = found.ok_or(PopError::NoConsumerGroup(name))?;
         let has_members = stored.membership.as_ref().is_some_and(|membership| !membership.members.is_empty());
         let coordinator = stored.coordinator.filter(|_| has_members).unwrap_or_default();
@@ -553,10 +558,10 @@ impl ListingHandler {
         let mut page = self.page(patterns, topic, &request, deadline).await?;
         if request.with_lag && !page.consumer_groups.is_empty() {
             let snapshot = self.lag_scans.recent(deadline).await.ok();
-            let all = snapshot.as_ref().map(|snapshot| (snapshot.offsets(), snapshot.share_groups()));
             for summary in &mut page.consumer_groups {
-                let total = all.as_ref().map(|(offsets, shared)| {
-                    let lags = if summary.group_type() == GroupType::Share { shared } else { *offsets };
+                let total = snapshot.as_ref().map(|snapshot| {
+                    let is_share_group = summary.group_type() == GroupType::Share;
+                    let lags = if is_share_group { snapshot.share_groups() } else { snapshot.offsets() };
                     lags.total(&summary.name, |lag| match topic {
                         Some(id) => lag.topic_id == id,
                         None => self.shared.access.shows_offsets(caller, &lag.topic),

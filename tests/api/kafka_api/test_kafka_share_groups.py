@@ -396,7 +396,10 @@ def test_restore_keeps_the_progress_and_the_settings(dev, tmp_path, topic, join)
         member = join(dev)
         assert member.acknowledge(member.take(2)[1:]) == member.close_session() == member.leave() == "NONE"
         dev.cli("backup", "create", "--to", tmp_path / "backups")
-        assert broker.delete_group(topic) == broker.delete(topic) == "NONE"
+        assert broker.delete_group(topic) == broker.commit(topic, topic, 0) == "NONE"
+        taken = dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", topic, "--as", "taken")
+        assert "skipped the share group" in taken.stderr
+        assert broker.delete_group(topic) == broker.delete(topic) == broker.delete("taken") == "NONE"
         dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", topic)
         assert (broker.settings(topic, kind=GROUP_RESOURCE)[DEAD_LETTER_TOPIC], Member(broker, topic).join()) == ("dead", "GROUP_ID_NOT_FOUND")
         # A group that is in use keeps its settings.

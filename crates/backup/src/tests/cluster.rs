@@ -515,7 +515,7 @@ impl FakeCluster {
         if !topic.content.subscriptions.contains(&subscription) {
             topic.content.subscriptions.push(subscription);
         }
-        Ok(v1::RestoreSubscriptionResponse { instance })
+        Ok(v1::RestoreSubscriptionResponse { instance, ..Default::default() })
     }
 
     fn restore_offsets(

@@ -149,9 +149,12 @@ impl Restorer {
                     .insert(PartitionedId::pack_range(partition, MessageId::range(range.from..range.to)));
             }
         }
-        if let Some(group) = saved.share_group {
-            self.consumer_groups.restore_share_group(&saved.consumer, group, deadline).await?;
-        }
+        let share_group_skipped = match saved.share_group {
+            Some(group) => {
+                !self.consumer_groups.restore_share_group(&saved.consumer, group, deadline).await?
+            }
+            None => false,
+        };
         let key = validate::key(found.id, &consumer);
         let new = NewSubscription {
             key: key.clone(),
@@ -164,7 +167,7 @@ impl Restorer {
         if !acknowledged.is_empty() {
             self.acknowledge(&key, stored.instance, acknowledged).await?;
         }
-        Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
+        Ok(v1::RestoreSubscriptionResponse { instance: stored.instance, share_group_skipped })
     }
 
     /// Commits the saved acknowledgements of a new subscription, which are packed IDs, as a dispatcher would.

@@ -37,6 +37,13 @@ pub(crate) struct SubscriptionLag {
 }
 
 impl SubscriptionLag {
+    /// Returns the same lag under the name of the subscription's share group, if it has one.
+    fn of_share_group(&self) -> Option<ConsumerGroupLag> {
+        let (consumer_group, topic) = (share_groups::group_name(&self.consumer)?.into(), self.topic.clone());
+        let Self { topic_id, messages, age, is_current, .. } = *self;
+        Some(ConsumerGroupLag { consumer_group, topic_id, topic, is_active: true, messages, age, is_current })
+    }
+
     fn labels(&self) -> [(&str, &str); 2] {
         [("topic", &self.topic), ("consumer", &self.consumer)]
     }
@@ -49,6 +56,7 @@ pub(crate) struct LagSnapshot {
     lags: Vec<SubscriptionLag>,
     has_all_groups: bool,
     offsets: ConsumerGroupLags,
+    share_groups: ConsumerGroupLags,
     stalls: OnceCell<Vec<StallReason>>,
 }
 
@@ -61,7 +69,9 @@ impl LagSnapshot {
     ) -> Self {
         let rank = |lag: &SubscriptionLag| Reverse((lag.age.unwrap_or_default(), lag.messages));
         lags.sort_unstable_by(|a, b| (rank(a), &a.topic, &a.consumer).cmp(&(rank(b), &b.topic, &b.consumer)));
-        Self { started_at, lags, has_all_groups, offsets, stalls: OnceCell::new() }
+        let share_groups = lags.iter().filter_map(SubscriptionLag::of_share_group).collect();
+        let share_groups = ConsumerGroupLags::new(share_groups, has_all_groups);
+        Self { started_at, lags, has_all_groups, offsets, share_groups, stalls: OnceCell::new() }
     }
 
     pub(super) fn started_at(&self) -> Instant {
@@ -83,22 +93,8 @@ impl LagSnapshot {
     }
 
     /// Returns the lags of the subscriptions of share groups, under the names of those groups.
-    pub(crate) fn share_groups(&self) -> ConsumerGroupLags {
-        let convert = |lag: &SubscriptionLag| {
-            let (consumer_group, topic) =
-                (share_groups::group_name(&lag.consumer)?.into(), lag.topic.clone());
-            let SubscriptionLag { topic_id, messages, age, is_current, .. } = *lag;
-            Some(ConsumerGroupLag {
-                consumer_group,
-                topic_id,
-                topic,
-                is_active: true,
-                messages,
-                age,
-                is_current,
-            })
-        };
-        ConsumerGroupLags::new(self.lags.iter().filter_map(convert).collect(), self.has_all_groups)
+    pub(crate) fn share_groups(&self) -> &ConsumerGroupLags {
+        &self.share_groups
     }
 
     /// Returns the cache for the stall reason of each of [`Self::lags`], which the first listing by severity fills.
