@@ -138,6 +138,8 @@ def main():
     arguments = parser.parse_args()
     old = arguments.upgrade_from
     output = (arguments.output or ROOT / f"target/chaos/{time.strftime('%Y%m%d-%H%M%S')}-seed-{arguments.seed}").resolve()
+    # A run that tests/chaos/run repeats keeps the results of the first attempt.
+    output = output / "repeated" if (output / "nodes").exists() and not (output / "report.md").exists() else output
     (output / "nodes").mkdir(parents=True)
     purpose = f"upgrade from {old}" if old else f"{arguments.minutes:g} minutes"
     print(f"Seed {arguments.seed}, {purpose}, writing to {output}")
