@@ -54,6 +54,8 @@ struct PendingMessage {
     _permit: Option<OwnedSemaphorePermit>,
     /// Identifies the call with which the application sent the message. The messages of a group share a request.
     group: u64,
+    /// The message's position in its group.
+    position: usize,
     /// False if the client does not compress the message, or after the server has rejected it as invalid.
     may_compress: bool,
     /// The time at which the worker received the message.
@@ -252,13 +254,19 @@ impl Worker {
             } else if certain || (is_resendable && self.has_time_to_retry(&pending)) {
                 not_stored_count += u64::from(certain);
                 pending.outgoing.maybe_stored |= !certain;
-                self.batch_bytes += size(&pending.outgoing.message);
-                self.batch.push_front(pending);
+                self.requeue(pending);
             } else {
                 self.fail(pending, unknown_outcome(&end.status));
             }
         }
         self.maybe_stored_any |= end.sent_count > not_stored_count;
+    }
+
+    /// Returns a message to its place among the waiting ones, which may include earlier messages that were rejected.
+    fn requeue(&mut self, pending: PendingMessage) {
+        let place = |message: &PendingMessage| (message.group, message.position);
+        self.batch_bytes += size(&pending.outgoing.message);
+        self.batch.insert(self.batch.partition_point(|waiting| place(waiting) < place(&pending)), pending);
     }
 
     fn fail(&mut self, pending: PendingMessage, failure: PushError) {
@@ -294,7 +302,7 @@ impl Worker {
             self.batch_since = now;
         }
         self.last_group += 1;
-        for QueuedPush { message, large, reply, permit } in group {
+        for (position, QueuedPush { message, large, reply, permit }) in group.into_iter().enumerate() {
             self.batch_bytes += size(&message);
             let may_compress =
                 large.is_none() && self.client.inner.options.compression != Compression::Unspecified;
@@ -304,6 +312,7 @@ impl Worker {
                 reply,
                 _permit: permit,
                 group: self.last_group,
+                position,
                 may_compress,
                 queued_at: now,
                 retries: 0,
@@ -566,8 +575,7 @@ impl Worker {
         for (pause, mut pending) in retries.into_iter().rev() {
             pending.retries += 1;
             self.paused_until = self.paused_until.max(Instant::now() + pause);
-            self.batch_bytes += size(&pending.outgoing.message);
-            self.batch.push_front(pending);
+            self.requeue(pending);
         }
         stream.reason_to_end(failover_error)
     }

@@ -92,6 +92,18 @@ async fn reopen_resends_unstored_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rejected_message_stays_ahead_of_those_that_the_stream_has_not_accepted() {
+    let fixture = Fixture::new();
+    fixture.server("nyc").reject_messages([not_stored(&unavailable(reason::ORDER_NOT_KEPT, "moved"))]);
+    fixture.server("nyc").end_streams_after(1, Some(order_not_kept(1)));
+    let stream = fixture.client.push_stream("t", reopening());
+    let pending = send(&stream, 0..4).await;
+    assert!(outcomes(pending).await.iter().all(Result::is_ok));
+    let stored = ["nyc", "mci", "sea"].map(|name| fixture.server(name).payloads());
+    assert_eq!(stored.concat(), numbers(0..4));
+}
+
+#[tokio::test(start_paused = true)]
 async fn unknown_outcome_needs_producer_to_resend() {
     let fixture = Fixture::without_producers();
     fixture.server("nyc").end_streams_after(2, Some(unavailable(reason::UNREACHABLE, "reset")));
