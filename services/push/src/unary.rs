@@ -357,7 +357,9 @@ impl UnaryPush<'_> {
         conditional: bool,
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
-        ctx.lanes.await_producers(Lane::SMALL, primary, topic, batches, &self.permit, deadline).await?;
+        let barriers =
+            ctx.lanes.await_producers(Lane::SMALL, primary, topic, batches, &self.permit, deadline);
+        ctx.await_lane_switch(&self.target.name, barriers).await?;
         let count: usize = batches.iter().map(|batch| batch.count() as usize).sum();
         let (reply, updates) = mpsc::channel(count * OUTCOMES_MAX);
         let span = primary.link.append_span(&ctx.node, trace::current(), level, count);

@@ -154,12 +154,32 @@ impl PushContext {
         let mut polls = 0;
         while topic.has_conditional_pushes && self.topics.client().is_cut_off(name) {
             if polls == POLLS_MAX || Instant::now() + POLL_INTERVAL >= deadline {
-                return Err(PushError::CutOff);
+                return Err(PushError::CutOff("write to a compacted topic"));
             }
             sleep(POLL_INTERVAL).await;
             polls += 1;
         }
         Ok(())
+    }
+
+    /// Waits for the `barriers` of a switch between lanes. Fails if this datacenter is cut off, because the earlier messages
+    /// then get no IDs.
+    pub(crate) async fn await_lane_switch(
+        &self,
+        name: &TopicName,
+        barriers: impl Future<Output = Result<(), PushError>>,
+    ) -> Result<(), PushError> {
+        /// The time in which a primary passes a barrier that has nothing to wait for.
+        const RESPONSE_TIME: Duration = Duration::from_millis(200);
+        let cut_off = async {
+            sleep(RESPONSE_TIME).await;
+            self.topics.client().wait_until_cut_off(name).await;
+        };
+        tokio::select! {
+            biased;
+            passed = barriers => passed,
+            () = cut_off => Err(PushError::CutOff("keep the order between small and large messages")),
+        }
     }
 
     /// Records that a shortage of `resource` has rejected a push or paused a stream.

@@ -38,10 +38,9 @@ pub(crate) enum PushError {
     StorageFull(#[from] StorageFull),
     #[error("this push server is shutting down")]
     Draining,
-    #[error(
-        "this datacenter is cut off from the others, and cannot write to a compacted topic; use another one"
-    )]
-    CutOff,
+    /// Holds the action that needs a second datacenter.
+    #[error("this datacenter is cut off from the others, and cannot {0}; use another one")]
+    CutOff(&'static str),
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
     Overloaded(AckLevel),
     #[error("the cluster is overloaded (bottleneck: {}); retry later, or push less", .0.bottleneck.as_str())]
@@ -135,7 +134,7 @@ impl PushError {
             | Self::OverQuota(_)
             | Self::StorageFull(_)
             | Self::Draining
-            | Self::CutOff
+            | Self::CutOff(_)
             | Self::Overloaded(_)
             | Self::Throttled(_)
             | Self::Topic(_)
@@ -176,7 +175,7 @@ impl PushError {
         matches!(
             self,
             Self::Denied(_)
-                | Self::CutOff
+                | Self::CutOff(_)
                 | Self::WrongPartition(_)
                 | Self::OverQuota(_)
                 | Self::Throttled(_)
@@ -219,7 +218,7 @@ impl From<PushError> for Status {
                 status::maybe_stored(&status::with_metadata(&error, "problem", "sequence"))
             }
             PushError::PartitionsChanged => unavailable(reason::STALE),
-            PushError::CutOff => unavailable(reason::CUT_OFF),
+            PushError::CutOff(_) => unavailable(reason::CUT_OFF),
             PushError::Draining => unavailable(reason::DRAINING),
             // These are already marked as not stored, and must be cheap.
             PushError::Overloaded(_) => return status::overloaded(message, RETRY_AFTER),

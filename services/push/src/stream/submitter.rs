@@ -162,11 +162,14 @@ impl<'a> Submitter<'a> {
         submission.permit = Some(self.window.acquire(submission.window_messages(), submission.bytes).await);
         match self.route(&submission).await {
             Ok(route) => self.send(submission, &route, None).await,
-            Err(cause) => {
-                self.refund(&submission);
-                Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted })
-            }
+            Err(cause) => Err(self.stop_before(&submission, cause)),
         }
+    }
+
+    /// Returns the error that ends the stream without having accepted `submission`.
+    fn stop_before(&self, submission: &Submission<'a>, cause: PushError) -> PushError {
+        self.refund(submission);
+        PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted }
     }
 
     /// Appends the record of a large message at the `primary` that has its `upload`.
@@ -292,6 +295,7 @@ impl<'a> Submitter<'a> {
                 }
                 self.append(submission, route, permit, upload).await;
             }
+            Err(cause) if cause.stops_stream() => return Err(self.stop_before(&submission, cause)),
             Err(error) => self.reject(&submission, &error).await,
         }
         Ok(())
@@ -333,7 +337,7 @@ impl<'a> Submitter<'a> {
         tokio::select! {
             biased;
             () = self.broken.cancelled() => Err(PushError::RejectedToKeepOrder),
-            ordered = waiting => ordered,
+            ordered = self.ctx.await_lane_switch(&submission.name, waiting) => ordered,
         }
     }
 

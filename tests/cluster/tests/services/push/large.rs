@@ -255,6 +255,31 @@ async fn barrier_timeout_is_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cut_off_datacenter_rejects_a_switch_at_once() {
+    let cluster = cluster().await;
+    cluster.create_at_stores("orders").await;
+    cluster.machines.cut_off("nyc");
+    // The voters of this harness need no quorum, so the local one would still appear to have a leader.
+    cluster.nodes["nyc-message-id-1"].process.crash();
+    sleep(Duration::from_secs(5)).await;
+    let request = |request| PushStreamRequest {
+        topic: "orders".to_owned(),
+        ack_level: AckLevel::Local.into(),
+        ..request
+    };
+    let mut stream = Stream::open(&cluster).await;
+    let small = PushStreamRequest { messages: vec![Message::default()], ..PushStreamRequest::default() };
+    stream.sender.send(&request(small)).await.expect("it is open");
+    stream.results(1).await;
+    let start = Instant::now();
+    stream.large(&payload(2 * CHUNK)).await;
+    let ended = stream.receiver.next().await.expect_err("a later message would overtake the retry");
+    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    assert_eq!(reason_of(&ended).as_deref(), Some(reason::CUT_OFF));
+    assert_eq!(metadata_of(&ended, "accepted").as_deref(), Some("1"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn upload_fails_over_from_full_store() {
     let cluster = cluster().await;
     let [first, second] = cluster.ranked("orders");
