@@ -61,13 +61,15 @@ const EXAMPLES: &str = "Examples:
   trunkline dev
   # with TLS, tokens and an audit log
   trunkline dev --secure
+  # with nine voters in each Raft group, as in production
+  trunkline dev --voters-per-datacenter 3
   # with webhooks to this machine
   trunkline dev --allow-webhooks
   # a second cluster on the same machine
   trunkline dev --base-port 8100 --data /tmp/trunkline-second";
 
 /// Run a complete development cluster in one process. The cluster has three datacenters, named nyc, mci and sea. Each
-/// has two stores and one node each of push, pop, message-id and subscription-position.
+/// has two stores and, by default, one node each of push, pop, message-id and subscription-position.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Dev {
@@ -83,6 +85,10 @@ pub struct Dev {
     /// or one duration for all pairs, such as 150ms.
     #[arg(long, default_value = "real")]
     wan: WanLatency,
+    /// The number of message-id and of subscription-position nodes in each datacenter, from 1 to 3. Production has 3, which
+    /// survives the loss of a datacenter and of one more machine. Existing data needs the number with which it was created.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
+    voters_per_datacenter: u16,
     /// Sets `consensus.election-timeout`. A higher value tolerates longer pauses of a leader. In return, the failover
     /// after a network cut takes longer.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -142,6 +148,7 @@ impl Dev {
                 .filter(|port| self.base_port.is_none() && kafka_ports_are_free(*port)),
             data: self.data,
             latency: self.wan,
+            voters_per_datacenter: self.voters_per_datacenter,
             has_probes: self.probe,
             has_console: !self.no_console,
             console_client_id: self.console_client_id,

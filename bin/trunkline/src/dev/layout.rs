@@ -39,6 +39,13 @@ const NODES: [(Role, &str, u16); 6] = [
     (Role::MessageStore, "store-1", 6),
     (Role::MessageStore, "store-2", 7),
 ];
+/// The second and the third voter of each role, in that order.
+const FURTHER_VOTERS: [(Role, &str, u16); 4] = [
+    (Role::MessageId, "message-id-2", 9),
+    (Role::SubscriptionPosition, "subscription-position-2", 10),
+    (Role::MessageId, "message-id-3", 11),
+    (Role::SubscriptionPosition, "subscription-position-3", 12),
+];
 const PROBE: (Role, &str, u16) = (Role::Probe, "probe", 8);
 
 /// The simulated latency between datacenters.
@@ -95,6 +102,8 @@ pub(super) struct Layout {
     pub(super) kafka_port: Option<u16>,
     pub(super) data: PathBuf,
     pub(super) latency: WanLatency,
+    /// From 1 to 3.
+    pub(super) voters_per_datacenter: u16,
     /// Whether the probes start with the cluster.
     pub(super) has_probes: bool,
     pub(super) has_console: bool,
@@ -173,7 +182,10 @@ impl Layout {
     pub(super) fn all_plans(&self) -> Vec<NodeSpec> {
         let mut plans = Vec::new();
         for datacenter in self.datacenters() {
-            plans.extend(NODES.into_iter().chain([PROBE]).map(|node| self.plan(&datacenter, node)));
+            let voters = FURTHER_VOTERS.into_iter().take(2 * usize::from(self.voters_per_datacenter - 1));
+            plans.extend(
+                NODES.into_iter().chain(voters).chain([PROBE]).map(|node| self.plan(&datacenter, node)),
+            );
         }
         plans
     }
@@ -197,7 +209,7 @@ impl Layout {
     /// Checks that `map` has this layout's addresses, because nodes use the map to reach each other.
     ///
     /// # Errors
-    /// Fails if the data was created with another base port. The message names that port.
+    /// Fails if the data was created with another base port or number of voters. The message names that value.
     pub(super) fn check(&self, map: &ClusterMap) -> Result<(), StartupError> {
         let data = self.data.display();
         for plan in self.plans() {
@@ -208,6 +220,16 @@ impl Layout {
                     "the data in {data} was created with --base-port {original_port}: use that, or another --data"
                 )));
             }
+        }
+        let is_listed = |voter: &(Role, &str, u16)| {
+            let plan = self.plan(&DATACENTERS[0].into(), *voter);
+            map.nodes.iter().any(|node| node.address == plan.advertise)
+        };
+        let voters = 1 + FURTHER_VOTERS.into_iter().filter(is_listed).count() / 2;
+        if !map.nodes.is_empty() && voters != usize::from(self.voters_per_datacenter) {
+            return Err(StartupError::new(format!(
+                "the data in {data} was created with --voters-per-datacenter {voters}: use that, or another --data"
+            )));
         }
         Ok(())
     }
@@ -228,7 +250,7 @@ impl Layout {
         MapFile {
             name: CLUSTER.to_owned(),
             replicas_per_datacenter: 2,
-            voters_per_datacenter: 1,
+            voters_per_datacenter: self.voters_per_datacenter,
             buckets: 16,
             ordering_groups: Some(1),
             position_groups: Some(1),
@@ -294,6 +316,7 @@ mod tests {
             kafka_port: None,
             data: "data".into(),
             latency,
+            voters_per_datacenter: 1,
             has_probes: false,
             has_console: true,
             console_client_id: None,
@@ -341,6 +364,21 @@ mod tests {
         assert_eq!(made.check(&ClusterMap::default()), Ok(()));
         let error = Layout { base_port: 29_000, ..made }.check(&map).expect_err("refused").to_string();
         assert_eq!(error, "the data in data was created with --base-port 7100: use that, or another --data");
+    }
+
+    #[test]
+    fn check_reports_original_number_of_voters() {
+        let (one, ids) = (layout("none"), Vec::from_iter((1..=24).map(trunkline_types::NodeId)));
+        let three = Layout { voters_per_datacenter: 3, ..one.clone() };
+        for (made, other) in [(&one, &three), (&three, &one)] {
+            let map = made.map_file().map(&ids);
+            assert_eq!((map.validate(), made.check(&map)), (Ok(()), Ok(())));
+            let error = other.check(&map).expect_err("refused").to_string();
+            assert!(
+                error.contains(&format!("--voters-per-datacenter {}:", made.voters_per_datacenter)),
+                "{error}"
+            );
+        }
     }
 
     #[test]
