@@ -91,8 +91,8 @@ chaos: build ## Run real processes under load and random faults, as root, and ch
 soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour (MINUTES=5: a trial; BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
-sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
-	@$(SIMULATE) -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize)
+sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; NINE_VOTERS=1: the same, from the production layout; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
+	@$(SIMULATE) -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize) $(if $(NINE_VOTERS),--nine-voters)
 
 mutants: ## Check that the simulator catches deliberate bugs, and write docs/internals/mutants.md
 	@$(SIMULATE) -- mutants --table docs/internals/mutants.md

@@ -1,18 +1,27 @@
 //! Linearizable reads with Raft's ReadIndex: obtains an index from the leader that covers all earlier
 //! commits, and waits until it is applied here.
 
-use tokio::sync::oneshot;
-use tokio::time::Instant;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::ProposeError;
 use trunkline_types::NodeId;
 use trunkline_wire::internal::raft_confirmed::Outcome;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftLeaderHint};
 
+use crate::convert;
 use crate::member::Member;
 use crate::propose::{HOPS_MAX, wait_ms};
-use crate::raft::ReadPolicy;
+use crate::raft::{AppendResponse, ReadPolicy, Vote};
 use crate::route::{Route, RouteProgress, wait_before_retry};
+
+/// The most heartbeats that reads cause per follower and WAN round trip.
+const HEARTBEATS_PER_ROUND_TRIP: u32 = 16;
+/// The most such heartbeats in flight to one follower. Beyond it, reads wait for the appends and the regular heartbeats.
+const HEARTBEATS_IN_FLIGHT_MAX: usize = 32;
 
 /// Waits until every entry that was committed before this call is applied here, and returns the applied
 /// index.
@@ -42,7 +51,7 @@ async fn wait_leaderless(member: &Member) {
             changed = leadership.changed() => if changed.is_err() {
                 return std::future::pending().await;
             },
-            () = tokio::time::sleep(member.timing().short_timeout), if is_leaderless => return,
+            () = sleep(member.timing().short_timeout), if is_leaderless => return,
         }
     }
 }
@@ -96,12 +105,14 @@ pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Opti
     }
     let until = deadline.min(Instant::now() + member.timing().lease);
     let confirmed = async {
-        let round = member.read_quorum().start_round();
         let announced = member.notices().announced();
-        let linearizer = member.raft().get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        // This only fetches the index. The confirmation below makes the read safe, and not the lease.
+        let linearizer = member.raft().get_read_linearizer(ReadPolicy::LeaseRead).await.ok()?;
+        // A leader that is being replaced has failed above, so its heartbeats do not delay the election.
+        let round = member.read_quorum().start_round();
         let leader = *linearizer.read_log_id().committed_leader_id();
-        // openraft's confirmation is not sufficient; see `read_quorum`. The voters come from its state, because its
-        // metrics can lag, and they apply to this read only if the leader is still the same.
+        // The voters come from openraft's state, because its metrics can lag. They apply to this read only if the leader
+        // is still the same.
         // `with_raft_state` would log an error if this read were cancelled meanwhile (openraft 0.10.0-alpha.37).
         let (sender, membership) = oneshot::channel();
         let requested = member.raft().external_request(move |state| {
@@ -122,6 +133,44 @@ pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Opti
         Some(announced.index())
     };
     tokio::time::timeout_at(until, confirmed).await.ok()?
+}
+
+/// Sends the heartbeats that confirm reads, until `member` stops. Reads that start during a pause share the next one.
+///
+/// openraft keeps only one heartbeat per follower in flight, so a read would first wait up to a round trip for the previous one.
+pub(crate) async fn send_heartbeats(member: Arc<Member>) {
+    let (ctx, mut rounds) = (member.ctx(), member.read_quorum().rounds());
+    let mut windows = BTreeMap::<NodeId, Arc<Semaphore>>::new();
+    while let Some(Ok(())) = member.stopped().run_until_cancelled(rounds.changed()).await {
+        let is_own = |vote: &Vote| vote.committed && vote.leader_id.node_id == member.node_id();
+        let (Some(vote), voters) = (member.log().vote().filter(is_own), member.voters()) else { continue };
+        windows.retain(|follower, _| voters.contains(follower));
+        for follower in voters.into_iter().filter(|voter| *voter != member.node_id()) {
+            let window =
+                windows.entry(follower).or_insert_with(|| Semaphore::new(HEARTBEATS_IN_FLIGHT_MAX).into());
+            if let Ok(permit) = window.clone().try_acquire_owned() {
+                let member = member.clone();
+                ctx.process.spawn("raft-read-heartbeat", async move {
+                    send_heartbeat(&member, follower, vote).await;
+                    drop(permit);
+                });
+            }
+        }
+        let pause = ctx.batching.interval().max(ctx.map().round_trip_worst() / HEARTBEATS_PER_ROUND_TRIP);
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+    }
+}
+
+async fn send_heartbeat(member: &Member, follower: NodeId, vote: Vote) {
+    let round = member.read_quorum().round();
+    let response = member.peers().link(follower).submit(member.id(), Body::Append(convert::heartbeat(&vote)));
+    if let Ok(Ok(Ok(Body::Appended(response)))) = timeout(member.timing().append_timeout, response).await
+        && let Ok(AppendResponse::Success) = convert::to_append_response(&response, &vote.leader_id)
+    {
+        member.read_quorum().record(follower, vote.leader_id, round);
+    }
 }
 
 async fn read_index_remote(member: &Member, peer: NodeId, hops: u32, deadline: Instant) -> Option<u64> {

@@ -6,6 +6,7 @@ use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal as wire;
 
 use crate::entry;
+use crate::notices::DurableEnds;
 use crate::raft::{
     AppendRequest, AppendResponse, Entry, LeaderId, LogId, SnapshotMeta, StoredMembership, TransferRequest,
     Vote, VoteRequest, VoteResponse,
@@ -55,6 +56,30 @@ pub(crate) fn elide_leader(mut log_id: wire::RaftLogId, leader: &LeaderId) -> wi
 /// Decodes a log ID, and fills in `leader` if [`elide_leader`] has removed it.
 pub(crate) fn restore_leader(log_id: &wire::RaftLogId, leader: &LeaderId) -> Result<LogId, Malformed> {
     to_log_id(&wire::RaftLogId { leader: log_id.leader.or_else(|| Some(from_leader(leader))), ..*log_id })
+}
+
+/// Returns an append that only shows that the leader of `vote` still leads.
+pub(crate) fn heartbeat(vote: &Vote) -> wire::RaftAppend {
+    wire::RaftAppend { vote: Some(from_vote(vote)), ..wire::RaftAppend::default() }
+}
+
+pub(crate) fn from_notice(ends: &DurableEnds) -> wire::RaftDurable {
+    let mut notice = wire::RaftDurable::default();
+    for (voter, end) in &ends.0 {
+        if *voter == end.committed_leader_id().node_id {
+            notice.last = Some(from_log_id(end));
+        } else {
+            notice.followers.insert(voter.0, from_log_id(end));
+        }
+    }
+    notice
+}
+
+pub(crate) fn to_notice(notice: &wire::RaftDurable) -> Result<DurableEnds, Malformed> {
+    let leader =
+        to_log_id_or_none(notice.last.as_ref())?.map(|last| Ok((last.committed_leader_id().node_id, last)));
+    let followers = notice.followers.iter().map(|(voter, end)| Ok((NodeId(*voter), to_log_id(end)?)));
+    followers.chain(leader).collect::<Result<_, _>>().map(DurableEnds)
 }
 
 /// Encodes snapshot metadata. The caller must set `size`, `checksum`, `chunks` and `number`.

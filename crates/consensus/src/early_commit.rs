@@ -1,26 +1,27 @@
-//! Early commits: a follower that forms a quorum with its leader commits the entries that both have fsynced, without
-//! waiting for the leader's commit index.
+//! Early commits: a follower commits the entries that it knows to be durable on a majority, without waiting for the
+//! leader's commit index.
 //!
-//! After each fsync, the leader sends a *durability notice* with its last durable entry to such followers in other
-//! datacenters. ADR 42 has the safety argument, and the numbered conditions to which this module refers.
+//! *Durability notices* bring that knowledge to the voter that serves a datacenter. The leader announces what it and the
+//! voters in its own datacenter have fsynced, and each other follower reports its own fsyncs. ADR 42 has the safety
+//! argument, and the numbered conditions to which this module refers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::Fuse;
 use tokio::sync::oneshot;
-use trunkline_types::NodeId;
-use trunkline_wire::internal::RaftDurable;
+use trunkline_placement::voters_by_distance;
+use trunkline_types::{DatacenterName, NodeId};
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
 use crate::member::Member;
-use crate::notices::durable_on_both;
+use crate::notices::DurableEnds;
 use crate::raft::{AppendRequest, LogId};
 
-/// Sends notices while `member` leads, and commits early while it follows, until it stops.
+/// Sends notices, and commits early while `member` follows, until it stops.
 pub(crate) async fn run(member: Arc<Member>) {
     tokio::select! {
         biased;
@@ -31,57 +32,118 @@ pub(crate) async fn run(member: Arc<Member>) {
 }
 
 async fn send_notices(member: &Member) {
-    let (me, mut durable) = (member.node_id(), member.log().durable_changes());
-    while durable.changed().await.is_ok() {
-        let own = member.log().durable_in_term().filter(|last| last.committed_leader_id().node_id == me);
-        let Some(last) = own else { continue };
-        let recipients = recipients(member);
-        if recipients.is_empty() {
-            continue;
+    let (mut durable, mut acknowledged) = (member.log().durable_changes(), member.notices().acknowledged());
+    let (me, mut layout, mut sent) = (member.node_id(), Layout::default(), DurableEnds::default());
+    loop {
+        tokio::select! {
+            biased;
+            _ = durable.changed() => {}
+            _ = acknowledged.changed() => {}
         }
-        // Reads must cover the entry before any follower can apply it.
-        member.notices().record_sent(last, recipients.clone());
-        for follower in recipients {
-            let notice = RaftDurable { last: Some(convert::from_log_id(&last)) };
-            member.peers().link(follower).notify(member.id(), Body::Durable(notice));
+        let mut ends = acknowledged.borrow_and_update().clone();
+        let Some(last) = member.log().durable_in_term() else { continue };
+        ends.0.insert(me, last);
+        layout.update(member);
+        let (leader, Some(needed)) = (last.committed_leader_id().node_id, layout.needed_from_leader()) else {
+            continue;
+        };
+        let (notice, recipients) = if leader == me {
+            let Some(notice) = ends.lowered_to(needed, &BTreeSet::from_iter(layout.local.clone()), last)
+            else {
+                continue;
+            };
+            let recipients =
+                Vec::from_iter(layout.remote.values().filter_map(|voters| serving(member, voters)));
+            let sufficient_for = if layout.majority() <= 2 { recipients.clone() } else { Vec::new() };
+            // Reads must cover the entry before any follower can apply it.
+            member.notices().record_sent(notice.0[&me], sufficient_for);
+            (notice, recipients)
+        } else {
+            let recipient = serving(member, &layout.local)
+                .filter(|voter| *voter != me && !layout.local.contains(&leader));
+            (DurableEnds([(me, last)].into()), Vec::from_iter(recipient))
+        };
+        if notice != sent {
+            for voter in recipients {
+                member.peers().link(voter).notify(member.id(), Body::Durable(convert::from_notice(&notice)));
+            }
+            sent = notice;
         }
     }
 }
 
-/// Returns the voters in other datacenters that form a quorum with this one. The membership may be out of date, because
-/// each follower checks its own.
-fn recipients(member: &Member) -> Vec<NodeId> {
-    let (ctx, map, voter_sets) = (member.ctx(), member.ctx().map(), member.voter_sets());
-    let is_recipient = |voter: &NodeId| {
-        is_quorum(member.node_id(), *voter, &voter_sets)
-            && map.member(*voter).is_some_and(|node| node.datacenter != ctx.identity.datacenter)
-    };
-    voter_sets.iter().flatten().copied().filter(is_recipient).collect()
+/// Returns the one of a datacenter's `voters` that its stores and servers use: the first that is reachable.
+///
+/// If they use another one, that commits with the leader's commit index.
+fn serving(member: &Member, voters: &[NodeId]) -> Option<NodeId> {
+    voters
+        .iter()
+        .copied()
+        .min_by_key(|voter| *voter != member.node_id() && member.peers().link(*voter).is_silent())
+}
+
+/// A group's voters by datacenter, in the order in which callers try them. It is empty unless the membership has one
+/// set of voters that includes this one. It may be out of date, because each recipient checks its own membership.
+#[derive(Debug, Default)]
+struct Layout {
+    /// The map version and the membership from which the other fields are derived.
+    source: (u64, Vec<BTreeSet<NodeId>>),
+    local: Vec<NodeId>,
+    remote: BTreeMap<DatacenterName, Vec<NodeId>>,
+}
+
+impl Layout {
+    fn update(&mut self, member: &Member) {
+        let (map, home) = (member.ctx().map(), &member.ctx().identity.datacenter);
+        let source = (map.version, member.voter_sets());
+        if source == self.source {
+            return;
+        }
+        let mut remote = BTreeMap::<_, Vec<_>>::new();
+        if let [voters] = &source.1[..] {
+            let ranked = voters_by_distance(&map, member.id(), home).into_iter();
+            for node in ranked.filter(|node| voters.contains(&node.id)) {
+                remote.entry(node.datacenter.clone()).or_default().push(node.id);
+            }
+        }
+        let local = remote.remove(home).filter(|local| local.contains(&member.node_id()));
+        *self = local.map_or_else(Self::default, |local| Self { local, remote, ..Self::default() });
+        self.source = source;
+    }
+
+    /// Returns how many voters of the leader's datacenter complete a majority with all voters of another one. Returns
+    /// `None` if two datacenters are no majority, or if there is only one.
+    fn needed_from_leader(&self) -> Option<usize> {
+        let size = self.remote.values().map(Vec::len).max()?;
+        Some(self.majority().saturating_sub(size)).filter(|needed| *needed <= self.local.len())
+    }
+
+    fn majority(&self) -> usize {
+        self.source.1.first().map_or(0, BTreeSet::len) / 2 + 1
+    }
 }
 
 async fn commit_early(member: &Member) {
     let (mut notices, mut durable) = (member.notices().received(), member.log().durable_changes());
-    let mut applied = member.applied();
+    let (me, mut applied) = (member.node_id(), member.applied());
     // openraft commits at once, but responds only after all pending fsyncs. A later append therefore replaces this one
     // without waiting for the response.
     let mut append = pin!(Fuse::terminated());
     let mut committed = None;
     loop {
-        let notice = *notices.borrow_and_update();
-        let target = notice.and_then(|notice| durable_on_both(notice, member.log().durable_in_term()?));
-        let mut is_blocked = false;
+        let mut ends = notices.borrow_and_update().clone();
+        ends.0.remove(&me);
+        ends.0.extend(member.log().durable_in_term().map(|own| (me, own)));
         // The last notice stays after the group has outgrown early commits, but its entry is then applied.
         let applied_index = *applied.borrow_and_update();
-        if let Some(target) =
-            target.filter(|target| Some(*target) > committed && target.index() > applied_index)
+        let is_new = move |entry: &LogId| Some(*entry) > committed && entry.index() > applied_index;
+        let announced = ends.announced_to(me).filter(is_new);
+        if announced.is_some()
+            && let Some(target) = ends.committable(me, &member.voter_sets()).filter(is_new)
+            && let Some(request) = commit_request(member, ends, target).await
         {
-            match commit_request(member, target).await {
-                Some(request) => {
-                    committed = Some(target);
-                    append.set(member.raft().append_entries(request).fuse());
-                }
-                None => is_blocked = true,
-            }
+            committed = Some(target);
+            append.set(member.raft().append_entries(request).fuse());
         }
         tokio::select! {
             biased;
@@ -89,24 +151,24 @@ async fn commit_early(member: &Member) {
             _ = notices.changed() => {}
             _ = durable.changed() => {}
             // The applied entry may be the membership whose commit was missing.
-            Ok(()) = applied.changed(), if is_blocked => {}
+            Ok(()) = applied.changed(), if announced > committed => {}
         }
     }
 }
 
-/// Returns an append that commits `target`, which this follower and its leader have fsynced. Returns `None` if the leader
-/// has changed, or if the membership allows no early commit.
+/// Returns an append that commits `target`, if this follower may do so given `ends`. Returns `None` if the leader has
+/// changed, or if the membership allows no early commit.
 ///
 /// Reads openraft's state, because its metrics can lag. The append stays correct if the state changes before it arrives,
 /// because `target` is then committed already.
-async fn commit_request(member: &Member, target: LogId) -> Option<AppendRequest> {
+async fn commit_request(member: &Member, ends: DurableEnds, target: LogId) -> Option<AppendRequest> {
     let (me, counters, (sender, vote)) = (member.node_id(), member.counters().clone(), oneshot::channel());
     let requested = member.raft().external_request(move |state| {
         let (vote, latest) = (*state.vote_ref(), state.membership_state.effective());
         let is_following = vote.committed && vote.leader_id == *target.committed_leader_id();
         // Condition 4.
         let is_committed = latest.log_id() == state.membership_state.committed().log_id();
-        if is_following && is_committed && is_quorum(vote.leader_id.node_id, me, latest.get_joint_config()) {
+        if is_following && is_committed && ends.committable(me, latest.get_joint_config()) >= Some(target) {
             if state.local_committed() < Some(&target) {
                 counters.record_early_commit();
             }
@@ -116,73 +178,4 @@ async fn commit_request(member: &Member, target: LogId) -> Option<AppendRequest>
     requested.await.ok()?;
     let vote = vote.await.ok()?;
     Some(AppendRequest { vote, prev_log_id: Some(target), entries: Vec::new(), leader_commit: Some(target) })
-}
-
-/// Returns whether `leader` and `follower` are two voters that are a majority (condition 5) of a membership that is not
-/// joint (condition 4).
-fn is_quorum(leader: NodeId, follower: NodeId, voter_sets: &[BTreeSet<NodeId>]) -> bool {
-    let [voters] = voter_sets else { return false };
-    leader != follower && voters.contains(&leader) && voters.contains(&follower) && voters.len() <= 3
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::notices::DurabilityNotices;
-    use crate::raft::LeaderId;
-
-    fn id(term: u64, node: u64, index: u64) -> LogId {
-        LogId::new(LeaderId { term, node_id: NodeId(node) }, index)
-    }
-
-    #[test]
-    fn leader_and_follower_must_be_a_majority() {
-        // The follower of leader 1, the voter sets, and the result.
-        type Row = (&'static str, u64, &'static [&'static [u64]], bool);
-        let table: &[Row] = &[
-            ("two voters", 2, &[&[1, 2]], true),
-            ("three voters", 2, &[&[1, 2, 3]], true),
-            ("four voters", 2, &[&[1, 2, 3, 4]], false),
-            ("five voters", 2, &[&[1, 2, 3, 4, 5]], false),
-            ("nine voters", 2, &[&[1, 2, 3, 4, 5, 6, 7, 8, 9]], false),
-            ("the leader itself", 1, &[&[1, 2, 3]], false),
-            ("learner", 4, &[&[1, 2, 3]], false),
-            ("removed leader", 2, &[&[2, 3, 4]], false),
-            ("joint", 2, &[&[1, 2, 3], &[1, 2, 4]], false),
-            ("not initialized", 2, &[], false),
-        ];
-        for (name, follower, sets, expected) in table {
-            let sets: Vec<BTreeSet<_>> =
-                sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect();
-            assert_eq!(is_quorum(NodeId(1), NodeId(*follower), &sets), *expected, "{name}");
-        }
-    }
-
-    #[test]
-    fn both_entries_must_have_one_leader() {
-        for (name, own, expected) in [
-            ("follower is behind", id(2, 1, 4), Some(id(2, 1, 4))),
-            ("follower is ahead", id(2, 1, 6), Some(id(2, 1, 5))),
-            ("earlier term", id(1, 1, 4), None),
-            ("later term", id(3, 1, 6), None),
-            ("same term, another node", id(2, 2, 5), None),
-        ] {
-            assert_eq!(durable_on_both(id(2, 1, 5), own), expected, "{name}");
-        }
-    }
-
-    #[test]
-    fn notice_covers_only_its_recipients_and_its_term() {
-        let notices = DurabilityNotices::default();
-        notices.record_sent(id(2, 1, 5), vec![NodeId(2)]);
-        for (follower, entry, expected) in [
-            (2, id(2, 1, 4), true),
-            (2, id(2, 1, 5), true),
-            (2, id(2, 1, 6), false),
-            (2, id(1, 1, 3), false),
-            (3, id(2, 1, 5), false),
-        ] {
-            assert_eq!(notices.has_announced(NodeId(follower), entry), expected, "{follower}, {entry}");
-        }
-    }
 }

@@ -63,7 +63,9 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, (): &()) -> PeerClient {
-        PeerClient { network: self.clone(), link: self.peers.link(target) }
+        let is_local =
+            self.ctx.map().member(target).is_some_and(|node| node.datacenter == self.ctx.identity.datacenter);
+        PeerClient { network: self.clone(), link: self.peers.link(target), is_local }
     }
 }
 
@@ -71,6 +73,8 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
 pub(crate) struct PeerClient {
     network: NetworkFactory,
     link: Arc<Link>,
+    /// Whether the peer is in this datacenter.
+    is_local: bool,
 }
 
 impl PeerClient {
@@ -88,7 +92,7 @@ impl PeerClient {
     /// It does so only once it knows that the latest membership is committed. `sent` is the last commit index sent to it.
     fn commits_early(&self, committed: Option<LogId>, sent: Option<LogId>) -> bool {
         let (Some(committed), Some(metrics)) = (committed, self.network.metrics.get()) else { return false };
-        self.network.notices.has_announced(self.link.peer(), committed)
+        self.network.notices.is_sufficient(self.link.peer(), committed)
             && sent >= *metrics.borrow_watched().membership_config.log_id()
     }
 

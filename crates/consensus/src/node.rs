@@ -24,7 +24,7 @@ use trunkline_runtime::metrics::collector;
 use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 use crate::balance::{LeaderBalancer, LeaderPlacement, is_under_pressure};
-use crate::confirm::confirm;
+use crate::confirm::{confirm, send_heartbeats};
 use crate::early_commit;
 use crate::initialize::keep_initializing;
 use crate::keys;
@@ -269,6 +269,7 @@ impl RaftNode {
         let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
         self.shared.ctx.process.spawn("raft-early-commit", early_commit::run(member.clone()));
+        self.shared.ctx.process.spawn("raft-reads", send_heartbeats(member.clone()));
         if !member.is_initialized() {
             self.shared.ctx.process.spawn("raft-initialize", keep_initializing(member.clone()));
         }

@@ -8,11 +8,9 @@
 //! `findings/openraft-read-confirmed-by-earlier-response.sh` reproduces this.
 //!
 //! This module uses no clock. Each read starts a new *round*, each append belongs to the round in which it was sent,
-//! and a read waits until a quorum has responded to appends of its round or a later one. It needs no messages of its
-//! own, because the heartbeats that openraft sends for the read are such appends.
+//! and a read waits until a quorum has responded to appends of its round or a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 use trunkline_types::NodeId;
@@ -20,25 +18,31 @@ use trunkline_types::NodeId;
 use crate::raft::LeaderId;
 
 /// The number of reads that this node has started in one group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReadRound(u64);
 
 /// The current round of one group, and the latest round in which each follower has accepted this node as leader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadQuorum {
-    round: AtomicU64,
+    round: watch::Sender<ReadRound>,
     accepted: watch::Sender<BTreeMap<NodeId, (LeaderId, ReadRound)>>,
 }
 
 impl ReadQuorum {
     /// Starts the round of a new read. All appends that have been sent so far belong to earlier rounds.
     pub(crate) fn start_round(&self) -> ReadRound {
-        ReadRound(self.round.fetch_add(1, Ordering::SeqCst) + 1)
+        self.round.send_modify(|round| round.0 += 1);
+        self.round()
     }
 
     /// Returns the round of an append. Must be called before the append is sent.
     pub(crate) fn round(&self) -> ReadRound {
-        ReadRound(self.round.load(Ordering::SeqCst))
+        *self.round.borrow()
+    }
+
+    /// Watches the current round.
+    pub(crate) fn rounds(&self) -> watch::Receiver<ReadRound> {
+        self.round.subscribe()
     }
 
     /// Records that `follower` has accepted the vote of `leader` in its response to an append of `round`.

@@ -299,8 +299,8 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
             Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
         }
         Body::Durable(notice) => {
-            let last = notice.last.ok_or(Malformed("durable.last"))?;
-            member.notices().record_received(convert::to_log_id(&last)?);
+            let map = member.ctx().map();
+            member.notices().record_received(convert::to_notice(&notice)?, |node| map.member(node).is_some());
             None
         }
         Body::Voted(_)

@@ -77,17 +77,17 @@ impl LeaderChooser {
     }
 }
 
-/// Returns whether `group` may prefer a leader in `datacenter`. The group must have a voter there, and two or three voters
-/// in all, each in its own datacenter. In any other group, a move does not save a round trip.
+/// Returns whether `group` may prefer a leader in `datacenter`. It must be one of two or three datacenters with
+/// voters. With more, two datacenters are no majority, so a move does not save a round trip.
 pub fn may_prefer(map: &ClusterMap, group: GroupId, datacenter: &DatacenterName) -> bool {
     candidates(map, group).contains(&datacenter)
 }
 
 /// Returns the datacenters for which [`may_prefer`] holds, in the order of the group's [`voters`].
 fn candidates(map: &ClusterMap, group: GroupId) -> Vec<&DatacenterName> {
-    let ranked: Vec<_> = voters(map, group).into_iter().map(|voter| &voter.datacenter).collect();
-    let are_distinct = ranked.iter().collect::<BTreeSet<_>>().len() == ranked.len();
-    if are_distinct && (2..=3).contains(&ranked.len()) { ranked } else { Vec::new() }
+    let mut ranked: Vec<_> = voters(map, group).into_iter().map(|voter| &voter.datacenter).collect();
+    ranked.dedup();
+    if (2..=3).contains(&ranked.len()) { ranked } else { Vec::new() }
 }
 
 /// Returns the move that one window calls for, if any.

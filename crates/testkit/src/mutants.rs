@@ -311,6 +311,12 @@ crate::named_enum! {
         CommitsBeforeOwnSync = "early commits: commit before the follower's fsync",
         /// A follower commits an entry of an earlier term, which it has received after its vote in a later term.
         CommitsEarlierTerm = "early commits: commit an entry of an earlier term",
+        /// A leader announces an entry for the followers in its datacenter before they have acknowledged it.
+        AnnouncesUnsyncedFollower = "early commits: announce a follower's copy before its fsync",
+        /// A follower reports entries to the voter that serves its datacenter before its fsync.
+        ReportsBeforeOwnSync = "early commits: report a copy before its fsync",
+        /// A follower reports an entry that it has received after its vote in a later term.
+        CountsCopyAfterLaterVote = "early commits: count a copy that was written after a later vote",
         /// A follower commits early during a change of the voters, without a majority of the new ones.
         CommitsDuringMembershipChange = "early commits: commit during a change of the voters",
         /// A follower commits early although it and the leader are no majority.

@@ -83,6 +83,8 @@ pub enum Profile {
     Basic,
     /// The cluster is resized under random faults.
     Resize,
+    /// Like `Resize`, and every cluster starts with three voters in each of three datacenters.
+    NineVoters,
     /// A script selects the changes and the faults. The cluster has only the basic load.
     Case(Case),
 }
@@ -226,6 +228,11 @@ impl Plan {
             }
             Profile::Mixed | Profile::Basic => Self::fixed(random, topology, 2),
             Profile::Resize => Self::resizing(random, &resize, topology),
+            Profile::NineVoters => {
+                let mut plan = Self::resizing(random, &resize, Topology { voters: 3, ..topology });
+                plan.topology.datacenters = DATACENTERS.to_vec();
+                plan
+            }
             Profile::Case(case) => {
                 let mut plan = Self::resizing(random, &resize, topology);
                 let (datacenters, stores, replicas) = case.initial_shape();
@@ -241,8 +248,8 @@ impl Plan {
                 }
             }
         };
-        let uses_features = matches!(profile, Profile::Mixed | Profile::Resize);
-        let can_move = uses_features && plan.topology.datacenters.len() == 3 && plan.topology.voters == 1;
+        let uses_features = matches!(profile, Profile::Mixed | Profile::Resize | Profile::NineVoters);
+        let can_move = uses_features && plan.topology.datacenters.len() == 3;
         let moves_leader = can_move && random.fork("leader").one_in(MOVES_LEADER_ONE_IN);
         let plan = if moves_leader { plan.with_uneven_load() } else { plan };
         Self { uses_features, skewed_clocks: uses_features && random.fork("skew").one_in(2), ..plan }

@@ -31,7 +31,7 @@ const ENTRIES_KEPT: u64 = 20;
 /// The entries that a member has applied, with their indexes, in order.
 type Applied = Arc<Mutex<Vec<(u64, String)>>>;
 
-/// A single Raft group with one voter in each datacenter.
+/// A single Raft group.
 pub struct RaftCluster {
     world: World,
     map: ClusterMap,
@@ -134,9 +134,9 @@ impl RaftCluster {
         cluster
     }
 
-    /// Returns the voters in the map's datacenter order.
+    /// Returns the voters by datacenter, each in the order of their ranks. The first is the preferred leader.
     pub fn voters(&self) -> Vec<Node> {
-        self.map.nodes_of(Role::MessageId).cloned().collect()
+        trunkline_placement::voters(&self.map, GroupId::ordering(0)).into_iter().cloned().collect()
     }
 
     /// Makes `map` the next version of the cluster map. Returns the voters that it adds, which do not run yet.

@@ -162,16 +162,17 @@ async fn write(
     batching: &Batching,
     guard: &RollbackGuard,
 ) -> Result<Infallible, StreamError> {
+    // Notifications do not count as sent, because they bring no response that shows that the peer is alive.
     let (mut sent_at, mut writes, mut had_written) = (Instant::now(), guard.writes(), false);
     let mut notifications = GroupSchedules::default();
-    let (mut probes, mut keepalive_sent_at) = (contact.subscribe(), sent_at);
+    let (mut probes, mut keepalive_sent_at, mut checked_at) = (contact.subscribe(), sent_at, sent_at);
     loop {
         let keepalive_at = match pending.busy_since() {
             Some(since) => {
                 contact.borrow().received_at.unwrap_or(since).max(since).max(keepalive_sent_at)
                     + HEARTBEAT_INTERVAL
             }
-            None => align_timer(Instant::now() + IDLE_CHECK_INTERVAL),
+            None => align_timer(checked_at.max(sent_at) + IDLE_CHECK_INTERVAL),
         };
         let message = tokio::select! {
             biased;
@@ -185,6 +186,7 @@ async fn write(
                 build_message(first, queue, pending)
             }
             () = tokio::time::sleep_until(keepalive_at) => {
+                checked_at = Instant::now();
                 // If this voter has written to its log, so has the peer, perhaps a little later. The responses to two
                 // keepalives bring the peer's new count, which the guard needs to detect a rollback.
                 let has_written = std::mem::replace(&mut writes, guard.writes()) != writes;
@@ -202,6 +204,7 @@ async fn write(
             keepalive_sent_at = Instant::now();
         }
         if message.frames.is_empty() || message.frames.iter().any(|frame| frame.id != NO_RESPONSE_ID) {
+            sent_at = Instant::now();
             contact.send_if_modified(|contact| {
                 contact.awaited_since.get_or_insert_with(Instant::now);
                 false
@@ -209,9 +212,8 @@ async fn write(
         }
         outbound.ready().await?;
         outbound.send(&message).await?;
-        sent_at = Instant::now();
         for frame in message.frames.iter().filter(|frame| frame.id == NO_RESPONSE_ID) {
-            notifications.record_flush(frame.group, sent_at);
+            notifications.record_flush(frame.group, Instant::now());
         }
     }
 }

@@ -9,7 +9,6 @@ use futures::stream::{BoxStream, FuturesOrdered};
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::internal::RaftAppend;
 use trunkline_wire::internal::raft_frame::Body;
 
 use super::{Error, PeerClient, malformed};
@@ -115,6 +114,7 @@ fn send(
     let (followers, peer, leader) =
         (client.network.followers.clone(), client.link.peer(), request.vote.leader_id);
     let (read_quorum, round) = (client.network.read_quorum.clone(), client.network.read_quorum.round());
+    let notices = client.is_local.then(|| client.network.notices.clone());
     let previous = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(previous);
     let is_resolved = followers.resolve_probe(peer, &request, &client.network.log);
@@ -144,6 +144,13 @@ fn send(
                         followers.record(peer, leader, response.on_disk.as_ref());
                         read_quorum.record(peer, leader, round);
                     }
+                    // A copy of an earlier leader's entry does not count, because the follower has voted since (condition 3 of
+                    // ADR 42).
+                    if let (Some(notices), Ok(Ok(Some(upto)))) = (notices, &outcome)
+                        && *upto.committed_leader_id() == leader
+                    {
+                        notices.record_acknowledged(peer, *upto);
+                    }
                     outcome.map_err(malformed)
                 }
                 Ok(_) => Err(malformed(Malformed("response"))),
@@ -167,8 +174,7 @@ fn repeat_heartbeat(client: &PeerClient, vote: Vote) -> impl Future<Output = Inf
         loop {
             tokio::time::sleep(interval).await;
             if !link.is_silent() && log.vote() == Some(vote) {
-                let heartbeat = RaftAppend { vote: Some(convert::from_vote(&vote)), ..RaftAppend::default() };
-                link.notify(group, Body::Append(heartbeat));
+                link.notify(group, Body::Append(convert::heartbeat(&vote)));
             }
         }
     }

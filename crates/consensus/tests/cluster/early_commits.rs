@@ -97,19 +97,26 @@ async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_among_nine_voters_waits_for_the_leader_despite_a_notice() {
-    let mut cluster = Cluster::new(
-        three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150),
-        no_balancing(),
-    );
-    let voters = start(&mut cluster).await;
-    let (leader, home) = (&voters[0], &voters[0].node.ctx.identity.datacenter);
-    let follower = voters.iter().find(|voter| voter.node.ctx.identity.datacenter != *home).unwrap();
-    let term = leader.group.leadership().borrow().term;
-    let last = Some(RaftLogId { leader: Some(RaftLeader { term, node: leader.id.0 }), index: 1_000 });
-    exchange(follower, leader.node.ctx.envelope(), Body::Durable(RaftDurable { last })).await.unwrap();
-    let delay = apply_delay_ms(leader, follower).await;
-    assert!((225..250).contains(&delay), "{delay} ms");
+async fn follower_among_nine_voters_applies_once_it_knows_of_five_copies() {
+    // The leader's datacenter has the voters 0 to 2, and the follower's has 3 to 5. A row has those that crash, the follower
+    // that serves its datacenter, and whether that commits early.
+    let table: [(&[usize], usize, bool); 5] =
+        [(&[], 3, true), (&[1], 3, true), (&[5], 3, true), (&[3], 4, true), (&[1, 5], 3, false)];
+    for (crashed, follower, is_early) in table {
+        let map = three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150);
+        let mut cluster = Cluster::new(map, no_balancing());
+        let voters = start(&mut cluster).await;
+        crashed.iter().for_each(|voter| voters[*voter].node.process.crash());
+        // This outlasts the timeout of a link, so those that carry only notices must stay up.
+        for _ in 0..100 {
+            sleep(Duration::from_millis(100)).await;
+            let delay = apply_delay_ms(&voters[0], &voters[follower]).await;
+            assert!(
+                if is_early { 75..100 } else { 225..250 }.contains(&delay),
+                "without {crashed:?}: {delay} ms"
+            );
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,7 +167,7 @@ async fn wrong_notices_do_not_stop_early_commits() {
     let voters = start(&mut cluster).await;
     let id = |leader| Some(RaftLogId { leader, index: 1_000 });
     for last in [None, id(None), id(Some(RaftLeader { term: 99, node: voters[0].id.0 }))] {
-        let notice = Body::Durable(RaftDurable { last });
+        let notice = Body::Durable(RaftDurable { last, ..RaftDurable::default() });
         exchange(&voters[1], voters[0].node.ctx.envelope(), notice).await.unwrap();
     }
     assert!(apply_delay_ms(&voters[0], &voters[1]).await < 100);

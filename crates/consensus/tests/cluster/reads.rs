@@ -1,7 +1,8 @@
-//! Linearizable reads on a leader that has been replaced.
+//! Linearizable reads.
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_consensus::Options;
 use trunkline_testkit::Random;
@@ -64,4 +65,24 @@ async fn reads_cause_no_election_after_the_round_trip_has_grown() {
     };
     tokio::join!(biased; read(), read());
     assert_eq!(voter.group.leadership().borrow().term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_reads_share_heartbeats_without_waiting_for_earlier_ones() {
+    let mut cluster = Cluster::new(three_datacenters().round_trips(150), no_balancing());
+    let voters = cluster.start_all().await;
+    let voter = &voters[leader(&voters).await];
+    propose(voter, 0).await;
+    let before = cluster.network.deliveries();
+    let reads = (0..1_000).map(|number| async move {
+        sleep(Duration::from_millis(number)).await;
+        let start = Instant::now();
+        voter.group.confirm(within(10_000)).await.expect("there are no faults");
+        start.elapsed()
+    });
+    let slowest = join_all(reads).await.into_iter().max();
+    assert!(slowest < Some(Duration::from_millis(170)), "{slowest:?}");
+    // A heartbeat per read would take 4,000 messages.
+    let messages = cluster.network.deliveries() - before;
+    assert!(messages < 500, "{messages} messages");
 }

@@ -87,12 +87,11 @@ fn leader_stays_during_a_change() {
 }
 
 #[test]
-fn nine_voters_have_no_preference() {
+fn nine_voters_move_like_three() {
     let (mut map, group) = (equidistant(150), GroupId::ordering(0));
     assert!(may_prefer(&map, group, &"mci".into()));
     assert!(!may_prefer(&map, group, &"lax".into()));
     map.nodes.iter_mut().for_each(|node| node.role = Role::MessageId);
     map.voters_per_datacenter = 3;
-    assert!(!may_prefer(&map, group, &"mci".into()));
-    assert_eq!(first_move(&map, None, &[FROM_NYC], &ALL), None);
+    assert_eq!(first_move(&map, None, &[FROM_NYC], &ALL), moves(3, "mci"));
 }

@@ -1,12 +1,14 @@
 //! Bugs in early commits (ADR 42), for clusters with a single Raft group.
 //!
 //! A follower that receives a higher commit index than the leader has sent behaves as if it had committed by itself.
-//! Each mutant does so where exactly one condition of an early commit does not hold.
+//! Each mutant does so, or forges a durability notice, where exactly one condition of an early commit does not hold.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use trunkline_api::Message as _;
+use trunkline_types::GroupId;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{
     RaftAppend, RaftCommitted, RaftDurable, RaftFrame, RaftFrames, RaftLogId, RaftMembership, RaftProposal,
@@ -25,6 +27,9 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
         Mutant::CommitsBeforeLeaderSyncs
         | Mutant::CommitsBeforeOwnSync
         | Mutant::CommitsEarlierTerm
+        | Mutant::AnnouncesUnsyncedFollower
+        | Mutant::ReportsBeforeOwnSync
+        | Mutant::CountsCopyAfterLaterVote
         | Mutant::CommitsDuringMembershipChange
         | Mutant::CommitsWithoutMajority
         | Mutant::LearnerCommits
@@ -49,6 +54,8 @@ struct Shared {
     proposal: Option<(Bytes, u64)>,
     /// The result of the first forwarded proposal.
     first_result: Option<RaftCommitted>,
+    /// The last durable entry of each follower for which that is of an earlier term than its vote.
+    late_copies: BTreeMap<u64, RaftLogId>,
 }
 
 impl Tamper for EditsExchanges {
@@ -93,6 +100,16 @@ impl Exchange {
                 let (previous, committed) = (Some(last), Some(last));
                 return Some(Body::Append(RaftAppend { vote, previous, committed, ..RaftAppend::default() }));
             }
+            Body::Durable(RaftDurable { last: Some(last), followers })
+                if self.mutant == Mutant::AnnouncesUnsyncedFollower =>
+            {
+                followers.values_mut().for_each(|end| *end = *last);
+            }
+            Body::Durable(RaftDurable { last: None, followers })
+                if self.mutant == Mutant::ReportsBeforeOwnSync =>
+            {
+                followers.values_mut().for_each(|end| end.index += 1_000);
+            }
             Body::Confirm(_) => self.read_index = lock(&self.shared).committed,
             Body::Propose(proposal) if self.mutant == Mutant::ConfusesProposals => self.confuse(proposal),
             // Without an ID, the follower returns the result in the leader's response.
@@ -127,7 +144,10 @@ impl Exchange {
         let ends_in_term = append.runs.last().is_some_and(|run| run.leader.is_none());
         (self.mutant == Mutant::CommitsBeforeLeaderSyncs && ends_in_term).then(|| {
             let leader = append.vote.and_then(|vote| vote.leader);
-            Body::Durable(RaftDurable { last: Some(RaftLogId { leader, index: next - 1 }) })
+            Body::Durable(RaftDurable {
+                last: Some(RaftLogId { leader, index: next - 1 }),
+                ..RaftDurable::default()
+            })
         })
     }
 
@@ -164,6 +184,10 @@ impl Exchange {
                 if matches!(appended.outcome, Some(raft_appended::Outcome::Success(_))) =>
             {
                 self.on_disk = appended.on_disk;
+                let late_copies = &mut lock(&self.shared).late_copies;
+                late_copies.remove(&self.receiver);
+                late_copies
+                    .extend(self.on_disk.filter(|end| end.leader.is_some()).map(|end| (self.receiver, end)));
             }
             Body::Confirmed(confirmed) if self.mutant == Mutant::ReadIgnoresNotices => {
                 if let Some(raft_confirmed::Outcome::Index(index)) = &mut confirmed.outcome {
@@ -190,6 +214,11 @@ impl TamperStream for Exchange {
                 let inserted = inserted.map(|body| RaftFrame { id: 0, group: frame.group, body: Some(body) });
                 message.frames.push(frame);
                 message.frames.extend(inserted);
+            }
+            if self.mutant == Mutant::CountsCopyAfterLaterVote && message.hello.is_some() {
+                let notice = RaftDurable { last: None, followers: lock(&self.shared).late_copies.clone() };
+                let (group, body) = (GroupId::ordering(0).to_u32(), Some(Body::Durable(notice)));
+                message.frames.push(RaftFrame { id: 0, group, body });
             }
         })
     }

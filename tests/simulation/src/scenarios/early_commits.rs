@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_consensus::Options;
 use trunkline_testkit::MapBuilder;
 use trunkline_testkit::network::Side;
-use trunkline_types::{ClusterMap, Node};
+use trunkline_types::{Node, Role};
 
 use super::setup::Setup;
 use crate::raft::RaftCluster;
@@ -43,6 +43,10 @@ trunkline_testkit::named_enum! {
         SlowFollowerDisk = "slow follower disk",
         /// Entries of an earlier term reach a majority and are then overwritten, as in Figure 8 of the Raft paper.
         EarlierTerm = "earlier term",
+        /// Four of nine voters have each entry on disk long before a fifth.
+        SlowDisksAmongNine = "slow disks among nine",
+        /// The fifth copy of some entries is written after a later vote, which the follower with the fourth has missed.
+        LaterVote = "later vote",
         /// Three voters grow to five.
         MembershipChange = "membership change",
         /// The leader and one follower are no majority.
@@ -64,13 +68,15 @@ pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<St
     let first_map = match script {
         Script::EarlierTerm | Script::Learner | Script::EqualProposals => map(3, None),
         Script::FiveVoters => map(5, Some("mci")),
+        Script::SlowDisksAmongNine => map(3, Some("mci")).nodes(Role::MessageId, 3).voters(3),
+        Script::LaterVote => map(3, None).nodes(Role::MessageId, 3).voters(3),
         _ => map(3, Some("mci")),
     };
     let mut options = Options::default();
-    if script == Script::EarlierTerm {
+    if matches!(script, Script::EarlierTerm | Script::LaterVote) {
         options.entries_per_append_max = 1;
     }
-    let mut cluster = RaftCluster::start_idle(&world, first_map, options, hooks).await;
+    let mut cluster = RaftCluster::start_idle(&world, first_map.build(), options, hooks).await;
     let mut violations = cluster.violations();
     // A node that has committed wrongly may panic soon afterwards, which would hide the violation.
     tokio::select! {
@@ -82,11 +88,11 @@ pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<St
 }
 
 /// Returns a map with one voter in each of `count` datacenters. Only `near` is close to the first.
-fn map(count: usize, near: Option<&str>) -> ClusterMap {
+fn map(count: usize, near: Option<&str>) -> MapBuilder {
     let builder = MapBuilder::with_datacenters(&DATACENTERS[..count]).round_trips(FAR_MS);
     match near {
-        Some(near) => builder.round_trip(DATACENTERS[0], near, NEAR_MS).build(),
-        None => builder.build(),
+        Some(near) => builder.round_trip(DATACENTERS[0], near, NEAR_MS),
+        None => builder,
     }
 }
 
@@ -102,10 +108,15 @@ async fn run_script(world: &World, script: Script, cluster: &mut RaftCluster) {
             cluster.set_fsync_latency(slow, SLOW_FSYNC);
             run_load(cluster).await;
         }
-        Script::EarlierTerm => overwrite_earlier_term(world, cluster).await,
+        Script::SlowDisksAmongNine => {
+            [2, 5].into_iter().for_each(|slow| cluster.set_fsync_latency(&voters[slow], SLOW_FSYNC));
+            run_load(cluster).await;
+        }
+        Script::EarlierTerm => overwrite_earlier_term(world, cluster, None).await,
+        Script::LaterVote => overwrite_earlier_term(world, cluster, Some(&voters[3])).await,
         Script::MembershipChange => {
             cluster.start_load();
-            for node in cluster.grow(map(5, Some("mci"))) {
+            for node in cluster.grow(map(5, Some("mci")).build()) {
                 cluster.start_node(&node).await;
             }
             wait_until("five voters", || cluster.voter_count(leader) == 5).await;
@@ -114,7 +125,7 @@ async fn run_script(world: &World, script: Script, cluster: &mut RaftCluster) {
         Script::FiveVoters => run_load(cluster).await,
         Script::Learner => {
             // The first new node stays a learner, because the second one never starts.
-            let added = cluster.grow(map(5, Some("ewr")));
+            let added = cluster.grow(map(5, Some("ewr")).build());
             cluster.start_node(&added[0]).await;
             cluster.check_logs().await;
             run_load(cluster).await;
@@ -144,59 +155,77 @@ async fn run_load(cluster: &mut RaftCluster) {
     sleep(LOAD_DURATION).await;
 }
 
-/// The first leader and a second one each append entries that no other voter gets. The first returns and copies a part
-/// of its entries to the third voter. The second then returns and overwrites them.
-async fn overwrite_earlier_term(world: &World, cluster: &mut RaftCluster) {
+/// The datacenters of the first leader and of a second one each get entries that no other one gets. The first returns and
+/// copies a part of its entries to the third datacenter. The second then returns and overwrites them.
+///
+/// A `witness` gets all entries of the first leader, and then meets only the third datacenter until the second returns.
+async fn overwrite_earlier_term(world: &World, cluster: &mut RaftCluster, witness: Option<&Node>) {
     let mut others = cluster.voters();
-    let first = others.remove(0);
-    isolate(world, &first);
-    let proposals = join_all((0..STRANDED_ENTRIES).map(|_| cluster.propose(&first, STRANDED.to_owned())));
-    let has_appended = || cluster.count_durable(&first, STRANDED) == STRANDED_ENTRIES;
+    others.retain(|node| Some(node) != witness);
+    let first = take_datacenter(&mut others, 0);
+    for other in &others {
+        for node in first.iter().chain(witness) {
+            world.network.cut(&Side::node(&other.name), &Side::node(&node.name));
+        }
+    }
+    let proposals = join_all((0..STRANDED_ENTRIES).map(|_| cluster.propose(&first[0], STRANDED.to_owned())));
+    let has_all = |node| cluster.count_durable(node, STRANDED) == STRANDED_ENTRIES;
     tokio::select! {
         biased;
-        () = wait_until("the stranded entries", has_appended) => {}
+        () = wait_until("the stranded entries", || first.iter().chain(witness).all(has_all)) => {}
         _ = proposals => panic!("the leader has not appended the entries"),
     }
-    cluster.crash(&first);
+    first.iter().for_each(|node| cluster.crash(node));
 
-    wait_until("a second leader", || others.iter().any(|node| cluster.term_led_by(node).is_some())).await;
-    others.sort_by_key(|node| cluster.term_led_by(node).is_none());
-    let (second, third) = (&others[0], &others[1]);
-    let second_term = cluster.term_led_by(second);
-    lose(world, cluster, second).await;
+    let second_term = wait_for_leader(cluster, &others, None).await;
+    let leader = others.iter().position(|node| cluster.term_led_by(node).is_some());
+    let (second, third) = (take_datacenter(&mut others, leader.expect("it was elected")), others);
+    lose(world, cluster, &second).await;
 
-    restart(world, cluster, &first).await;
-    wait_until("a part of the entries on a majority", || {
-        cluster.count_durable(third, STRANDED) >= COPIED_ENTRIES
-    })
-    .await;
+    world.network.heal_all();
+    witness.inspect(|witness| world.network.cut(&Side::node(&witness.name), &Side::Others));
+    restart(cluster, &first).await;
+    let copied = |cluster: &RaftCluster| third.iter().map(|node| cluster.count_durable(node, STRANDED)).max();
+    wait_until("a part of the entries on a majority", || copied(cluster) >= Some(COPIED_ENTRIES)).await;
     lose(world, cluster, &first).await;
-    assert!(
-        cluster.count_durable(third, STRANDED) < STRANDED_ENTRIES,
-        "the entry of the new term may have arrived too"
-    );
+    assert!(copied(cluster) < Some(STRANDED_ENTRIES), "the entry of the new term may have arrived too");
 
-    restart(world, cluster, second).await;
-    wait_until("the second leader's return", || cluster.term_led_by(second) > second_term).await;
-    cluster.check_leader(second);
-    restart(world, cluster, &first).await;
+    world.network.heal_all();
+    sleep(RESET).await;
+    restart(cluster, &second).await;
+    wait_for_leader(cluster, &second, second_term).await;
+    second
+        .iter()
+        .filter(|node| cluster.term_led_by(node).is_some())
+        .for_each(|node| cluster.check_leader(node));
+    restart(cluster, &first).await;
 }
 
-fn isolate(world: &World, node: &Node) {
-    world.network.cut(&Side::node(node.name.clone()), &Side::Others);
+/// Removes and returns the nodes that are in the datacenter of `nodes[index]`.
+fn take_datacenter(nodes: &mut Vec<Node>, index: usize) -> Vec<Node> {
+    let datacenter = nodes[index].datacenter.clone();
+    nodes.extract_if(.., |node| node.datacenter == datacenter).collect()
 }
 
-/// Crashes `node` with its messages in flight, but lets it complete its fsyncs.
-async fn lose(world: &World, cluster: &mut RaftCluster, node: &Node) {
-    isolate(world, node);
+/// Waits until one of `nodes` leads a later term than `after`, and returns that term.
+async fn wait_for_leader(cluster: &RaftCluster, nodes: &[Node], after: Option<u64>) -> Option<u64> {
+    let term = || nodes.iter().filter_map(|node| cluster.term_led_by(node)).max();
+    wait_until("a new leader", || term() > after).await;
+    term()
+}
+
+/// Crashes the `nodes` of one datacenter with their messages in flight, but lets them complete their fsyncs.
+async fn lose(world: &World, cluster: &mut RaftCluster, nodes: &[Node]) {
+    world.network.cut(&Side::Datacenter(nodes[0].datacenter.clone()), &Side::Others);
     sleep(SLOW_FSYNC).await;
-    cluster.crash(node);
+    nodes.iter().for_each(|node| cluster.crash(node));
     sleep(RESET).await;
 }
 
-async fn restart(world: &World, cluster: &mut RaftCluster, node: &Node) {
-    world.network.heal(&Side::node(node.name.clone()), &Side::Others);
-    cluster.start_node(node).await;
+async fn restart(cluster: &mut RaftCluster, nodes: &[Node]) {
+    for node in nodes {
+        cluster.start_node(node).await;
+    }
 }
 
 /// Polls often enough for the caller to act before a message that was sent meanwhile reaches a far member.

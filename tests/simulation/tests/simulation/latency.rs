@@ -11,7 +11,7 @@ use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_types::{ClusterMap, MutexExt as _, TopicName};
+use trunkline_types::{ClusterMap, MutexExt as _, Role, TopicName};
 
 /// Enough topics to give each group some.
 const TOPICS: u32 = 8;
@@ -199,8 +199,9 @@ fn sparse_pushes_meet_budget_on_busy_machines() {
 }
 
 /// Pushes only from the leader's datacenter, until the leader has moved away and a push takes one round trip.
-async fn single_writer(world: World) {
-    let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
+async fn single_writer(world: World, voters: u16) {
+    let builder = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).voters(voters);
+    let map = builder.nodes(Role::MessageId, voters).nodes(Role::SubscriptionPosition, voters).build();
     let mut options = Options::default();
     options.message_id.leader_window = Duration::from_secs(2);
     let cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
@@ -229,7 +230,9 @@ async fn single_writer(world: World) {
 
 #[test]
 fn leader_moves_away_from_a_single_writer() {
-    Simulation::check(1, single_writer);
+    for voters in [1, 3] {
+        Simulation::check(1, |world| single_writer(world, voters));
+    }
 }
 
 /// Checks how soon a new topic is listed. The cluster is idle, so no later proposal carries the commit index

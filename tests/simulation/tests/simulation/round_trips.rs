@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::v1::start_position::At;
-use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
+use trunkline_api::v1::{self, AckLevel, consumer_group_service, log_service, pop_service, topic_service};
 use trunkline_simulation::calls::{Subscription, delete_topic, update_topic};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
@@ -31,9 +31,8 @@ const WARM_UP: Duration = Duration::from_secs(20);
 const SETTLE: Duration = Duration::from_millis(1_037);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Default)]
 struct Timings {
-    /// The round trips of a commit from a datacenter without the leader.
-    commit: u32,
     /// The measured times of each operation, by its name and its limit in round trips.
     times: BTreeMap<(&'static str, u32), Vec<Duration>>,
 }
@@ -94,15 +93,14 @@ async fn pop(client: &Client, subscription: Subscription<'_>) -> Result<Vec<v1::
 
 /// Creates `topic` and times the calls that need no subscription. Returns the topic's ID.
 async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_leader: bool) -> TopicId {
-    let commit = timings.commit;
     // The leader's datacenter first waits for another one to store the record.
-    let ordered = if has_leader { 2 } else { commit };
-    timings.time("CreateTopic", commit, client.create_topic(topic)).await;
-    timings.time("Subscribe just after CreateTopic", commit, subscribe(client, topic, "first")).await;
-    timings.time("CreateTopic, repeated", 3, client.create_topic(topic)).await;
+    let ordered = if has_leader { 2 } else { 1 };
+    timings.time("CreateTopic", 1, client.create_topic(topic)).await;
+    timings.time("Subscribe just after CreateTopic", 1, subscribe(client, topic, "first")).await;
+    timings.time("CreateTopic, repeated", 2, client.create_topic(topic)).await;
     timings.time("ListTopics", 0, client.list_topics()).await;
     let options = v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() };
-    timings.time("UpdateTopic", commit, update_topic(client, topic, options)).await;
+    timings.time("UpdateTopic", 1, update_topic(client, topic, options)).await;
     // The first push opens the streams between the stores.
     client.push(topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();
     for (name, level, round_trips_max) in [
@@ -115,6 +113,10 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_lea
         timings.time(name, round_trips_max, client.push(topic, "message", level, PUSH_TIMEOUT)).await;
     }
     timings.time("Read", 0, client.read(topic, 1)).await;
+    let end =
+        v1::IdQuery { topic: topic.to_owned(), kind: v1::IdQueryKind::Next.into(), ..Default::default() };
+    let find = v1::FindIdsRequest { queries: vec![end], ..Default::default() };
+    timings.time("FindIds, the end", 2, client.call(log_service::FIND_IDS, &find)).await;
     let list = v1::ListSubscriptionsRequest { topic: topic.to_owned(), ..Default::default() };
     timings.time("ListSubscriptions", 0, client.call(pop_service::LIST_SUBSCRIPTIONS, &list)).await;
     let get = v1::GetTopicRequest { topic: topic.to_owned() };
@@ -124,24 +126,24 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_lea
 
 /// Times the calls of one subscription. Its dispatcher is in the datacenter of `near`, and `far` is in another one.
 async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, topic: &str, consumer: &str) {
-    let (commit, subscription) = (timings.commit, Subscription { topic, consumer });
-    timings.time("Subscribe", commit, subscribe(near, topic, consumer)).await;
-    timings.time("Subscribe, repeated", 3, subscribe(near, topic, consumer)).await;
+    let subscription = Subscription { topic, consumer };
+    timings.time("Subscribe", 1, subscribe(near, topic, consumer)).await;
+    timings.time("Subscribe, repeated", 2, subscribe(near, topic, consumer)).await;
     for _ in 0..3 {
         near.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
     }
     sleep(SETTLE).await;
-    let popped = timings.time("Pop, no dispatcher", commit, pop(near, subscription)).await;
-    timings.time("Ack", commit, subscription.ack(near, &popped)).await;
+    let popped = timings.time("Pop, no dispatcher", 1, pop(near, subscription)).await;
+    timings.time("Ack", 1, subscription.ack(near, &popped)).await;
     let popped = timings.time("Pop", 0, pop(near, subscription)).await;
-    timings.time("Ack", commit, subscription.ack(near, &popped)).await;
+    timings.time("Ack", 1, subscription.ack(near, &popped)).await;
     let popped = timings.time("Pop, remote dispatcher", 1, pop(far, subscription)).await;
-    timings.time("Ack, remote dispatcher", commit + 1, subscription.ack(far, &popped)).await;
+    timings.time("Ack, remote dispatcher", 2, subscription.ack(far, &popped)).await;
 
-    timings.time("GetSubscription", 3, subscription.describe(near)).await;
-    timings.time("GetSubscription, remote dispatcher", 4, subscription.describe(far)).await;
+    timings.time("GetSubscription", 2, subscription.describe(near)).await;
+    timings.time("GetSubscription, remote dispatcher", 3, subscription.describe(far)).await;
     for (name, client, round_trips_max) in
-        [("UpdateSubscription", near, commit), ("UpdateSubscription, remote dispatcher", far, commit + 1)]
+        [("UpdateSubscription", near, 1), ("UpdateSubscription, remote dispatcher", far, 2)]
     {
         let (topic, consumer) = subscription.names();
         let ack_deadline = Duration::from_secs((round_trips_max + 1).into()).try_into().ok();
@@ -150,14 +152,14 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
         timings.time(name, round_trips_max, client.call(pop_service::UPDATE_SUBSCRIPTION, &update)).await;
         sleep(SETTLE).await;
     }
-    timings.time("Seek, remote dispatcher", commit + 1, subscription.seek(far, None, At::MessageId(1))).await;
+    timings.time("Seek, remote dispatcher", 2, subscription.seek(far, None, At::MessageId(1))).await;
     sleep(SETTLE).await;
-    timings.time("Pop, no dispatcher", commit, pop(near, subscription)).await;
+    timings.time("Pop, no dispatcher", 1, pop(near, subscription)).await;
     let (topic, consumer) = subscription.names();
     let delete = v1::DeleteSubscriptionRequest { topic, consumer };
     let deleted = far.call(pop_service::DELETE_SUBSCRIPTION, &delete);
     // If the dispatcher sees the deletion in the change feed first, it confirms it before it answers the notification.
-    timings.time("DeleteSubscription, remote dispatcher", commit + 3, deleted).await;
+    timings.time("DeleteSubscription, remote dispatcher", 4, deleted).await;
 }
 
 /// Checks that a message from any datacenter is readable in all of them within `limit`, wherever its leader is.
@@ -183,12 +185,12 @@ async fn check_readable(map: &ClusterMap, clients: &[Client], limit: Duration) {
     }
 }
 
-/// Times every call in a cluster with this many `voters` per datacenter, in which a commit takes `commit` round trips.
-async fn time_calls(world: World, voters: u16, commit: u32) {
+/// Times every call in a cluster with this many `voters` per datacenter.
+async fn time_calls(world: World, voters: u16) {
     let builder = MapBuilder::three_datacenters().round_trips(150).groups(GROUPS, GROUPS).voters(voters);
     let map = builder.nodes(Role::MessageId, voters).nodes(Role::SubscriptionPosition, voters).build();
     let cluster = Cluster::start(&world, &map).await;
-    let (clients, mut timings) = (cluster.clients_everywhere(), Timings { commit, times: BTreeMap::new() });
+    let (clients, mut timings) = (cluster.clients_everywhere(), Timings::default());
     sleep(WARM_UP).await;
     for (near, far) in clients.iter().zip(clients.iter().cycle().skip(1)) {
         for ordering_group in 0..GROUPS {
@@ -203,29 +205,21 @@ async fn time_calls(world: World, voters: u16, commit: u32) {
                 });
                 let offsets = Subscription { topic: &topic, consumer: &name };
                 let epoch = offsets.commit_offset(near, 1, 0).await.unwrap();
-                timings.time("CommitOffsets", commit, offsets.commit_offset(near, 2, epoch)).await;
+                timings.time("CommitOffsets", 1, offsets.commit_offset(near, 2, epoch)).await;
+                let get = v1::GetOffsetsRequest { consumer_group: name, ..Default::default() };
+                timings.time("GetOffsets", 2, near.call(consumer_group_service::GET_OFFSETS, &get)).await;
             }
-            timings.time("DeleteTopic", commit, delete_topic(near, &topic)).await;
-            timings.time("Subscribe that creates the topic", 2 * commit, subscribe(near, &topic, "c")).await;
+            timings.time("DeleteTopic", 1, delete_topic(near, &topic)).await;
+            timings.time("Subscribe that creates the topic", 2, subscribe(near, &topic, "c")).await;
         }
     }
     timings.check();
-    // `latency.rs` has the limits for one voter.
-    if voters > 1 {
-        check_readable(&map, &clients, ROUND_TRIP * 5 / 2).await;
-    }
+    check_readable(&map, &clients, ROUND_TRIP * 2).await;
 }
 
 #[test]
 fn calls_stay_within_their_round_trips() {
-    Simulation::check(1, |world| time_calls(world, 1, 1));
-}
-
-mod slow {
-    use super::*;
-
-    #[test]
-    fn commits_of_nine_voters_stay_within_two_round_trips() {
-        Simulation::check(1, |world| time_calls(world, 3, 2));
+    for voters in [1, 3] {
+        Simulation::check(1, |world| time_calls(world, voters));
     }
 }

@@ -9,7 +9,7 @@ use trunkline_simulation::plan::Profile;
 use trunkline_testkit::Mutant;
 
 pub(crate) const USAGE: &str = "\
-sim [--resize | --case NAME] [--seeds N] [--first N] [--threads N]
+sim [--resize | --nine-voters | --case NAME] [--seeds N] [--first N] [--threads N]
 sim mutants [--only WORDS] [--table FILE] [--seeds N] [--threads N]
 With --seed N, either replays one seed and prints its history.";
 
@@ -35,6 +35,7 @@ impl Options {
             match name.as_str() {
                 "mutants" => options.runs_mutants = true,
                 "--resize" => options.profile = Profile::Resize,
+                "--nine-voters" => options.profile = Profile::NineVoters,
                 _ => options.set(&name, &arguments.next()?)?,
             }
         }

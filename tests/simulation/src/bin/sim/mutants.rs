@@ -181,6 +181,8 @@ fn early_commit_script(mutant: Mutant) -> Option<Script> {
         Mutant::CommitsBeforeLeaderSyncs => Some(Script::SlowLeaderDisk),
         Mutant::CommitsBeforeOwnSync | Mutant::IgnoresProposalContent => Some(Script::SlowFollowerDisk),
         Mutant::CommitsEarlierTerm => Some(Script::EarlierTerm),
+        Mutant::AnnouncesUnsyncedFollower | Mutant::ReportsBeforeOwnSync => Some(Script::SlowDisksAmongNine),
+        Mutant::CountsCopyAfterLaterVote => Some(Script::LaterVote),
         Mutant::CommitsDuringMembershipChange => Some(Script::MembershipChange),
         Mutant::CommitsWithoutMajority => Some(Script::FiveVoters),
         Mutant::LearnerCommits => Some(Script::Learner),

@@ -49,8 +49,12 @@ pub(crate) fn run(options: &Options) -> bool {
     gaps.iter().for_each(|gap| print(&format!("insufficient coverage: {gap}")));
     if let Some(first) = failed.first() {
         print(&format!("{} of {} seeds failed: {failed:?}", failed.len(), seeds.len()));
-        let resize = if options.profile == Profile::Resize { " RESIZE=1" } else { "" };
-        print(&format!("replay: make sim{resize} SEED={first}"));
+        let variable = match options.profile {
+            Profile::Resize => " RESIZE=1",
+            Profile::NineVoters => " NINE_VOTERS=1",
+            _ => "",
+        };
+        print(&format!("replay: make sim{variable} SEED={first}"));
     }
     failed.is_empty() && gaps.is_empty()
 }
