@@ -85,8 +85,8 @@ verify: build ## Run the static checks: formatting, linters, Clippy, and the Hel
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	tests/manifests/run
 
-chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
-	tests/chaos/run --minutes $(or $(MINUTES),2) $(if $(SEED),--seed $(SEED))
+chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n; VOTERS=3: per datacenter, as in production)
+	VOTERS=$(VOTERS) tests/chaos/run --minutes $(or $(MINUTES),2) $(if $(SEED),--seed $(SEED))
 
 soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour (MINUTES=5: a trial; BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)

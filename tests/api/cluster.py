@@ -270,6 +270,7 @@ class Processes(Cluster):
         self.listen, self.flags = {}, {}
         cluster_map = f'name = "test"\nbuckets = {buckets}\nordering-groups = {groups}\nposition-groups = {groups}\n'
         cluster_map += f"replicas-per-datacenter = {list(self.ROLES.values()).count('message-store')}\n"
+        cluster_map += f"voters-per-datacenter = {list(self.ROLES.values()).count('message-id')}\n"
         for index, datacenter in enumerate(datacenters):
             round_trips = ", ".join(f"{other} = 70" for other in datacenters[:index])
             cluster_map += f'[[datacenters]]\nname = "{datacenter}"\nround-trip-ms = {{ {round_trips} }}\n'

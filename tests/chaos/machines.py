@@ -15,7 +15,9 @@ from pathlib import Path
 from cluster import DATACENTERS, Processes, faketime_env
 from credentials import SERVER, Authority, Certs
 
-NODES = [f"{datacenter}-{kind}" for datacenter in DATACENTERS for kind in Processes.ROLES]
+VOTERS = int(os.environ.get("VOTERS") or 1)
+ROLES = Processes.ROLES | {f"{kind}{n}": Processes.ROLES[kind] for kind in ("id", "position") for n in range(2, VOTERS + 1)}
+NODES = [f"{datacenter}-{kind}" for datacenter in DATACENTERS for kind in ROLES]
 STATEFUL = [node for node in NODES if not node.endswith("front")]
 DISK_BYTES = 4 << 30
 LIFETIME = "--ttl", "1000d"
@@ -117,6 +119,8 @@ class Disk:
 
 class Machines(Processes):
     """The processes, and the faults that are in effect. Hold `lock` to change either."""
+
+    ROLES = ROLES
 
     def __init__(self, directory, recorder):
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
