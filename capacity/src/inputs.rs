@@ -143,9 +143,8 @@ impl Inputs {
         for change in changes {
             document.apply_override(change)?;
         }
-        let mut inputs = Self::take(&mut document);
+        let inputs = Self::take(&mut document);
         document.finish()?;
-        inputs.wans.iter_mut().for_each(|(_, wan)| wan.set_voters(inputs.trunkline.voters.value));
         Ok(inputs)
     }
 

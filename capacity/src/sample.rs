@@ -105,8 +105,6 @@ fn predict(
     load.retention = Term::new("retention", 1.0, Unit::Time);
     // The test machine has the disk that was measured, not an HDD.
     inputs.hdd = inputs.ssd.clone();
-    // `trunkline dev` has one voter per datacenter.
-    inputs.wans.iter_mut().for_each(|(_, wan)| wan.set_voters(1.0));
     // The load runs on `trunkline dev`, so the CPU constants of that shape apply. They include the idle cost.
     let mut measured = measured.clone();
     measured.idle_cores = Term::number(0.0);

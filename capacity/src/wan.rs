@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips and with one
-/// voter per datacenter.
+/// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips.
 pub(crate) const WAN_IN_VISIBLE_TIME: f64 = 0.072;
 /// The WAN delay in seconds that is included in `ordered-time`, at round trips of 150 ms.
 pub(crate) const WAN_IN_ORDERED_TIME: f64 = 0.3;
@@ -13,8 +12,6 @@ pub(crate) const WAN_IN_ORDERED_TIME: f64 = 0.3;
 pub(crate) struct Wan {
     datacenters: usize,
     trips: BTreeMap<(usize, usize), f64>,
-    /// Whether a follower and the leader are a majority, so that the follower commits an entry when it has it (ADR 42).
-    commits_early: bool,
 }
 
 /// The sequential WAN delays of ordering a message, in seconds.
@@ -40,12 +37,7 @@ impl OrderingDelay {
 
 impl Wan {
     pub(crate) const fn new(datacenters: usize, trips: BTreeMap<(usize, usize), f64>) -> Self {
-        Self { datacenters, trips, commits_early: false }
-    }
-
-    /// Sets the number of voters that each Raft group has in each datacenter.
-    pub(crate) fn set_voters(&mut self, voters: f64) {
-        self.commits_early = voters * self.datacenters as f64 <= 3.0;
+        Self { datacenters, trips }
     }
 
     /// Returns the round-trip time in seconds between two datacenters.
@@ -68,9 +60,10 @@ impl Wan {
         trips.get(trips.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Returns the part of the commit of `leader` that the datacenter `waiting` has to wait for.
+    /// Returns the part of the commit of `leader` that the datacenter `waiting` has to wait for. If two
+    /// datacenters are a majority, a follower commits an entry as soon as its datacenter has it (ADR 42).
     fn awaited_commit(&self, leader: usize, waiting: usize) -> f64 {
-        if self.commits_early && waiting != leader { 0.0 } else { self.commit(leader) }
+        if self.datacenters <= 3 && waiting != leader { 0.0 } else { self.commit(leader) }
     }
 
     /// Returns the datacenters with the fastest commit, where `trunkline-placement` puts the leaders.
@@ -142,10 +135,9 @@ mod tests {
 
     /// A push in the leader's datacenter is the worst case, and takes 2 round trips.
     #[test]
-    fn followers_commit_early_with_one_voter_per_datacenter() {
-        let (mut flat, mut real) = (wan([150.0; 3]), wan([33.0, 70.0, 72.0]));
-        flat.set_voters(1.0);
-        real.set_voters(1.0);
+    fn followers_commit_early_with_three_datacenters() {
+        let (flat, real) = (wan([150.0; 3]), wan([33.0, 70.0, 72.0]));
+        assert_eq!(real.leaders(), [0, 1]);
         assert_eq!(flat.ordered().total(), WAN_IN_ORDERED_TIME * 1e3);
         assert_eq!(flat.visible().total(), 300.0);
         assert_eq!(flat.acquire(), (0.0, 150.0));
@@ -153,17 +145,13 @@ mod tests {
         assert_eq!(real.ordered().total(), 72.0);
     }
 
-    /// With more voters, an ORDERED push takes 2 round trips, and a message is readable everywhere after 2.5.
+    /// With more datacenters, an ORDERED push takes 2 round trips, and a message is readable everywhere after 2.5.
     #[test]
-    fn budgets_match_design() {
-        let mut flat = wan([150.0; 3]);
-        flat.set_voters(3.0);
+    fn followers_wait_for_the_leader_with_four_datacenters() {
+        let pairs = (0..4).flat_map(|from| (0..4).map(move |to| (from, to)));
+        let flat = Wan::new(4, pairs.filter(|(from, to)| from != to).map(|pair| (pair, 150.0)).collect());
         assert_eq!(flat.ordered().total(), 300.0);
         assert_eq!(flat.visible().total(), 375.0);
         assert_eq!(flat.acquire(), (150.0, 150.0));
-        let real = wan([33.0, 70.0, 72.0]);
-        assert_eq!(real.leaders(), [0, 1]);
-        assert_eq!(real.visible().total(), 105.0);
-        assert_eq!(real.ordered().total(), 105.0);
     }
 }

@@ -187,20 +187,12 @@ fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("push, measured round trips", "98.3 ms ≤ 500 ms"),
-        ("visible everywhere, measured round trips", "281 ms ≤ 1 s"),
-        // 480 ms were measured.
-        ("visible everywhere, exercise round trips", "551 ms ≤ 1 s"),
+        ("visible everywhere, measured round trips", "248 ms ≤ 1 s"),
+        ("visible everywhere, exercise round trips", "476 ms ≤ 1 s"),
         ("push ORDERED, exercise round trips", "436 ms ≤ 500 ms"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
-}
-
-/// Early commits save half a round trip. The slowest message is then one that is pushed and read in the leader's datacenter.
-#[test]
-fn one_voter_per_datacenter_makes_messages_visible_sooner() {
-    let plan = plan(&["trunkline.voters=1".to_owned()]);
-    assert_eq!(shown(&plan.trunkline, "visible everywhere, exercise round trips"), "476 ms ≤ 1 s");
 }
 
 /// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 0.8 s.
@@ -210,7 +202,7 @@ fn largest_message_exceeds_freshness_target() {
     for (name, expected) in [
         ("upload of the largest message", "5 s"),
         ("largest message visible, measured round trips", "11.6 s > 1 s"),
-        ("largest message visible, exercise round trips", "15.7 s > 1 s"),
+        ("largest message visible, exercise round trips", "15.6 s > 1 s"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
