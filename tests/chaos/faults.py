@@ -31,7 +31,7 @@ def some_nodes(rng):
     """One node, a few nodes, all nodes of one role, or a datacenter."""
     node = rng.choice(NODES)
     datacenter, kind = node.split("-")
-    same_role = [other for other in NODES if other.endswith(kind)]
+    same_role = [other for other in NODES if f"-{kind}" in other]
     same_datacenter = [other for other in NODES if other.startswith(datacenter)]
     return rng.choice([[node], [node], rng.sample(NODES, 3), same_role, same_datacenter])
 
@@ -136,7 +136,8 @@ class Faults:
             machines.disks[node].sync()
 
     def clock_jump(self, rng):
-        nodes = rng.choice([some_nodes(rng), [f"{name}-id" for name in rng.sample(DATACENTERS, 2)], NODES])
+        some, two = some_nodes(rng), rng.sample(DATACENTERS, 2)
+        nodes = rng.choice([some, [node for name in two for node in NODES if node.startswith(f"{name}-id")], NODES])
         offset = rng.choice([-1, 1]) * rng.choice([30, 7_200, 400 * DAY])
         for node in nodes:
             self.machines.set_clock(node, offset)
