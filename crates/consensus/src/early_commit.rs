@@ -44,9 +44,11 @@ async fn send_notices(member: &Member) {
         let Some(last) = member.log().durable_in_term() else { continue };
         ends.0.insert(me, last);
         layout.update(member);
-        let (leader, Some(needed)) = (last.committed_leader_id().node_id, layout.needed_from_leader()) else {
-            continue;
-        };
+        let leader = last.committed_leader_id().node_id;
+        if leader == me {
+            member.notices().record_unused(layout.unused(member));
+        }
+        let Some(needed) = layout.needed_from_leader() else { continue };
         let (notice, recipients) = if leader == me {
             let Some(notice) = ends.lowered_to(needed, &BTreeSet::from_iter(layout.local.clone()), last)
             else {
@@ -116,6 +118,15 @@ impl Layout {
     fn needed_from_leader(&self) -> Option<usize> {
         let size = self.remote.values().map(Vec::len).max()?;
         Some(self.majority().saturating_sub(size)).filter(|needed| *needed <= self.local.len())
+    }
+
+    /// Returns the voters that are not [`serving`] their datacenter.
+    fn unused(&self, member: &Member) -> Vec<NodeId> {
+        let by_datacenter = self.remote.values().chain([&self.local]).flat_map(|voters| {
+            let serving = serving(member, voters);
+            voters.iter().copied().filter(move |voter| Some(*voter) != serving)
+        });
+        by_datacenter.collect()
     }
 
     fn majority(&self) -> usize {

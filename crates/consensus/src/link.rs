@@ -80,7 +80,7 @@ impl Link {
     /// The sender of the result is dropped without a value only if the process ends.
     pub(crate) fn submit(&self, group: GroupId, body: Body) -> oneshot::Receiver<LinkResult> {
         let (reply, receiver) = oneshot::channel();
-        self.enqueue(group, body, Some(reply));
+        self.enqueue(group, body, Some(reply), false);
         receiver
     }
 
@@ -91,12 +91,23 @@ impl Link {
     /// node holds it back until its next tick, or until it sends another request to this peer, unless it follows a pause
     /// in the group's notifications.
     pub(crate) fn notify(&self, group: GroupId, body: Body) {
-        self.enqueue(group, body, None);
+        self.enqueue(group, body, None, false);
     }
 
-    fn enqueue(&self, group: GroupId, body: Body, reply: Option<oneshot::Sender<LinkResult>>) {
+    /// Like [`Self::notify`], but the notification waits for another request at any load, up to 64 ms.
+    pub(crate) fn notify_in_background(&self, group: GroupId, body: Body) {
+        self.enqueue(group, body, None, true);
+    }
+
+    fn enqueue(
+        &self,
+        group: GroupId,
+        body: Body,
+        reply: Option<oneshot::Sender<LinkResult>>,
+        is_background: bool,
+    ) {
         let frame = RaftFrame { id: NO_RESPONSE_ID, group: group.to_u32(), body: Some(body) };
-        if let Err(error) = self.requests.try_send(Request { frame, reply }) {
+        if let Err(error) = self.requests.try_send(Request { frame, reply, is_background }) {
             error.into_inner().reject();
         }
     }

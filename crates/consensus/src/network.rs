@@ -83,8 +83,12 @@ impl PeerClient {
     }
 
     fn notify_commit(&self, request: &AppendRequest) {
-        let body = Body::Append(convert::from_append(request));
-        self.link.notify(self.network.group, self.with_applied_hash(body));
+        let body = self.with_applied_hash(Body::Append(convert::from_append(request)));
+        if self.network.notices.is_unused(self.link.peer()) {
+            self.link.notify_in_background(self.network.group, body);
+        } else {
+            self.link.notify(self.network.group, body);
+        }
     }
 
     /// Returns whether the peer commits `committed` early, and so needs no commit notification.

@@ -60,6 +60,8 @@ fn durable_on_both(a: LogId, b: LogId) -> Option<LogId> {
 #[derive(Debug, Default)]
 pub(crate) struct DurabilityNotices {
     sent: Mutex<SentNotice>,
+    /// The voters that do not serve their datacenter, as far as this voter knows as leader.
+    unused: Mutex<Vec<NodeId>>,
     /// The appends that the followers in this datacenter have acknowledged to this voter as leader.
     acknowledged: watch::Sender<DurableEnds>,
     /// The ends that arrived last. Keeping the highest ones would let a single wrong notice hide all later ones.
@@ -99,6 +101,16 @@ impl DurabilityNotices {
     pub(crate) fn record_sent(&self, last: LogId, sufficient_for: Vec<NodeId>) {
         let mut sent = self.sent.locked();
         *sent = SentNotice { last: sent.last.max(Some(last)), sufficient_for };
+    }
+
+    /// Records the voters that do not serve their datacenter.
+    pub(crate) fn record_unused(&self, voters: Vec<NodeId>) {
+        *self.unused.locked() = voters;
+    }
+
+    /// Returns whether `follower` does not serve its datacenter, so that no caller normally waits for its commits.
+    pub(crate) fn is_unused(&self, follower: NodeId) -> bool {
+        self.unused.locked().contains(&follower)
     }
 
     /// Watches the notices that have arrived.

@@ -17,7 +17,7 @@ use trunkline_ports::{Batching, GroupSchedules, NodeContext};
 use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
-use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
+use trunkline_types::limits::{BACKGROUND_LINGER, HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
 use trunkline_types::{Incarnation, MutexExt as _, NodeId};
 use trunkline_wire::internal::{RaftFrame, RaftFrames, raft_service};
 
@@ -223,25 +223,31 @@ async fn next_probe(contact: &mut watch::Receiver<Contact>) {
     while contact.changed().await.is_ok() && !contact.borrow_and_update().is_probing {}
 }
 
-/// Collects requests until the next tick, until a message is full, or until one arrives that needs a response or follows
-/// a pause in its group's `notifications`.
+/// Collects requests until one of them is due, or until a message is full. A request is due at once if it needs a response or
+/// follows a pause in its group's `notifications`. Otherwise it is due at the next tick, or later if it is background work.
 async fn linger(
     first: Request,
     queue: &mut mpsc::Receiver<Request>,
     batching: &Batching,
     notifications: &GroupSchedules,
 ) -> VecDeque<Request> {
-    let now = Instant::now();
-    let until = if batching.interval() < LINGER_INTERVAL_MIN { now } else { batching.next_tick(now) };
-    let may_wait = |request: &Request| {
-        request.reply.is_none() && !notifications.follows_pause(request.frame.group, batching, Instant::now())
+    let due = |request: &Request| {
+        let now = Instant::now();
+        let is_urgent = request.reply.is_some()
+            || batching.interval() < LINGER_INTERVAL_MIN
+            || notifications.follows_pause(request.frame.group, batching, now);
+        match (request.is_background, is_urgent) {
+            (true, _) => now + BACKGROUND_LINGER,
+            (false, true) => now,
+            (false, false) => batching.next_tick(now),
+        }
     };
-    let mut batch = VecDeque::from([first]);
+    let (mut until, mut batch) = (due(&first), VecDeque::from([first]));
     while Instant::now() < until
         && batch.len() < FRAMES_MAX
-        && batch.back().is_some_and(may_wait)
         && let Ok(Some(next)) = tokio::time::timeout_at(until, queue.recv()).await
     {
+        until = until.min(due(&next));
         batch.push_back(next);
     }
     batch
@@ -259,7 +265,7 @@ fn build_message(
     let mut message = RaftFrames::default();
     let mut bytes = 0;
     let mut next = first.pop_front();
-    while let Some(Request { mut frame, reply }) = next {
+    while let Some(Request { mut frame, reply, .. }) = next {
         if !reply.as_ref().is_some_and(|reply| reply.is_closed()) {
             if let Some(reply) = reply {
                 frame.id = pending.register(reply);

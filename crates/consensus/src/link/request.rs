@@ -24,6 +24,8 @@ pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
     /// The channel for the response. `None` for a notification, which gets no response.
     pub(crate) reply: Option<oneshot::Sender<LinkResult>>,
+    /// Whether this is a notification that no caller waits for.
+    pub(crate) is_background: bool,
 }
 
 impl Request {

@@ -97,6 +97,25 @@ async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unused_voters_get_the_commit_index_with_the_next_append_or_after_64_ms() {
+    let map = three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150);
+    let mut cluster = Cluster::new(map, no_balancing());
+    let voters = start(&mut cluster).await;
+    let (leader, before) = (&voters[0], cluster.network.deliveries());
+    let proposals = (0..100).map(|number| async move {
+        sleep(Duration::from_millis(20 * number)).await;
+        propose(leader, number).await;
+    });
+    futures::future::join_all(proposals).await;
+    // Appends and their responses take 1,600 messages, and notices up to 800. Separate commit indexes would take 800, not 200.
+    let messages = cluster.network.deliveries() - before;
+    assert!(messages < 2_900, "{messages} messages");
+    sleep(Duration::from_secs(1)).await;
+    let delay = apply_delay_ms(leader, &voters[4]).await;
+    assert!((225..300).contains(&delay), "{delay} ms");
+}
+
+#[tokio::test(start_paused = true)]
 async fn follower_among_nine_voters_applies_once_it_knows_of_five_copies() {
     // The leader's datacenter has the voters 0 to 2, and the follower's has 3 to 5. A row has those that crash, the follower
     // that serves its datacenter, and whether that commits early.
