@@ -166,6 +166,8 @@ async fn lose_all_power_after_write(world: World, hooks: Arc<dyn PortHooks>) {
         // Clones share the disk.
         drop(cluster.disk(&follower.name).clone().with_sync_latency(Duration::from_millis(40)));
     }
+    // A pop server that has started before its local voter uses another one for a while, which may be the leader.
+    sleep(Duration::from_secs(5)).await;
     let (write, client) =
         (Write::OffsetCommit, cluster.client(&followers[0].datacenter, &followers[0].datacenter));
     let id = eventually(TIMEOUT, "the write", async || write.make(&client).await).await;

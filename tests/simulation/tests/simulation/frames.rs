@@ -33,8 +33,9 @@ const IDLE_FRAMES_MAX: f64 = 333.0;
 /// Limits on the frames per second in an idle cluster with nine voters per group, by number of groups of each kind.
 ///
 /// Each node that leads any group exchanges 80 frames per second with its peers, so that part stops growing once all
-/// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240. The stores' sessions add the rest.
-const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 752.0), (64, 3_250.0)];
+/// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240. The stores' sessions and one scan of
+/// all groups add the rest.
+const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 752.0), (64, 3_300.0)];
 
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.
