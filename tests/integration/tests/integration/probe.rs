@@ -114,9 +114,12 @@ mod slow {
             let needs_tls =
                 |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
             for name in metrics_used_by(file).into_iter().filter(|name| !needs_tls(name)) {
+                // Without a long transaction, its metrics are only declared.
+                let prefix = if name.ends_with("_transaction_age_seconds") { "# TYPE " } else { "" };
+                let start = format!("{prefix}{name}");
                 // The series of subscriptions appear only after the first scan for lag.
                 eventually(TIMEOUT, &format!("{name}, which {file} names"), async || {
-                    dev.page("/metrics").lines().any(|line| line.starts_with(&name)).then_some(())
+                    dev.page("/metrics").lines().any(|line| line.starts_with(&start)).then_some(())
                 })
                 .await;
             }
