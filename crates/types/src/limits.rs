@@ -115,7 +115,7 @@ pub const SERVER_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 /// The heartbeat interval of a stream between voters that is on standby: it carries nothing now, but is kept open so
 /// that a failover does not wait for a connection.
 pub const STANDBY_INTERVAL: Duration = Duration::from_secs(8);
-/// How long a store's background work waits for other work with which it can share a network message or an fsync.
+/// How long a node's background work waits for other work with which it can share a network message or an fsync.
 /// No `LOCAL` push waits for background work.
 pub const BACKGROUND_LINGER: Duration = Duration::from_millis(64);
 /// The highest number that a node accepts from another node in fields such as counts, log positions and Raft terms.

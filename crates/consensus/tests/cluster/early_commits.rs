@@ -110,9 +110,13 @@ async fn unused_voters_get_the_commit_index_with_the_next_append_or_after_64_ms(
     // Appends and their responses take 1,600 messages, and notices up to 800. Separate commit indexes would take 800, not 200.
     let messages = cluster.network.deliveries() - before;
     assert!(messages < 2_900, "{messages} messages");
-    sleep(Duration::from_secs(1)).await;
-    let delay = apply_delay_ms(leader, &voters[4]).await;
-    assert!((225..300).contains(&delay), "{delay} ms");
+    // A heartbeat ends some of these waits.
+    let mut longest = 0;
+    for _ in 0..5 {
+        sleep(Duration::from_secs(1)).await;
+        longest = longest.max(apply_delay_ms(leader, &voters[4]).await);
+    }
+    assert!((225 + 64..300).contains(&longest), "{longest} ms");
 }
 
 #[tokio::test(start_paused = true)]
