@@ -18,6 +18,10 @@ fn distant_datacenters() -> Cluster {
     Cluster::new(three_datacenters().round_trips(150), no_balancing())
 }
 
+fn nine_distant_voters() -> Cluster {
+    Cluster::new(three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150), no_balancing())
+}
+
 /// Returns the voters, with the leader first, once all have applied the leader's first entry.
 async fn start(cluster: &mut Cluster) -> Vec<Voter> {
     let voters = cluster.start_all().await;
@@ -41,6 +45,17 @@ async fn apply_delay_ms(leader: &Voter, follower: &Voter) -> u128 {
         start.elapsed().as_millis()
     };
     tokio::join!(biased; delay, propose(leader, 1)).0
+}
+
+/// Makes 100 proposals on `leader`, `interval_ms` apart. Returns the number of network messages until all are committed.
+async fn messages_for_100_proposals(cluster: &Cluster, leader: &Voter, interval_ms: u64) -> u64 {
+    let before = cluster.network.deliveries();
+    let proposals = (0..100).map(|number| async move {
+        sleep(Duration::from_millis(interval_ms * number)).await;
+        propose(leader, number).await;
+    });
+    futures::future::join_all(proposals).await;
+    cluster.network.deliveries() - before
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,14 +86,8 @@ async fn busy_leader_holds_back_notices_except_after_a_pause() {
         let busy = apply_delay_ms(leader, &voters[1]).await;
         assert!(busy <= idle + 1, "{busy} ms, and {idle} ms on an idle machine");
     }
-    let before = cluster.network.deliveries();
-    let proposals = (0..100).map(|number| async move {
-        sleep(Duration::from_millis(4 * number)).await;
-        propose(leader, number).await;
-    });
-    futures::future::join_all(proposals).await;
     // Appends and their responses take 400 messages. Separate notices would take 200 more.
-    let messages = cluster.network.deliveries() - before;
+    let messages = messages_for_100_proposals(&cluster, leader, 4).await;
     assert!(messages < 550, "{messages} messages");
 }
 
@@ -98,17 +107,11 @@ async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
 
 #[tokio::test(start_paused = true)]
 async fn unused_voters_get_the_commit_index_with_the_next_append_or_after_64_ms() {
-    let map = three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150);
-    let mut cluster = Cluster::new(map, no_balancing());
+    let mut cluster = nine_distant_voters();
     let voters = start(&mut cluster).await;
-    let (leader, before) = (&voters[0], cluster.network.deliveries());
-    let proposals = (0..100).map(|number| async move {
-        sleep(Duration::from_millis(20 * number)).await;
-        propose(leader, number).await;
-    });
-    futures::future::join_all(proposals).await;
+    let leader = &voters[0];
     // Appends and their responses take 1,600 messages, and notices up to 800. Separate commit indexes would take 800, not 200.
-    let messages = cluster.network.deliveries() - before;
+    let messages = messages_for_100_proposals(&cluster, leader, 20).await;
     assert!(messages < 2_900, "{messages} messages");
     // A heartbeat ends some of these waits.
     let mut longest = 0;
@@ -126,8 +129,7 @@ async fn follower_among_nine_voters_applies_once_it_knows_of_five_copies() {
     let table: [(&[usize], usize, bool); 5] =
         [(&[], 3, true), (&[1], 3, true), (&[5], 3, true), (&[3], 4, true), (&[1, 5], 3, false)];
     for (crashed, follower, is_early) in table {
-        let map = three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150);
-        let mut cluster = Cluster::new(map, no_balancing());
+        let mut cluster = nine_distant_voters();
         let voters = start(&mut cluster).await;
         crashed.iter().for_each(|voter| voters[*voter].node.process.crash());
         // This outlasts the timeout of a link, so those that carry only notices must stay up.
