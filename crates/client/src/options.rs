@@ -85,7 +85,8 @@ pub struct StreamOptions {
     /// A stream also fails when its token expires. With this option, it continues if the token file has a newer token.
     ///
     /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be
-    /// ordered after one sent on the new stream. Defaults to false, which leaves the decision to the caller.
+    /// ordered after one sent on the new stream. After `CUT_OFF` that is certain, so such a stream ends instead.
+    /// Defaults to false, which leaves the decision to the caller.
     pub reopen: bool,
 }
 

@@ -95,6 +95,8 @@ pub(super) struct Worker {
     finished: bool,
     /// Whether any sent message may have been stored. Messages sent on a new stream could overtake it.
     maybe_stored_any: bool,
+    /// Whether any message was acknowledged without an ID. A datacenter that is cut off cannot give it one.
+    acked_without_id: bool,
     /// Whether a result has reported the number of partitions. All later messages name their partition, so that growth
     /// does not end the stream.
     knows_partitions: bool,
@@ -152,6 +154,7 @@ impl Worker {
             batch_since: now,
             finished: false,
             maybe_stored_any: false,
+            acked_without_id: false,
             knows_partitions: false,
             paused_until: now,
             throttled_at: None,
@@ -216,7 +219,9 @@ impl Worker {
             attempts[endpoint] += u32::from(!is_conflict(&end.status));
             let status = end.status.clone();
             self.requeue_or_fail(end);
-            let may_reopen = self.options.reopen || !self.maybe_stored_any;
+            // The server has refused to break the order, and a stream to another datacenter would break it.
+            let would_overtake = self.acked_without_id && Cause::of(&status) == Cause::CutOff;
+            let may_reopen = (self.options.reopen && !would_overtake) || !self.maybe_stored_any;
             let decision = if may_reopen { reopen_decision(&status) } else { RetryDecision::Final };
             if !self.client.wait_for_retry(decision, endpoint, &attempts, retry_deadline).await {
                 return self.fail_all(&status);
@@ -529,6 +534,7 @@ impl Worker {
                 (stream.large, stream.sending) = (None, None);
             }
             if result.error.is_none() {
+                self.acked_without_id |= result.message_id == 0;
                 reported = Some((result.partitions, pending.outgoing.chosen_among()));
             }
             let outcome = push::to_outcome(result);

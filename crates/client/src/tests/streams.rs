@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use trunkline_api::status::{is_not_stored, not_stored, reason, unavailable, with_metadata};
-use trunkline_api::v1::Message;
+use trunkline_api::v1::{Message, PushResult};
 use trunkline_api::{Code, Status};
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 
@@ -89,6 +89,20 @@ async fn reopen_resends_unstored_messages() {
         ["nyc", "mci", "sea"].iter().flat_map(|name| fixture.server(name).payloads()).collect();
     everywhere.sort();
     assert_eq!(everywhere, numbers(0..4), "each exactly once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reopen_leaves_a_cut_off_datacenter_only_if_its_messages_have_ids() {
+    for (message_id, accepted) in [(1, 2), (0, 1)] {
+        let fixture = Fixture::new();
+        let cut_off = with_metadata(&unavailable(reason::CUT_OFF, "cut off"), "accepted", "1".to_owned());
+        fixture.server("nyc").script_results([PushResult { message_id, ..PushResult::default() }]);
+        fixture.server("nyc").end_streams_after(1, Some(cut_off));
+        let stream = fixture.client.push_stream("t", reopening());
+        let all = outcomes(send(&stream, 0..2).await).await;
+        assert_eq!(all.iter().flatten().count(), accepted, "{all:?}");
+        assert_eq!(fixture.accepted().iter().sum::<usize>(), accepted);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -154,7 +154,7 @@ impl PushContext {
         let mut polls = 0;
         while topic.has_conditional_pushes && self.topics.client().is_cut_off(name) {
             if polls == POLLS_MAX || Instant::now() + POLL_INTERVAL >= deadline {
-                return Err(PushError::CutOff("write to a compacted topic"));
+                return Err(PushError::CutOff("write to a compacted topic; use another one"));
             }
             sleep(POLL_INTERVAL).await;
             polls += 1;
@@ -178,7 +178,7 @@ impl PushContext {
         tokio::select! {
             biased;
             passed = barriers => passed,
-            () = cut_off => Err(PushError::CutOff("keep the order between small and large messages")),
+            () = cut_off => Err(PushError::CutOff("keep small and large messages in order; retry later")),
         }
     }
 

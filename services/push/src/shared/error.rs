@@ -38,8 +38,8 @@ pub(crate) enum PushError {
     StorageFull(#[from] StorageFull),
     #[error("this push server is shutting down")]
     Draining,
-    /// Holds the action that needs a second datacenter.
-    #[error("this datacenter is cut off from the others, and cannot {0}; use another one")]
+    /// Holds the action that needs a second datacenter, and the remedy.
+    #[error("this datacenter is cut off from the others, and cannot {0}")]
     CutOff(&'static str),
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
     Overloaded(AckLevel),
