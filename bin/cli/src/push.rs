@@ -280,7 +280,12 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         let mut numbers = 0..;
         while let Some(line) = lines.recv().await {
             let (line, number) = (line?, numbers.next().unwrap_or(u64::MAX));
-            let push = stream.send(args.build_message(line, number)).await?;
+            let push = stream.send(args.build_message(line, number)).await.map_err(|_closed| {
+                Failure::Failed(format!(
+                    "the stream has ended, so the lines from {} on were not sent",
+                    number + 1
+                ))
+            })?;
             if sent.send(push).await.is_err() {
                 break;
             }
@@ -325,11 +330,11 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
     let summary =
         context.out.summarize(&format!("pushed {pushed} messages to {}{duplicates_note}", args.topic));
-    sending?;
     if failed > 0 {
         context.note(&format!("trunkline: {failed} of {} messages failed", pushed + failed));
-        return Err(Failure::AlreadyReported);
+        return sending.and(Err(Failure::AlreadyReported));
     }
+    sending?;
     Ok(printed.and(summary)?)
 }
 
