@@ -196,15 +196,20 @@ impl Node {
 /// Returns the nodes that have started. Logs the ones that are retired, which do not keep the others from running.
 ///
 /// # Errors
-/// Fails if a node has not started for another reason, or if all are retired.
-pub(crate) fn skip_retired(started: Vec<Result<Node, StartupError>>) -> Result<Vec<Node>, StartupError> {
-    let (mut nodes, mut retired) = (Vec::new(), Vec::new());
+/// Fails if a node has not started for another reason, or if all are retired. No node keeps running then.
+pub(crate) async fn skip_retired(
+    started: Vec<Result<Node, StartupError>>,
+) -> Result<Vec<Node>, StartupError> {
+    let (mut nodes, mut retired, mut failed) = (Vec::new(), Vec::new(), None);
     for result in started {
         match result {
             Ok(node) => nodes.push(node),
             Err(error) if error.kind() == Kind::Retired => retired.push(error),
-            Err(error) => return Err(error),
+            Err(error) => failed = failed.or(Some(error)),
         }
+    }
+    if let Some(error) = failed {
+        return Err(abandon_start(nodes, error).await);
     }
     if let Some(first) = retired.first().filter(|_| nodes.is_empty()) {
         return Err(first.clone());
@@ -215,6 +220,12 @@ pub(crate) fn skip_retired(started: Vec<Result<Node, StartupError>>) -> Result<V
         log_retirement(name, why);
     }
     Ok(nodes)
+}
+
+/// Kills `nodes` and returns `error`. A running node would mistake the end of the runtime for a disk failure.
+pub(crate) async fn abandon_start(nodes: Vec<Node>, error: StartupError) -> StartupError {
+    join_all(nodes.into_iter().map(Node::kill)).await;
+    error
 }
 
 /// Opens the listener and the data directory, and spawns the tasks that follow the map and start the service.

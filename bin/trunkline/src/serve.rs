@@ -176,7 +176,7 @@ impl Server {
                 client_listener.as_ref().filter(|_| role.serves_clients()).map(ClientListener::client_routes);
             Node::start(config.node_spec(*role, roles.len() == 1), &env, routes)
         });
-        let nodes = skip_retired(join_all(starts).await)?;
+        let nodes = skip_retired(join_all(starts).await).await?;
         let admin = open_admin(config, &env, &nodes).await?;
         log_start(config, roles);
         let Environment { retirements, security, data_access, .. } = env;

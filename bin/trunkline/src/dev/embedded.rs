@@ -13,7 +13,7 @@ use super::layout::Layout;
 use crate::admin::NodeControls;
 use crate::client_listener::{ClientListener, ClientRoutes};
 use crate::environment::{Environment, NodeSpec};
-use crate::node::{Node, skip_retired, stop_all};
+use crate::node::{Node, abandon_start, skip_retired, stop_all};
 use crate::startup_error::StartupError;
 
 /// All nodes of the development cluster.
@@ -44,9 +44,9 @@ impl EmbeddedNodes {
             let routes = client_routes_for(&client_routes, plan);
             Node::start(plan.clone(), &env, routes)
         });
-        let started = skip_retired(join_all(starts).await)?;
-        for node in &started {
-            layout.check(&node.map())?;
+        let started = skip_retired(join_all(starts).await).await?;
+        if let Err(error) = started.iter().try_for_each(|node| layout.check(&node.map())) {
+            return Err(abandon_start(started, error).await);
         }
         let nodes = started.into_iter().map(|node| (node.identity().name.clone(), node)).collect();
         let plans = layout.all_plans().into_iter().map(|plan| (plan.name.clone(), plan)).collect();
