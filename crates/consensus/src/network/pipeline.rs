@@ -1,7 +1,7 @@
 //! Pipelined appends to one follower: many requests are in flight, and responses are returned in order.
 
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::task::{Context, Poll};
 
 use futures::future::OptionFuture;
@@ -38,7 +38,7 @@ where
 {
     let (mut is_first, mut sent_commit) = (true, None);
     let mut pipeline = Pipeline {
-        input: Some(input),
+        input: Some(until_stalled(input)),
         send: move |request: AppendRequest| {
             if std::mem::take(&mut is_first) || !request.entries.is_empty() {
                 sent_commit = request.leader_commit;
@@ -55,6 +55,20 @@ where
         ended: false,
     };
     Box::pin(futures::stream::poll_fn(move |context| pipeline.poll(context)))
+}
+
+/// Ends `input` at a request that has neither entries nor a new commit index.
+///
+/// If a faulty peer has made a log's IDs disagree with its indexes, openraft 0.10.0-alpha.37 produces such requests without
+/// pause, and keeps each in memory. The next stream waits for a response.
+fn until_stalled(
+    input: impl Stream<Item = AppendRequest> + Unpin,
+) -> impl Stream<Item = AppendRequest> + Unpin {
+    let mut last_commit = None;
+    input.take_while(move |request| {
+        let is_new = last_commit.replace(request.leader_commit) != Some(request.leader_commit);
+        ready(is_new || !request.entries.is_empty())
+    })
 }
 
 struct Pipeline<S, F, A: Future> {
@@ -199,5 +213,27 @@ fn outcome_of(
             None => Err(Malformed("appended.conflict")),
         },
         AppendResponse::HigherVote(vote) => Ok(Err(StreamAppendError::HigherVote(vote))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::NodeId;
+
+    use super::*;
+    use crate::raft::{Entry, EntryPayload};
+
+    #[tokio::test]
+    async fn input_ends_at_a_request_without_news() {
+        let vote = Vote::new_committed(1, NodeId(1));
+        let id = |index| LogId::new(vote.leader_id, index);
+        let request = |(commit, has_entry): (u64, bool)| AppendRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::from_iter(has_entry.then(|| Entry { log_id: id(9), payload: EntryPayload::Blank })),
+            leader_commit: Some(id(commit)),
+        };
+        let requests = [(1, false), (1, true), (2, false), (2, false), (3, true)].map(request);
+        assert_eq!(until_stalled(futures::stream::iter(requests)).count().await, 3);
     }
 }
