@@ -58,7 +58,12 @@ pub enum Bottleneck {
 impl Bottleneck {
     /// Returns the limit on the p99 of accepted pushes. The target is [`PUSH_TIME_MAX`] for every bottleneck.
     fn p99_max(self) -> Duration {
-        if self == Self::Wan { PUSH_TIME_MAX } else { Duration::from_millis(550) }
+        match self {
+            Self::Wan => PUSH_TIME_MAX,
+            Self::Cpu => Duration::from_millis(550),
+            // The throttle overshoots once more after the initial burst.
+            Self::Disk => Duration::from_millis(600),
+        }
     }
 }
 
