@@ -11,8 +11,9 @@ use trunkline_types::limits::BACKGROUND_LINGER;
 const CONGESTED_FROM: Duration = Duration::from_millis(100);
 /// Fewer unacknowledged bytes are no queue: they are slow for another reason than their number.
 const QUEUE_BYTES_MIN: usize = 64 << 10;
-/// A follower is healthy after this long without congestion or a backlog.
-const HEALTHY_AFTER: Duration = Duration::from_secs(2);
+/// The bounds of the time without congestion or a backlog after which a follower is healthy.
+const HEALTHY_AFTER_MIN: Duration = Duration::from_secs(2);
+const HEALTHY_AFTER_MAX: Duration = Duration::from_secs(15);
 /// A congested follower is degraded if its rate falls below this share of the rate that it had when it was healthy.
 const RATE_SHARE_MIN: f64 = 0.5;
 /// If a degraded follower stays congested for this long although its bulk yields, its route has become longer.
@@ -38,7 +39,7 @@ pub(crate) struct QueueDelay {
     acknowledged_bytes: RateMeter<Duration>,
     healthy_bytes_per_second: f64,
     healthy_from: Duration,
-    is_degraded: bool,
+    degraded_at: Option<Duration>,
 }
 
 impl QueueDelay {
@@ -52,20 +53,28 @@ impl QueueDelay {
             acknowledged_bytes: RateMeter::new(Duration::ZERO),
             healthy_bytes_per_second: 0.0,
             healthy_from: Duration::ZERO,
-            is_degraded: false,
+            degraded_at: None,
         }
     }
 
     /// Notes that records are sent that the follower has missed earlier.
     pub(crate) fn on_backlog_sent(&mut self, now: Duration) {
-        (self.is_degraded, self.healthy_from) = (true, now + HEALTHY_AFTER);
+        self.degraded_at.get_or_insert(now);
+        self.postpone_health(now);
+    }
+
+    /// After a long outage, other sources may still be sending their backlogs to the follower, in bursts. The wait is
+    /// therefore a quarter of the time for which it has been degraded.
+    fn postpone_health(&mut self, now: Duration) {
+        let degraded_for = now.saturating_sub(self.degraded_at.unwrap_or(now));
+        self.healthy_from = now + (degraded_for / 4).clamp(HEALTHY_AFTER_MIN, HEALTHY_AFTER_MAX);
     }
 
     /// Notes that the follower has acknowledged `bytes` after `ack_time`, and that `queued_bytes` remain.
     pub(crate) fn on_ack(&mut self, bytes: usize, ack_time: Duration, queued_bytes: usize, now: Duration) {
         if !self.is_congested(now) {
             self.uncongested_at = now;
-        } else if self.is_degraded
+        } else if self.degraded_at.is_some()
             && now >= self.uncongested_at + LONGER_ROUTE_AFTER
             && ack_time <= ROUND_TRIP_MAX
         {
@@ -78,10 +87,12 @@ impl QueueDelay {
         let rate = self.acknowledged_bytes.per_second(now);
         self.acknowledged_bytes.add(bytes as f64, now);
         if self.is_congested(now) {
-            self.is_degraded |= rate < self.healthy_bytes_per_second * RATE_SHARE_MIN;
-            self.healthy_from = now + HEALTHY_AFTER;
+            if rate < self.healthy_bytes_per_second * RATE_SHARE_MIN {
+                self.degraded_at.get_or_insert(now);
+            }
+            self.postpone_health(now);
         } else if now >= self.healthy_from {
-            (self.is_degraded, self.healthy_bytes_per_second) = (false, rate);
+            (self.degraded_at, self.healthy_bytes_per_second) = (None, rate);
         }
     }
 
@@ -91,7 +102,7 @@ impl QueueDelay {
 
     /// Returns the delay that new pushes cause, which is zero for a degraded follower.
     pub(crate) fn caused_by_pushes(&self, now: Duration) -> Duration {
-        if self.is_degraded { Duration::ZERO } else { self.current(now) }
+        if self.degraded_at.is_some() { Duration::ZERO } else { self.current(now) }
     }
 
     /// Returns the size of a message that does not occupy the path for long.
@@ -135,6 +146,20 @@ mod tests {
                 expected,
                 "{phase}"
             );
+        }
+    }
+
+    #[test]
+    fn long_backlog_excuses_congestion_for_longer() {
+        let ms = Duration::from_millis;
+        for (backlog_ms, expected_ms) in [(0, 400), (40_000, 0)] {
+            let mut queue = QueueDelay::new(ms(70));
+            queue.on_backlog_sent(Duration::ZERO);
+            queue.on_backlog_sent(ms(backlog_ms));
+            let now = ms(backlog_ms + 5_000);
+            queue.on_ack(10_000, ms(86), 1 << 20, now);
+            queue.on_ack(10_000, ms(550), 1 << 20, now);
+            assert_eq!(queue.caused_by_pushes(now), ms(expected_ms), "after a backlog of {backlog_ms} ms");
         }
     }
 }
