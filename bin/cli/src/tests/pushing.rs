@@ -162,3 +162,13 @@ async fn closed_output_neither_stops_nor_hides_pushes() {
     let (exit, _, err) = fixture.run_with("push orders --lines --json", prepare).await;
     assert!(exit == Exit::Failed && err.contains("1 of 3 messages failed"), "{exit:?} {err}");
 }
+
+#[tokio::test]
+async fn ended_stream_names_the_first_line_that_was_not_sent() {
+    let fixture = Fixture::new();
+    fixture.server.end_streams_after(0, Some(invalid("topic", "is bad")));
+    let input = |context: &mut Context| context.stdin = Some(Box::new(Cursor::new(b"x\n".repeat(100_000))));
+    let (exit, out, err) = fixture.run_with("push orders --lines --json", input).await;
+    let expected = format!("the lines from {} on were not sent", out.matches("\"line\":").count() + 1);
+    assert!(exit == Exit::Failed && err.contains(&expected), "{exit:?} {err}");
+}
