@@ -162,6 +162,6 @@ mod tests {
         ];
         assert_eq!(shown, ["1", "8.31 Mb/s", "3.28 MB/s", "99 kB/s"]);
         let times = [plan.push_time, plan.pop_time, plan.visible_time].map(|time| Unit::Time.show(time));
-        assert_eq!(times, ["55 ms", "27 ms", "205 ms"]);
+        assert_eq!(times, ["87 ms", "91 ms", "205 ms"]);
     }
 }

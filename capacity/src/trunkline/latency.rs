@@ -1,6 +1,8 @@
 //! Computes 99th-percentile latencies as the sum of the latency measured under load, the delay of slower
 //! disks, and the WAN delay.
 
+use trunkline_types::limits::BACKGROUND_LINGER;
+
 use super::stores::Stores;
 use crate::inputs::Inputs;
 use crate::measured::Measured;
@@ -21,8 +23,9 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
     let slower = Term::number(2.0) * (&stores.commit_interval - &measured.fsync);
     let slower = sheet.step("extra disk latency", Unit::Time, slower);
     sheet.note("the measured latencies include only the commits of a fast disk");
-    let cold =
-        &measured.pop_time + &stores.commit_interval + Term::number(1.0) / &stores.machine.random_reads;
+    // The measured subscribers never pause, so their reads do not linger.
+    let pop = &measured.pop_time + time("longest linger", BACKGROUND_LINGER.as_secs_f64());
+    let cold = &pop + &stores.commit_interval + Term::number(1.0) / &stores.machine.random_reads;
     sheet.at_most("pop from disk", Unit::Time, cold, latency);
     sheet.note("for an old message, in the dispatcher's datacenter");
     let upload = upload(inputs, stores, sheet);
@@ -47,9 +50,8 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
         let order = wan_delay(wan.ordered());
         let everywhere = order.clone().max(time("slowest round trip", wan.slowest()));
         let (to_leader, commit) = wan.acquire();
-        let moved =
-            &measured.pop_time + time("round trip to the leader", to_leader) + time("Raft commit", commit);
-        let push = &measured.push_time + &slower;
+        let moved = &pop + time("round trip to the leader", to_leader) + time("Raft commit", commit);
+        let push = &measured.push_time + &batching + &slower;
         at_most("push", push, latency, "at LOCAL (the default) or NONE, which do not wait for the WAN");
         let ordered = &ordering + order + &slower;
         let ordered = at_most(
@@ -64,7 +66,7 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
             latency,
             "until all datacenters store the message",
         );
-        at_most("pop", measured.pop_time.clone(), latency, "in the dispatcher's datacenter");
+        at_most("pop", pop.clone(), latency, "in the dispatcher's datacenter");
         at_most("pop after a failover", moved, latency, "the first pop in another datacenter");
         let visible = &visibility + wan_delay(wan.visible()) + &slower;
         let note = "from the push until the last datacenter can pop the message";

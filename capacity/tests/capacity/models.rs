@@ -181,12 +181,12 @@ fn simulated_loss_matches_formulas() {
 }
 
 /// Each latency is a measurement at these round trips or slower ones, plus 43.3 ms for two commits on an HDD
-/// instead of an SSD.
+/// instead of an SSD. A `local` push also has 32 ms for batching.
 #[test]
 fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
-        ("push, measured round trips", "98.3 ms ≤ 500 ms"),
+        ("push, measured round trips", "130 ms ≤ 500 ms"),
         ("visible everywhere, measured round trips", "248 ms ≤ 1 s"),
         ("visible everywhere, exercise round trips", "476 ms ≤ 1 s"),
         ("push ORDERED, exercise round trips", "436 ms ≤ 500 ms"),
