@@ -102,7 +102,7 @@ fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KE
 
 ##@ Benchmarks and capacity
 
-bench: $(if $(BIN),,build-optimized) ## Measure for two hours, and update the published figures (CASES=light,kafka; with BASELINE=commit, BIN=path or ARGS=--help: only print)
+bench: $(if $(BIN),,build-optimized) ## Measure for three hours, and update the published figures (CASES=light,kafka; with BASELINE=commit, BIN=path or ARGS=--help: only print)
 	@deploy/setup venv && deploy/build bench
 	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
 

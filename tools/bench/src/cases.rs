@@ -98,6 +98,8 @@ pub(crate) struct Variant {
 pub(crate) struct Workload {
     /// The value of `trunkline dev --wan`.
     pub(crate) wan: &'static str,
+    /// Whether each datacenter has three voters, as in production, instead of one.
+    pub(crate) has_nine_voters: bool,
     /// Pushes per second. `None` selects a closed loop.
     pub(crate) rate: Option<u64>,
     pub(crate) sizes: PayloadSizes,
@@ -135,18 +137,25 @@ const fn seconds(seconds: u64) -> Duration {
 /// The required peak rate: 5,000 topics × 10,000 messages per day × 1.25.
 const PEAK: Workload = Workload {
     wan: "real",
+    has_nine_voters: false,
     rate: Some(723),
     sizes: PayloadSizes::Fixed(5_000),
     level: AckLevel::Local,
     topics: 4,
     subscribers: Subscribers::Eager(1),
 };
+const PRODUCTION: Workload = Workload { has_nine_voters: true, ..PEAK };
 /// A load that does not saturate a small machine.
 const LIGHT: Workload = Workload { rate: Some(200), ..PEAK };
 const SATURATED: Workload = Workload { rate: None, ..PEAK };
 /// A load whose latency is almost entirely that of the WAN.
-const SPARSE: Workload =
-    Workload { rate: Some(60), sizes: PayloadSizes::Fixed(100), level: AckLevel::Ordered, topics: 8, ..PEAK };
+const SPARSE: Workload = Workload {
+    rate: Some(60),
+    sizes: PayloadSizes::Fixed(100),
+    level: AckLevel::Ordered,
+    topics: 8,
+    ..PRODUCTION
+};
 const SPARSE_150MS: Workload = Workload { wan: "150ms", ..SPARSE };
 /// The load that fills the stores.
 pub(crate) const FILL: Workload = Workload { subscribers: Subscribers::Eager(0), ..SATURATED };
@@ -155,12 +164,13 @@ const FULL: Workload = Workload {
     sizes: PayloadSizes::Uniform(5_000),
     topics: 5_000,
     subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: seconds(60) },
-    ..PEAK
+    ..PRODUCTION
 };
 /// The polling interval of the scaled load. A pop returns three messages on average.
 pub(crate) const POLLED_EVERY: Duration = seconds(20);
 /// The full load scaled to a small machine, with the same messages and subscriptions per topic.
 pub(crate) const SCALED: Workload = Workload {
+    has_nine_voters: false,
     rate: Some(100),
     topics: 690,
     subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
@@ -168,6 +178,7 @@ pub(crate) const SCALED: Workload = Workload {
 };
 /// The full load with fewer topics and more frequent pops. At 600 pushes per second, a pop returns 8.7 messages.
 pub(crate) const OVERLOAD: Workload = Workload {
+    has_nine_voters: false,
     topics: 345,
     subscribers: Subscribers::Polling { count: 690, topics_each: 5, every: seconds(5) },
     ..FULL
@@ -291,12 +302,27 @@ impl Case {
 
 /// All cases, in the order in which they run. `plan` follows the cases from which the plan's constants are derived.
 static CASES: &[Case] = &[
-    Case::load("full-real", "the full load, real WAN", FULL, 600).showing(FULL_LOAD),
-    Case::load("full-150ms", "the full load, 150 ms WAN", Workload { wan: "150ms", ..FULL }, 180)
-        .showing(FULL_LOAD),
+    Case::load("full-real", "the full load, nine voters, real WAN", FULL, 600).showing(FULL_LOAD),
+    // The cluster is configured as for `full-real`, so that the difference is the cost of pops.
+    Case::load(
+        "full-unpopped",
+        "the pushes of the full load, nine voters, real WAN",
+        Workload {
+            subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: seconds(60) },
+            ..FULL
+        },
+        60,
+    ),
+    Case::load(
+        "full-150ms",
+        "the full load, nine voters, 150 ms WAN",
+        Workload { wan: "150ms", ..FULL },
+        180,
+    )
+    .showing(FULL_LOAD),
     Case::new(
         "full-outage",
-        "the full load, real WAN, without one datacenter in the second half",
+        "the full load, nine voters, real WAN, without one datacenter in the second half",
         Scenario::Outage(FULL),
         180,
     )
@@ -308,22 +334,22 @@ static CASES: &[Case] = &[
         60,
     )
     .showing(&[DELIVERED_RATE, PUSH_P99, POP_P99, VISIBLE_P99, FAILED, CPU_PER_MESSAGE]),
-    Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, real WAN", PEAK, 60),
+    Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, nine voters, real WAN", PRODUCTION, 60),
     Case::load(
         "ordered-150ms",
-        "723 `ordered` pushes/s of 5 kB, 3 subscribers, 150 ms WAN",
-        Workload { wan: "150ms", level: AckLevel::Ordered, ..PEAK },
+        "723 `ordered` pushes/s of 5 kB, 3 subscribers, nine voters, 150 ms WAN",
+        Workload { wan: "150ms", level: AckLevel::Ordered, ..PRODUCTION },
         60,
     ),
     Case::new(
         "wan-150ms",
-        "60 `ordered` pushes/s of 100 B, 8 topics, 150 ms WAN",
+        "60 `ordered` pushes/s of 100 B, 8 topics, nine voters, 150 ms WAN",
         Scenario::Ordered(SPARSE_150MS),
         15,
     ),
     Case::new(
         "wan-real",
-        "60 `ordered` pushes/s of 100 B, 8 topics, real WAN",
+        "60 `ordered` pushes/s of 100 B, 8 topics, nine voters, real WAN",
         Scenario::Ordered(SPARSE),
         15,
     ),
@@ -382,16 +408,21 @@ static CASES: &[Case] = &[
     .repeated(),
     Case::new(
         "stretched-150ms",
-        "librdkafka, 8 partitions, 150 ms WAN",
+        "librdkafka, 8 partitions, nine voters, 150 ms WAN",
         Scenario::Stretched(SPARSE_150MS),
         30,
     ),
-    Case::new("stretched-real", "librdkafka, 8 partitions, real WAN", Scenario::Stretched(SPARSE), 30),
+    Case::new(
+        "stretched-real",
+        "librdkafka, 8 partitions, nine voters, real WAN",
+        Scenario::Stretched(SPARSE),
+        30,
+    ),
     Case::new("transactions", "one producer, Kafka with fsync, no WAN delay", Scenario::Transactions, 5)
         .repeated(),
     Case::new(
         "transactions-150ms",
-        "one producer, with offsets, mean of the datacenters, 150 ms WAN",
+        "one producer, with offsets, mean of the datacenters, nine voters, 150 ms WAN",
         Scenario::StretchedTransactions(SPARSE_150MS),
         8,
     )
@@ -444,17 +475,6 @@ static CASES: &[Case] = &[
     ),
     Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
     Case::new("kafka-groups", "Java's consumers, no WAN delay", Scenario::Groups, 0).repeated().unpublished(),
-    // For `make profile`. The cluster is configured as for `full-real`, so that the difference is the cost of pops.
-    Case::load(
-        "full-unpopped",
-        "the pushes of the full load, real WAN",
-        Workload {
-            subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: seconds(60) },
-            ..FULL
-        },
-        60,
-    )
-    .unpublished(),
 ];
 
 /// Returns the case with this `name`. Fails with a list of the valid names if there is none.

@@ -32,15 +32,15 @@ const CONSTANTS: [Constant; 19] = [
             Some(cores * 1e6 / f64::from(DEPLOYED_RATE))
         })),
     ("cpu-per-push", "µs", "CPU time of `trunkline dev` per message without subscribers", &["light-unpopped"], Metric(CPU_PER_MESSAGE)),
-    ("cpu-per-pop", "µs", "Additional CPU time per delivery", &["light", "light-unpopped"],
+    // Not from `light`: its three subscribers cost less than the difference between two runs.
+    ("cpu-per-pop", "µs", "Additional CPU time per delivery", &["full-real", "full-unpopped"],
         Derived(|cases| {
             Some((cases[0].median(CPU_PER_MESSAGE)? - cases[1].median(CPU_PER_MESSAGE)?) / cases[0].median(POPS_PER_PUSH)?)
         })),
     ("cluster-memory", "MB", "Memory of a whole cluster under load, as an upper bound for one process", &["local-real"], Metric(FINAL_MEMORY)),
     ("fsync", "ms", "Median time to append 5 kB and fsync it", &["local-real"], Metric(FSYNC)),
     ("push-time", "ms", "p99 latency of LOCAL pushes", &["local-real"], Metric(PUSH_P99)),
-    ("pop-time", "ms", "p99 latency of pops by waiting or by polling subscribers, whichever is higher", &["local-real", "subscriptions"],
-        Derived(|cases| Some(cases[0].median(POP_P99)?.max(cases[1].median(POP_P99)?)))),
+    ("pop-time", "ms", "p99 latency of pops by waiting subscribers", &["local-real"], Metric(POP_P99)),
     ("visible-time", "ms", "p99 time until a message is readable in the farthest datacenter", &["local-real"], Metric(VISIBLE_P99)),
     ("ordered-time", "ms", "p99 latency of ORDERED pushes, with round trips of 150 ms", &["ordered-150ms"], Metric(PUSH_P99)),
     ("push-rate", "/s", "Maximum rate at which messages of 5 kB are stored on all six replicas", &["unthrottled"], Metric(STORED_RATE)),
@@ -92,21 +92,18 @@ mod tests {
             render(&results)
         };
         let text = render_with(&[
-            ("light", CPU_PER_MESSAGE, 3_600.0),
-            ("light", POPS_PER_PUSH, 3.0),
-            ("light-unpopped", CPU_PER_MESSAGE, 3_000.0),
-            ("local-real", POP_P99, 25.0),
-            ("subscriptions", POP_P99, 30.0),
+            ("full-real", CPU_PER_MESSAGE, 5_000.0),
+            ("full-real", POPS_PER_PUSH, 10.0),
+            ("full-unpopped", CPU_PER_MESSAGE, 3_000.0),
             ("unthrottled-popped", POPPED_RATE, 6_000.0),
             ("deployed", IDLE_CORES, 0.2),
             ("deployed", "5 kB at 200/s: server cores", 1.2),
         ]);
         let constants: toml::Table = text.unwrap().parse().unwrap();
-        let derived = ["cpu-per-pop", "pop-time", "pops-per-core", "cpu-per-message"]
-            .map(|key| constants[key].as_str());
-        assert_eq!(derived, ["200 µs", "30.0 ms", "3,000 /s", "5,000 µs"].map(Some));
+        let derived = ["cpu-per-pop", "pops-per-core", "cpu-per-message"].map(|key| constants[key].as_str());
+        assert_eq!(derived, ["200 µs", "3,000 /s", "5,000 µs"].map(Some));
         assert!(
-            render_with(&[("light", CPU_PER_MESSAGE, 2_000.0)]).is_err(),
+            render_with(&[("full-real", CPU_PER_MESSAGE, 2_000.0)]).is_err(),
             "a pop cannot have a negative cost"
         );
     }

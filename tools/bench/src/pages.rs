@@ -32,7 +32,12 @@ const SUMMARY: [(&str, &str, &str, &str); 6] = [
         VISIBLE_REMAINING_P99,
         "ms",
     ),
-    ("peak throughput, in a separate run without subscribers", "unthrottled", STORED_RATE, "messages/s"),
+    (
+        "peak throughput, in a separate run with one voter each and no subscribers",
+        "unthrottled",
+        STORED_RATE,
+        "messages/s",
+    ),
 ];
 
 /// Updates the pages, the chart and the capacity plan's constants.

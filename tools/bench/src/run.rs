@@ -38,9 +38,10 @@ impl Run<'_> {
         amount * u64::from(self.options.scale) / 100
     }
 
-    /// Returns `trunkline dev` with the WAN of `workload` and additional `flags`. It is not started.
+    /// Returns `trunkline dev` with the WAN and the voters of `workload`, and additional `flags`. It is not started.
     pub(crate) fn dev(&self, workload: Workload, flags: &[&str]) -> Result<Cluster> {
-        Cluster::dev(self.binary, &self.options.data, &[&["--wan", workload.wan], flags].concat())
+        let voters: &[&str] = if workload.has_nine_voters { &["--voters-per-datacenter=3"] } else { &[] };
+        Cluster::dev(self.binary, &self.options.data, &[&["--wan", workload.wan], voters, flags].concat())
     }
 
     /// Like [`Run::dev`], but starts the cluster.
