@@ -24,7 +24,7 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
     let slower = sheet.step("extra disk latency", Unit::Time, slower);
     sheet.note("the measured latencies include only the commits of a fast disk");
     // The measured subscribers never pause, so their reads do not linger.
-    let pop = &measured.pop_time + time("longest linger", BACKGROUND_LINGER.as_secs_f64());
+    let pop = &measured.pop_time + longest_linger();
     let cold = &pop + &stores.commit_interval + Term::number(1.0) / &stores.machine.random_reads;
     sheet.at_most("pop from disk", Unit::Time, cold, latency);
     sheet.note("for an old message, in the dispatcher's datacenter");
@@ -83,6 +83,11 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
 
 fn time(name: &str, seconds: f64) -> Term {
     Term::new(name, seconds, Unit::Time)
+}
+
+/// Returns the longest time for which a busy node holds back work that is not urgent.
+pub(super) fn longest_linger() -> Term {
+    time("longest linger", BACKGROUND_LINGER.as_secs_f64())
 }
 
 fn wan_delay(order: OrderingDelay) -> Term {

@@ -1,8 +1,7 @@
 //! Computes the remaining capacity, the message loss and the repair time after a failure.
 
-use trunkline_types::limits::BACKGROUND_LINGER;
-
 use super::frontends::Frontends;
+use super::latency::longest_linger;
 use super::stores::Stores;
 use crate::demand::Demand;
 use crate::inputs::Inputs;
@@ -61,9 +60,8 @@ fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &m
     let failures = &inputs.failures;
     let budget = sheet.line("loss budget", Unit::PerDay, &demand.pushed * &inputs.objectives.loss);
     let one_way = inputs.wans.iter().map(|(_, wan)| wan.slowest() / 2.0).fold(0.0, f64::max);
-    let linger = Term::new("longest linger", BACKGROUND_LINGER.as_secs_f64(), Unit::Time);
     let lag = Term::new("slowest one-way delay", one_way, Unit::Time)
-        + linger
+        + longest_linger()
         + &inputs.trunkline.tick
         + &stores.commit_interval;
     let lag = sheet.step("replication lag", Unit::Time, lag);
