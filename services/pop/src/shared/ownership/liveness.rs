@@ -8,7 +8,7 @@
 //! Pings do not wait for each other, and a late response counts. A peer that is slow therefore keeps its keys,
 //! whose takeover would cost a Raft entry and redeliveries each.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -43,13 +43,13 @@ pub(crate) enum Liveness {
 
 /// A subscription to one peer's liveness. The peer is pinged while a `LivenessWatch` for it exists.
 #[derive(Clone, Debug)]
-pub(crate) struct LivenessWatch(Arc<watch::Receiver<Liveness>>);
+pub(crate) struct LivenessWatch(watch::Receiver<Liveness>);
 
 #[derive(Debug)]
 struct WatchedPeer {
     liveness: watch::Receiver<Liveness>,
-    /// Can be upgraded while a [`LivenessWatch`] for the peer exists.
-    users: Weak<watch::Receiver<Liveness>>,
+    /// The latest time at which a [`LivenessWatch`] for the peer was created or seen to exist.
+    used_at: Instant,
 }
 
 /// The failure detector for other pop servers. Runs one ping task per watched peer.
@@ -67,7 +67,7 @@ impl LivenessWatch {
 
     /// Waits until the peer is considered dead.
     pub(crate) async fn wait_dead(&self) {
-        let mut liveness = self.0.as_ref().clone();
+        let mut liveness = self.0.clone();
         if liveness.wait_for(|liveness| *liveness == Liveness::Dead).await.is_err() {
             // The ping task has ended, which means that the process is exiting.
             std::future::pending().await
@@ -76,7 +76,7 @@ impl LivenessWatch {
 
     /// Waits until the peer has responded to a ping sent after this call, or is considered dead.
     pub(crate) async fn probe(&self) -> Liveness {
-        let mut liveness = self.0.as_ref().clone();
+        let mut liveness = self.0.clone();
         let called_at = Instant::now();
         let proven = |liveness: &Liveness| match *liveness {
             Liveness::Unknown => false,
@@ -100,17 +100,15 @@ impl PeerMonitor {
     pub(crate) fn watch_peer(&self, to: &PopNode) -> LivenessWatch {
         let mut watched = self.watched.locked();
         if let Some(entry) = watched.get_mut(&to.node) {
-            let users = entry.users.upgrade().unwrap_or_else(|| Arc::new(entry.liveness.clone()));
-            entry.users = Arc::downgrade(&users);
-            return LivenessWatch(users);
+            entry.used_at = Instant::now();
+            return LivenessWatch(entry.liveness.clone());
         }
         let (sender, liveness) = watch::channel(Liveness::Unknown);
-        let users = Arc::new(liveness.clone());
-        watched.insert(to.node, WatchedPeer { liveness, users: Arc::downgrade(&users) });
+        watched.insert(to.node, WatchedPeer { liveness: liveness.clone(), used_at: Instant::now() });
         drop(watched);
         let (peers, to) = (self.clone(), to.clone());
         self.ctx.process.spawn("pop-peer", async move { peers.ping_loop(to, sender).await });
-        LivenessWatch(users)
+        LivenessWatch(liveness)
     }
 
     /// Pings `to` until it responds, for at most the failure timeout, and returns whether it has. Unlike a watch, this
@@ -129,7 +127,7 @@ impl PeerMonitor {
 
     /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
     async fn ping_loop(self, to: PopNode, liveness: watch::Sender<Liveness>) {
-        let (mut last_response, mut last_used) = (Instant::now(), Instant::now());
+        let mut last_response = Instant::now();
         let (mut pings, mut sent_since_response) = (FuturesUnordered::new(), 0_u32);
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -145,12 +143,10 @@ impl PeerMonitor {
                     None => {}
                 },
                 _ = ticks.tick() => {
-                    let now = Instant::now();
-                    if self.is_used(&to) {
-                        last_used = now;
-                    } else if last_used.elapsed() >= LINGER && self.remove_if_unused(&to) {
+                    if self.remove_if_unused(&to, &liveness) {
                         return;
                     }
+                    let now = Instant::now();
                     let ping = self.ping(&to, now + failure_timeout() * PING_TIMEOUT_FACTOR);
                     pings.push(async move { (now, ping.await) });
                     sent_since_response += 1;
@@ -174,19 +170,15 @@ impl PeerMonitor {
         }
     }
 
-    fn is_used(&self, to: &PopNode) -> bool {
-        let watched = self.watched.locked();
-        watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0)
-    }
-
-    /// Removes the peer's entry and returns `true`, unless the peer is in use again.
-    fn remove_if_unused(&self, to: &PopNode) -> bool {
+    /// Removes the peer's entry and returns `true` if the peer has been unused for [`LINGER`].
+    fn remove_if_unused(&self, to: &PopNode, liveness: &watch::Sender<Liveness>) -> bool {
         let mut watched = self.watched.locked();
-        if watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0) {
-            return false;
+        let entry = watched.get_mut(&to.node).expect("only the peer's ping task removes its entry");
+        // One receiver is the entry's own.
+        if liveness.receiver_count() > 1 {
+            entry.used_at = Instant::now();
         }
-        watched.remove(&to.node);
-        true
+        entry.used_at.elapsed() >= LINGER && watched.remove(&to.node).is_some()
     }
 }
 

@@ -18,6 +18,25 @@ async fn restarted_server_reacquires_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_the_first_takeover_from_a_lost_server_waits_for_the_failure_timeout() {
+    let cluster = TestCluster::new().await;
+    let consumers = Vec::from_iter((0..30).map(|index| format!("c{index}")));
+    for consumer in &consumers {
+        cluster.subscribe("sea", "t", consumer, EARLIEST).await.unwrap();
+        cluster.pop_as(consumer, "sea", "s", Vec::new(), 1, 0).await.unwrap();
+    }
+    cluster.pops["sea"].process.crash();
+    let mut slow = Vec::new();
+    for consumer in &consumers {
+        let began = Instant::now();
+        cluster.pop_as(consumer, "nyc", "n", Vec::new(), 1, 0).await.unwrap();
+        slow.extend((began.elapsed() > Duration::from_secs(1)).then_some(consumer));
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(slow, ["c0"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn replaced_dispatcher_redirects_callers() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
