@@ -19,6 +19,9 @@ from pathlib import Path
 import pytest
 from client import TIMEOUT, ApiError, seconds, tokens, wait_until
 from cluster import ROOT, Dev
+from kafka_api.test_transaction_readers import Writer
+
+from operability.test_console import Console
 
 pytestmark = pytest.mark.slow
 
@@ -254,6 +257,9 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
     quotas = (f"quota set --principal {consumer} --streams 5", f"quota set --prefix {topic} --stored-bytes 1GiB")
     secured.change_policy(f"acl grant {consumer} push,consume --prefix {topic}", *quotas)
 
+    writer = Writer(secured, topic).open(b"stuck")
+    abort = Console(secured.admins["nyc"], secured.admin()).wait_for(f"{topic}-job", "/topic", topic=topic).link("Abort")
+
     browser.open(console, "Paste the contents")
     browser.type("token", secured.admin().token)
     browser.click("Sign in", "Raft groups")
@@ -265,6 +271,7 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
         (f"/topic/edit?topic={topic}", "Only the fields"),
         (f"/topic/delete?topic={topic}", "cannot be undone"),
         (f"/topic/delayed?topic={topic}", "1 message waiting"),
+        (abort, "cannot be undone"),
         (f"/push?topic={topic}", "Every subscription"),
         ("/subscriptions", "Sorted by severity"),
         (f"/subscription?{names}", "Review seek"),
@@ -285,6 +292,7 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
         wait_until(lambda: browser.evaluate("location.href") == "about:blank")
         browser.open(console + path, text)
         browser.check_layout("long" + path.split("?")[0].replace("/", "-"))
+    writer.abort()
     routes = re.findall(r'\.route\(\s*"([^"]+)",\s*get\(', (ROOT / "services/console/src/pages.rs").read_text())
     assert browser.checked == {*routes} - {"/message/payload", "/topic/key"}, "only a download and a redirect have no layout"
 
