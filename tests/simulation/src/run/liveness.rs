@@ -12,6 +12,9 @@ use crate::oracle::{LivenessResult, MessageNumber, Mode, RunRecord, StoreIndex};
 
 /// Time limit for ordering and delivering everything after the last fault.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// A subscription with a dead-letter policy delivers the messages of a failed batch one at a time, which can take longer
+/// than [`LIVENESS_TIMEOUT`]. The check waits for as long as it delivers a new message this often.
+const ONE_AT_A_TIME_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep running when progress is not guaranteed, so that safety violations can still show.
 const NO_GUARANTEE_WAIT: Duration = Duration::from_secs(8);
@@ -27,7 +30,7 @@ impl Run {
         }
         let started_at = Instant::now();
         let mut settled = self.outstanding_work(when);
-        while !is_done(&settled) && started_at.elapsed() < LIVENESS_TIMEOUT {
+        while !is_done(&settled) && (started_at.elapsed() < LIVENESS_TIMEOUT || self.may_be_retrying()) {
             sleep(POLL_INTERVAL).await;
             settled = self.outstanding_work(when);
         }
@@ -38,6 +41,15 @@ impl Run {
             settled.took.as_millis()
         ));
         self.oracle.with(|record| record.settled.push(settled));
+    }
+
+    /// Returns whether a subscription with a dead-letter policy has recently delivered a new message.
+    fn may_be_retrying(&self) -> bool {
+        let now = self.oracle.now();
+        self.oracle.with(|record| {
+            let with_policy = record.subscriptions.values().filter(|state| state.mode == Mode::Explicit);
+            with_policy.flat_map(|state| state.delivered.values()).any(|at| *at + ONE_AT_A_TIME_TIMEOUT > now)
+        })
     }
 
     /// Returns whether every group has a quorum and enough stores are alive to meet the two-datacenter rule.
