@@ -3,15 +3,15 @@
 import collections
 import contextlib
 import itertools
-import logging
 import time
 
 from client import ApiError, ids, seconds, tokens
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from history import ABORTED, COMMITTED, COPIES, DATACENTERS, UNKNOWN
 from kafka_workload import CONSUMER, content, only
+from producer_process import ProducerProcess
 from roaming_producer import RoamingProducer
-from workload import DEADLINE_SECONDS, PRINCIPAL, decode, encode, spawn
+from workload import DEADLINE_SECONDS, PRINCIPAL, decode, encode
 
 # Topics, with their numbers of partitions. These names are in different ordering groups.
 SOURCES = {"kafka-debits": 2, "kafka-credits": 1}
@@ -24,8 +24,6 @@ TIMEOUT_SECONDS = 20
 PRODUCER = {"transaction.timeout.ms": TIMEOUT_SECONDS * 1000, "socket.timeout.ms": DEADLINE_SECONDS * 1000}
 # As the guide to transactions recommends.
 PRODUCER["metadata.recovery.strategy"] = "none"
-# The history has the errors, and fenced producers would fill the output with them.
-PRODUCER["logger"] = logging.Logger("transactions", logging.CRITICAL + 1)
 # A RoamingProducer sends one record at a time, so it could not copy a backlog within the timeout.
 ROAMING_RECORDS_MAX = 5
 READER = CONSUMER | {"group.id": "kafka-copiers", "isolation.level": "read_committed"}
@@ -52,7 +50,7 @@ class TransactionWorkload:
     def initialize(self, rng, name, datacenter):
         """Returns a producer that has fenced the earlier ones of this name. Without a datacenter, it uses all."""
         settings = PRODUCER | {"transactional.id": f"kafka-{name}"}
-        producer = self.kafka.connect(Producer, datacenter, settings) if datacenter else RoamingProducer(self.kafka, rng, settings)
+        producer = self.kafka.connect(ProducerProcess, datacenter, settings) if datacenter else RoamingProducer(self.kafka, rng, settings)
         producer.init_transactions(DEADLINE_SECONDS)
         return producer
 
@@ -201,29 +199,13 @@ def copy(rng, consumer, local, roaming):
             producer.begin_transaction()
             for one in batch:
                 send(producer, COPIES, one.value())
-            send_offsets(producer, [TopicPartition(*key, end) for key, end in ends.items()], generation)
+            producer.send_offsets_to_transaction([TopicPartition(*key, end) for key, end in ends.items()], generation, TIMEOUT_SECONDS)
             if rng.random() < 0.2:
                 producer.abort_transaction(TIMEOUT_SECONDS)
             else:
                 producer.commit_transaction(TIMEOUT_SECONDS)
                 batch.clear()
         yield bool(ends)
-
-
-def send_offsets(producer, offsets, generation):
-    """Enforces the timeout, which librdkafka can ignore (confluentinc/librdkafka#5456)."""
-    errors = [KafkaException("send_offsets_to_transaction hangs")]
-
-    def call():
-        try:
-            producer.send_offsets_to_transaction(offsets, generation, TIMEOUT_SECONDS)
-            errors[0] = None
-        except KafkaException as error:
-            errors[0] = KafkaException(str(error))
-
-    spawn(call).join(TIMEOUT_SECONDS + 1)
-    if error := errors[0]:
-        raise error
 
 
 def split(partition):
