@@ -30,7 +30,7 @@ impl Run {
         }
         let started_at = Instant::now();
         let mut settled = self.outstanding_work(when);
-        while !is_done(&settled) && (started_at.elapsed() < LIVENESS_TIMEOUT || self.may_be_retrying()) {
+        while !is_done(&settled) && (started_at.elapsed() < LIVENESS_TIMEOUT || self.is_retrying(&settled)) {
             sleep(POLL_INTERVAL).await;
             settled = self.outstanding_work(when);
         }
@@ -43,13 +43,21 @@ impl Run {
         self.oracle.with(|record| record.settled.push(settled));
     }
 
-    /// Returns whether a subscription with a dead-letter policy has recently delivered a new message.
-    fn may_be_retrying(&self) -> bool {
+    /// Returns whether all of `outstanding` belongs to subscriptions that have a dead-letter policy and have recently
+    /// delivered a new message.
+    fn is_retrying(&self, outstanding: &LivenessResult) -> bool {
         let now = self.oracle.now();
-        self.oracle.with(|record| {
-            let with_policy = record.subscriptions.values().filter(|state| state.mode == Mode::Explicit);
-            with_policy.flat_map(|state| state.delivered.values()).any(|at| *at + ONE_AT_A_TIME_TIMEOUT > now)
-        })
+        let retrying: BTreeSet<String> = self.oracle.with(|record| {
+            record
+                .subscriptions
+                .iter()
+                .filter(|(_, state)| state.mode == Mode::Explicit)
+                .filter(|(_, state)| state.delivered.values().any(|at| *at + ONE_AT_A_TIME_TIMEOUT > now))
+                .map(|((topic, consumer), _)| subscription_name(*topic, consumer))
+                .collect()
+        });
+        outstanding.not_ordered.is_empty()
+            && outstanding.not_delivered.iter().all(|(name, _)| retrying.contains(name))
     }
 
     /// Returns whether every group has a quorum and enough stores are alive to meet the two-datacenter rule.
@@ -99,6 +107,10 @@ fn is_done(settled: &LivenessResult) -> bool {
     settled.not_ordered.is_empty() && settled.not_delivered.is_empty()
 }
 
+fn subscription_name(topic: usize, consumer: &str) -> String {
+    format!("{consumer} of topic {topic}")
+}
+
 /// Returns, per subscription, the observed IDs after its start that were neither delivered nor dead-lettered.
 fn not_delivered(record: &RunRecord) -> Vec<(String, Vec<u64>)> {
     let mut missing = Vec::new();
@@ -113,14 +125,14 @@ fn not_delivered(record: &RunRecord) -> Vec<(String, Vec<u64>)> {
             |id: &u64| subscription.delivered.contains_key(id) || subscription.dead_letters.contains_key(id);
         let undelivered: Vec<u64> = ids.filter(|id| !is_delivered(id)).collect();
         if !undelivered.is_empty() {
-            missing.push((format!("{consumer} of topic {topic}"), undelivered));
+            missing.push((subscription_name(*topic, consumer), undelivered));
         }
     }
     for ((topic, consumer), replayed) in &record.replayed {
         let ids = record.sightings.keys().filter(|name| name.topic == *topic).map(|name| name.id);
         let undelivered = replayed.undelivered(ids);
         if !undelivered.is_empty() {
-            missing.push((format!("{consumer} of topic {topic}"), undelivered));
+            missing.push((subscription_name(*topic, consumer), undelivered));
         }
     }
     missing
