@@ -83,6 +83,7 @@ pub(crate) fn from_read_error(error: &rocksdb::Error) -> StorageError {
     }
 }
 
+/// Returns RocksDB's `text` in a form that fits into a sentence.
 fn one_line(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
+    text.trim_end_matches(['.', '\n']).split_whitespace().collect::<Vec<_>>().join(" ")
 }
