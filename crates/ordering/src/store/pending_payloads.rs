@@ -86,6 +86,16 @@ impl<T> PendingPayloads<T> {
         *self.quota_usage.entry(quota).or_default() += 1;
     }
 
+    /// Gives the priority of new records to the queued fetches of the quota `None` that `is_new` accepts. It receives the
+    /// log and the waiting record.
+    pub fn promote(&mut self, is_new: impl Fn(LogNo, &T) -> bool) {
+        let queued = std::mem::take(&mut self.queues[COPIED]);
+        for (log, seq) in queued {
+            let is_new = self.get(log, seq).is_some_and(|record| is_new(log, record));
+            self.queues[if is_new { NEW } else { COPIED }].push_back((log, seq));
+        }
+    }
+
     fn release_quota(&mut self, quota: QuotaKey) {
         if let Some(count) = self.quota_usage.get_mut(&quota) {
             *count -= 1;
@@ -248,6 +258,19 @@ mod tests {
             awaiting.completed(log, Sequence(seq));
         }
         assert_eq!(fetches(&mut awaiting), [(LogNo(3), 1)], "one at a time");
+    }
+
+    #[test]
+    fn promoted_fetches_run_concurrently() {
+        let mut awaiting = PendingPayloads::new(4, 24);
+        for (log, seq) in [(B, 1), (B, 2), (A, 1), (A, 2)] {
+            awaiting.push(log, Sequence(seq), 'x', None);
+        }
+        assert_eq!(fetches(&mut awaiting), [(B, 1)]);
+        awaiting.promote(|log, _| log == A);
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
+        awaiting.completed(B, Sequence(1));
+        assert_eq!(fetches(&mut awaiting), [(B, 2)]);
     }
 
     #[test]

@@ -367,7 +367,8 @@ impl LargePayloads {
     }
 
     /// Drops the records that are waiting for payloads in the buckets that this store leaves. Its set of records is
-    /// final then, and it has acknowledged none of these.
+    /// final then, and it has acknowledged none of these. Where it has become a replica, pushes wait behind the payloads
+    /// that it queued as a learner, so those get priority.
     pub(crate) fn on_layout_changed(&mut self, store: &mut StoreState) {
         let mut first_awaited = BTreeMap::new();
         for (&(log, seq), _) in self.in_flight.iter().filter(|(_, in_flight)| !in_flight.stored) {
@@ -380,6 +381,8 @@ impl LargePayloads {
             store.catalog.log_mut(log).drop_unwritten(end);
             self.on_truncated(store, log, end);
         }
+        self.awaiting.promote(|log, pending| quota(store, pending.source, log).is_some());
+        self.fetch_payloads(store);
     }
 
     /// Removes the state of a closed and complete log.
