@@ -277,6 +277,11 @@ impl Catalog {
                     self.producers.delete(topic);
                     rows.push(RowWrite::ForgetProducers(topic));
                 }
+                // The copy of another bucket can be ahead of the events, and have announced that this one is durable
+                // everywhere. The purge must still wait for the topic's last index rows.
+                if self.may_purge(topic) {
+                    self.groups.schedule_purge(group, topic, at.index);
+                }
             }
             OrderEvent::TopicConfigured { topic, options, .. } => {
                 self.topics.stage_options(topic, options, rows)
@@ -357,6 +362,7 @@ impl Catalog {
             if run.is_discarded() {
                 let discarded = Discarded { count: run.count, group, index: at.index };
                 rows.push(RowWrite::Discarded { log, seq, discarded });
+                self.groups.stage_discarded(group, at.index);
             } else {
                 let indexed = IndexRun { first: run.first_id, log, seq, count: run.count };
                 self.topics.stage_run(run.topic, indexed, at.commit_time_ms, rows);

@@ -176,6 +176,15 @@ impl GroupCatalog {
         is_new
     }
 
+    /// Notes that the event at `index` has discarded records. Schedules their purge if an index copy has already
+    /// announced that this event is durable everywhere.
+    pub(super) fn stage_discarded(&mut self, group: u16, index: u64) {
+        let state = self.group_mut(group);
+        if index <= state.durable_everywhere {
+            state.pending_discard_purge = state.pending_discard_purge.max(Some(index));
+        }
+    }
+
     /// Schedules a purge of `topic` for when the group's events up to `index` are durable.
     pub(super) fn schedule_purge(&mut self, group: u16, topic: TopicId, index: u64) {
         self.group_mut(group).pending_purges.insert(topic, index);

@@ -129,6 +129,22 @@ fn deleted_topic_is_purged_entirely() {
 }
 
 #[test]
+fn events_known_to_be_everywhere_start_their_purge_once_durable() {
+    let (mut store, _) = two_topics();
+    // The state after an index copy whose source was ahead.
+    store.catalog.groups_mut().recover_durable_everywhere(GROUP, store.event_index + 3);
+    store.accept(log_id(1, 1), &[topic(1); 2]);
+    store.stage(vec![ordered(1, 21, vec![run(1, 11, 1)])]);
+    store.stage(vec![OrderEvent::TopicDeleted { topic: topic(1) }]);
+    assert_eq!(store.catalog.begin_purge(topic(1)), None, "it would miss message 11");
+    let effects = apply_events(&mut store, vec![ordered(1, 22, vec![run(1, OrderedRun::DISCARDED.0, 1)])]);
+    for expected in [CatalogEffect::Purge(topic(1)), CatalogEffect::PurgeDiscarded(GROUP)] {
+        assert!(effects.contains(&expected), "{effects:?}");
+    }
+    assert!(store.catalog.begin_purge(topic(1)).is_some());
+}
+
+#[test]
 fn only_committed_events_remove_records() {
     let (mut store, _) = two_topics();
     let none = BTreeMap::new();
