@@ -47,6 +47,8 @@ KAFKA_SETTINGS = [
 ]
 # Tests at once, in each round. Most wait rather than compute. Some fail on a busy machine, so the second round repeats the failures.
 PARALLEL_TESTS = (8, 2)
+# This test races with the client's own thread, and fails in about a third of its runs, also on Kafka. It gets further rounds.
+RACY, RACY_ROUNDS = "0086", 12
 TEST_TIMEOUT_SECONDS = 400
 SELECTED = os.environ.get("LIBRDKAFKA_TESTS", "").split()
 
@@ -73,6 +75,9 @@ def passed_tests(suite, address, directory):
     for parallel in PARALLEL_TESTS:
         with ThreadPoolExecutor(parallel) as pool:
             names.update(*pool.map(passed, sorted(numbers - {name[:4] for name in names})))
+    for _ in range(RACY_ROUNDS):
+        if RACY in numbers - {name[:4] for name in names}:
+            names.update(passed(RACY))
     return names
 
 
