@@ -4,8 +4,8 @@
 //! decides which payload to fetch next, and which records may be written when one arrives.
 //!
 //! A failed fetch is retried after the other queued fetches, while its record and the later ones in its log keep waiting.
-//! Retries and copied logs each get one fetch at a time, so that they cannot starve new records. Each origin
-//! has a quota, so that the unfinished payloads of a failed store cannot block other origins.
+//! Retries get one fetch at a time, and copied logs have their own limit, so that neither can starve new records. Each
+//! origin has a quota, so that the unfinished payloads of a failed store cannot block other origins.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +22,8 @@ const QUOTA_DIVISOR: usize = 4;
 /// If the payloads of a failed store never arrive, its records could fill that memory. The waiting records are
 /// therefore divided into quotas, each with its own limit:
 /// - `Some(writer)` covers the origin logs that the store `writer` writes.
-/// - `None` covers all closed logs (those whose length is final) that the local store is copying.
+/// - `None` covers all logs that the local store is copying: closed ones (whose length is final), and those of buckets
+///   that it gains.
 pub type QuotaKey = Option<NodeId>;
 
 /// Indexes into [`PendingPayloads::queues`], in order of priority.
@@ -57,7 +58,8 @@ pub struct PendingPayloads<T> {
 }
 
 impl<T> PendingPayloads<T> {
-    /// Creates an empty set that allows `fetching_max` concurrent fetches and `count_max` waiting records.
+    /// Creates an empty set that allows `count_max` waiting records and `fetching_max` concurrent fetches. Copied logs
+    /// get as many fetches again.
     pub fn new(fetching_max: usize, count_max: usize) -> Self {
         Self {
             logs: BTreeMap::new(),
@@ -120,13 +122,10 @@ impl<T> PendingPayloads<T> {
     /// Returns the [origin log](crate#logs) and the position of the message whose large payload the caller must fetch
     /// next, and counts that fetch as started. Returns `None` if none is queued or the concurrency limit is reached.
     pub fn next_fetch(&mut self) -> Option<(LogNo, Sequence)> {
-        if self.fetching.len() >= self.fetching_max {
-            return None;
-        }
-        for queue in [NEW, RETRY, COPIED] {
-            if queue != NEW && self.fetching.values().any(|busy| *busy == queue) {
-                continue;
-            }
+        let busy = |queue| self.fetching.values().filter(|busy| **busy == queue).count();
+        let has_slot = busy(NEW) + busy(RETRY) < self.fetching_max;
+        let may_start = [has_slot, has_slot && busy(RETRY) == 0, busy(COPIED) < self.fetching_max];
+        for queue in [NEW, RETRY, COPIED].into_iter().filter(|queue| may_start[*queue]) {
             while let Some(next) = self.queues[queue].pop_front() {
                 if self.get(next.0, next.1).is_some() {
                     self.fetching.insert(next, queue);
@@ -135,6 +134,11 @@ impl<T> PendingPayloads<T> {
             }
         }
         None
+    }
+
+    /// Returns whether the running fetch for position `seq` of `log` counts against the limit of copied logs.
+    pub fn is_copying(&self, log: LogNo, seq: Sequence) -> bool {
+        self.fetching.get(&(log, seq)) == Some(&COPIED)
     }
 
     /// Notes that the large payload of the message at position `seq` of the [origin log](crate#logs) `log` has been
@@ -253,24 +257,31 @@ mod tests {
         awaiting.push(LogNo(3), Sequence(1), 'x', None);
         awaiting.push(LogNo(3), Sequence(2), 'y', None);
         assert_eq!((awaiting.capacity(ORIGIN), awaiting.capacity(None)), (1, 4));
-        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)], "new ones first");
-        for (log, seq) in [(A, 1), (A, 2), (A, 3), (B, 7), (B, 8)] {
-            awaiting.completed(log, Sequence(seq));
-        }
-        assert_eq!(fetches(&mut awaiting), [(LogNo(3), 1)], "one at a time");
     }
 
     #[test]
-    fn promoted_fetches_run_concurrently() {
-        let mut awaiting = PendingPayloads::new(4, 24);
-        for (log, seq) in [(B, 1), (B, 2), (A, 1), (A, 2)] {
+    fn copies_run_concurrently_and_take_no_slot_from_new_records() {
+        let mut awaiting = PendingPayloads::new(2, 24);
+        (1..=3).for_each(|seq| awaiting.push(B, Sequence(seq), 'x', None));
+        assert_eq!(fetches(&mut awaiting), [(B, 1), (B, 2)]);
+        (1..=3).for_each(|seq| awaiting.push(A, Sequence(seq), 'x', ORIGIN));
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
+        assert_eq!([A, B].map(|log| awaiting.is_copying(log, Sequence(1))), [false, true]);
+        awaiting.completed(B, Sequence(1));
+        assert_eq!(fetches(&mut awaiting), [(B, 3)]);
+    }
+
+    #[test]
+    fn promoted_fetches_do_not_wait_for_copies() {
+        let mut awaiting = PendingPayloads::new(2, 24);
+        for (log, seq) in [(B, 1), (B, 2), (B, 3), (A, 1), (A, 2)] {
             awaiting.push(log, Sequence(seq), 'x', None);
         }
-        assert_eq!(fetches(&mut awaiting), [(B, 1)]);
+        assert_eq!(fetches(&mut awaiting), [(B, 1), (B, 2)]);
         awaiting.promote(|log, _| log == A);
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
         awaiting.completed(B, Sequence(1));
-        assert_eq!(fetches(&mut awaiting), [(B, 2)]);
+        assert_eq!(fetches(&mut awaiting), [(B, 3)]);
     }
 
     #[test]

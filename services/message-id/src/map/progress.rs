@@ -14,6 +14,8 @@ use super::poll::Responses;
 /// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase. A store
 /// that receives more in one second may lack that many.
 const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
+/// Maximum number of those records that have large payloads. After the switch, pushes wait until they have been fetched.
+const CHANGE_LAG_LARGE_RECORDS_MAX: u64 = 16;
 
 /// The holders of a map's moving buckets, with the roles that each has in those buckets.
 #[derive(Debug)]
@@ -149,7 +151,9 @@ fn check_store(
         StoreCondition::Complete => store.complete,
         StoreCondition::CaughtUp => {
             // A busy store always lacks the records that are in flight.
-            store.complete && store.records_missing <= CHANGE_LAG_RECORDS_MAX.max(store.records_per_second)
+            store.complete
+                && store.records_missing <= CHANGE_LAG_RECORDS_MAX.max(store.records_per_second)
+                && store.large_records_missing <= CHANGE_LAG_LARGE_RECORDS_MAX
         }
         StoreCondition::Drained => store.drained,
     };
@@ -284,9 +288,15 @@ pub(super) mod tests {
         use Phase::{Copy, Drain, Verify, Vote};
         type Row = (&'static str, Node, fn(&mut PollStoreResponse), &'static [Phase]);
         let (stays, leaves, gains) = (store("sea", 1), store("nyc", 2), store("nyc", 3));
-        let table: [Row; 9] = [
+        let table: [Row; 10] = [
             ("incomplete learner", gains.clone(), |store| store.complete = false, &[Copy, Vote, Verify]),
             ("lagging learner", gains.clone(), |store| store.records_missing = 10_001, &[Copy, Vote]),
+            (
+                "learner without payloads",
+                gains.clone(),
+                |store| store.large_records_missing = 17,
+                &[Copy, Vote],
+            ),
             (
                 "busy learner",
                 gains.clone(),

@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use trunkline_ordering::store::{Backlog, BucketState};
 use trunkline_placement::BucketRole;
 use trunkline_ports::{DiskFill, Storage};
-use trunkline_types::Bucket;
 use trunkline_types::limits::DISK_FILL_PERCENT_MAX;
+use trunkline_types::{Bucket, Lane};
 use trunkline_wire::internal::{BucketSize, PollStoreResponse};
 
 use crate::shared::state::StoreState;
@@ -76,7 +76,10 @@ impl ChangeProgress {
             node: store.me().0,
             map_version: map.version,
             complete: self.backlog.as_ref().is_some_and(|backlog| backlog.is_durable(catalog)),
-            records_missing: catalog.logs().missing_record_count(is_needed),
+            records_missing: catalog.logs().missing_record_count(|log| is_needed(log.bucket)),
+            large_records_missing: catalog.logs().missing_record_count(|log| {
+                log.lane == Lane::LARGE && store.layout.role(log.bucket) == Some(BucketRole::Learner)
+            }),
             deleting: catalog.buckets().in_state(BucketState::Deleting).next().is_some(),
             copied_bytes: stored_bytes(store, sizes, copied),
             copy_paused: store.is_copy_paused,

@@ -64,7 +64,7 @@ pub(crate) fn publish(
         indexes_copying: groups().filter(|group| is_copying(*group)).count() as u64,
         indexes_missing: groups().filter(lacks_index).count() as u64,
         logs_incomplete: store.catalog.logs().incomplete_count(is_replica) as u64,
-        records_missing: store.catalog.logs().missing_record_count(is_replica),
+        records_missing: store.catalog.logs().missing_record_count(|log| is_replica(log.bucket)),
         buckets_stranded: count(BucketState::Stranded) as u64,
         index_entries_missing,
         producers: producers.count(),

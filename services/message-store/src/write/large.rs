@@ -43,7 +43,7 @@ use crate::shared::metrics::Metrics;
 use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 
-/// Maximum number of payloads that one store replicates from others concurrently.
+/// Maximum number of new payloads that one store replicates from others concurrently. It may also copy as many.
 const PAYLOADS_REPLICATING_MAX: usize = 4;
 /// Maximum number of replicated records that wait in one store for their large payload, which is transferred
 /// separately. The store drops further such records and requests them again later.
@@ -265,7 +265,8 @@ impl LargePayloads {
             let Some(in_flight) = self.in_flight.get_mut(&(log, seq)) else { continue };
             let (payload_ref, durable_chunks) =
                 (in_flight.payload_ref.clone(), in_flight.durable_chunks.clone());
-            let plan = FetchPlan { name, at: (log, seq), payload_ref, durable_chunks, sources };
+            let is_copy = self.awaiting.is_copying(log, seq);
+            let plan = FetchPlan { name, at: (log, seq), payload_ref, durable_chunks, sources, is_copy };
             let fetch = self.fetcher.clone().run(plan);
             in_flight.fetch = Some(self.ctx.process.spawn("store-payload", fetch));
         }

@@ -173,9 +173,9 @@ impl LogCatalog {
     }
 
     /// Returns the number of messages that are known to have got an ID or been discarded, but are not on this store's
-    /// disk. It counts only the [buckets](crate#logs) (shards of topics) for which `is_counted` returns `true`.
-    pub fn missing_record_count(&self, is_counted: impl Fn(Bucket) -> bool) -> u64 {
-        self.logs.values().filter(|log| is_counted(log.log_id.bucket)).map(LogState::missing_records).sum()
+    /// disk. It counts only the [origin logs](crate#logs) for which `is_counted` returns `true`.
+    pub fn missing_record_count(&self, is_counted: impl Fn(LogId) -> bool) -> u64 {
+        self.logs.values().filter(|log| is_counted(log.log_id)).map(LogState::missing_records).sum()
     }
 
     /// Takes a snapshot of how many records are on disk, for each origin log that holds large payloads.

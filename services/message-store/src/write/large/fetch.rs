@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::store::LogNo;
@@ -24,7 +24,7 @@ use crate::shared::handle::WorkerHandle;
 use crate::shared::input::PayloadInput;
 use crate::write::large::chunks::{ChunkDisk, ChunkWriter};
 
-/// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
+/// The maximum number of outstanding chunk requests of one payload, and of all copies together: half of the store's limit.
 const AHEAD_MAX: usize = PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2;
 /// The delay before reporting a fetch that made no progress. The worker then queues it again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -37,6 +37,8 @@ pub(crate) struct PayloadFetcher {
     disk: ChunkDisk,
     /// One permit per chunk that has been requested and is not yet durable.
     chunk_permits: Arc<Semaphore>,
+    /// The same for the chunks of copies, which need both permits. A rate limit can delay these chunks for a long time.
+    copy_permits: Arc<Semaphore>,
 }
 
 /// A payload to fetch, and the stores to try, in order.
@@ -47,6 +49,8 @@ pub(crate) struct FetchPlan {
     /// The number of chunks that are durable here.
     pub(crate) durable_chunks: Arc<watch::Sender<u32>>,
     pub(crate) sources: Vec<Arc<str>>,
+    /// Whether the payload belongs to a log that the store is copying, so that no push waits for it.
+    pub(crate) is_copy: bool,
 }
 
 /// A `ReadPayload` stream to one store.
@@ -57,7 +61,8 @@ struct PayloadStream {
 
 impl PayloadFetcher {
     pub(crate) fn new(ctx: NodeContext, handle: WorkerHandle, disk: ChunkDisk) -> Self {
-        Self { ctx, handle, disk, chunk_permits: Arc::new(Semaphore::new(PAYLOAD_CHUNKS_IN_FLIGHT_MAX)) }
+        let chunk_permits = Arc::new(Semaphore::new(PAYLOAD_CHUNKS_IN_FLIGHT_MAX));
+        Self { ctx, handle, disk, chunk_permits, copy_permits: Arc::new(Semaphore::new(AHEAD_MAX)) }
     }
 
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
@@ -106,7 +111,7 @@ impl PayloadFetcher {
         let begin = chunks.next();
         let mut requested = begin;
         let mut last_received = Instant::now();
-        let mut permits: std::collections::VecDeque<OwnedSemaphorePermit> = Default::default();
+        let mut permits = std::collections::VecDeque::new();
         loop {
             // Until the source has sent a chunk, take only one permit, so that an unresponsive source blocks
             // little.
@@ -133,8 +138,8 @@ impl PayloadFetcher {
                         chunks.push(response.chunk);
                     }
                 }
-                permit = self.chunk_permits.clone().acquire_owned(), if may_request => {
-                    permits.extend(permit.ok());
+                permit = self.acquire_permits(plan.is_copy), if may_request => {
+                    permits.push_back(permit);
                     if !is_waiting {
                         last_received = Instant::now();
                     }
@@ -143,6 +148,12 @@ impl PayloadFetcher {
                 }
             }
         }
+    }
+
+    /// Waits until one more chunk may be requested.
+    async fn acquire_permits(&self, is_copy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
+        let copy = if is_copy { self.copy_permits.acquire().await.ok() } else { None };
+        [copy, self.chunk_permits.acquire().await.ok()]
     }
 
     async fn open(

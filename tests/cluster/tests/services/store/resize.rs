@@ -179,6 +179,28 @@ async fn learner_is_incomplete_without_the_cutover_or_the_records() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn learner_reports_missing_payloads_and_copies_them_without_delaying_pushes() {
+    let mut cluster = two_buckets(1).await;
+    move_to(&mut cluster, [3, 2]).await;
+    let (gained, held) = (create_topic(&cluster, 0), create_topic(&cluster, 1));
+    let (mut pusher, payload) = (cluster.pusher(ONE).await, large::payload(1, 5_000));
+    for _ in 0..5 {
+        let _upload = large::push(&cluster, ONE, &mut pusher, gained, &payload, AckLevel::Everywhere).await;
+        pusher.results(3).await;
+    }
+    pusher.push(gained, &bodies("small", 0..1)).await;
+    // One chunk in ten seconds, so that the copies hold as many chunk requests as they may.
+    cluster.set_map(cluster.map.start(beside_one(&cluster, [2, 2]), 0, 10).unwrap()).await;
+    let has_chunks = async || (rows(&cluster, TWO, "chunks") >= 20).then_some(());
+    eventually(Duration::from_secs(600), "the copies to run", has_chunks).await;
+    assert_eq!(cluster.poll(TWO).await.large_records_missing, 5);
+
+    let _upload = large::push(&cluster, ONE, &mut pusher, held, &payload, AckLevel::Local).await;
+    let has_payload = async || large::read(&cluster, TWO, held, 1).await.ok();
+    eventually(Duration::from_secs(5), "the new payload to overtake the copies", has_payload).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelled_gain_leaves_no_rows() {
     let mut cluster = two_buckets(1).await;
     let topic = history(&mut cluster).await;
