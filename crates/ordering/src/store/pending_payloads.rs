@@ -136,11 +136,6 @@ impl<T> PendingPayloads<T> {
         None
     }
 
-    /// Returns whether the running fetch for position `seq` of `log` counts against the limit of copied logs.
-    pub fn is_copying(&self, log: LogNo, seq: Sequence) -> bool {
-        self.fetching.get(&(log, seq)) == Some(&COPIED)
-    }
-
     /// Notes that the large payload of the message at position `seq` of the [origin log](crate#logs) `log` has been
     /// fetched and is on disk. Returns the log's messages that may now be written, with their positions. A log is
     /// written in order, so the result is empty while an earlier message is still waiting.
@@ -266,7 +261,6 @@ mod tests {
         assert_eq!(fetches(&mut awaiting), [(B, 1), (B, 2)]);
         (1..=3).for_each(|seq| awaiting.push(A, Sequence(seq), 'x', ORIGIN));
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
-        assert_eq!([A, B].map(|log| awaiting.is_copying(log, Sequence(1))), [false, true]);
         awaiting.completed(B, Sequence(1));
         assert_eq!(fetches(&mut awaiting), [(B, 3)]);
     }

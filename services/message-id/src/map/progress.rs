@@ -14,8 +14,9 @@ use super::poll::Responses;
 /// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase. A store
 /// that receives more in one second may lack that many.
 const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
-/// Maximum number of those records that have large payloads. After the switch, pushes wait until they have been fetched.
-const CHANGE_LAG_LARGE_RECORDS_MAX: u64 = 16;
+/// Maximum number of those records that have large payloads: as many as a store fetches at a time. After the switch,
+/// pushes wait until they have been fetched.
+const CHANGE_LAG_LARGE_RECORDS_MAX: u64 = 4;
 
 /// The holders of a map's moving buckets, with the roles that each has in those buckets.
 #[derive(Debug)]
@@ -165,6 +166,9 @@ fn check_store(
         Some("has paused its copy, because its disk is full".to_owned())
     } else if store.copy_paused {
         Some(format!("has paused its copy, because its disk is more than {DISK_FILL_PERCENT_MAX} % full"))
+    } else if store.large_records_missing > 0 {
+        let (all, large) = (store.records_missing, store.large_records_missing);
+        Some(format!("is copying, and lacks {all} records, {large} of them large"))
     } else if store.records_missing > 0 {
         Some(format!("is copying, and lacks {} records", store.records_missing))
     } else {
@@ -294,7 +298,7 @@ pub(super) mod tests {
             (
                 "learner without payloads",
                 gains.clone(),
-                |store| store.large_records_missing = 17,
+                |store| store.large_records_missing = 5,
                 &[Copy, Vote],
             ),
             (

@@ -255,8 +255,9 @@ impl LargePayloads {
     fn fetch_payloads(&mut self, store: &StoreState) {
         while let Some((log, seq)) = self.awaiting.next_fetch() {
             let name = store.catalog.log(log).log_id;
-            let source =
-                self.awaiting.get(log, seq).and_then(|pending| store.topology().peer(pending.source));
+            let pending = self.awaiting.get(log, seq);
+            let is_copy = pending.is_some_and(|pending| quota(store, pending.source, log).is_none());
+            let source = pending.and_then(|pending| store.topology().peer(pending.source));
             let mut sources: Vec<Arc<str>> = source.iter().map(|peer| peer.address.clone()).collect();
             let others = store.topology().source_addresses(name.bucket);
             sources.extend(
@@ -265,7 +266,6 @@ impl LargePayloads {
             let Some(in_flight) = self.in_flight.get_mut(&(log, seq)) else { continue };
             let (payload_ref, durable_chunks) =
                 (in_flight.payload_ref.clone(), in_flight.durable_chunks.clone());
-            let is_copy = self.awaiting.is_copying(log, seq);
             let plan = FetchPlan { name, at: (log, seq), payload_ref, durable_chunks, sources, is_copy };
             let fetch = self.fetcher.clone().run(plan);
             in_flight.fetch = Some(self.ctx.process.spawn("store-payload", fetch));

@@ -49,7 +49,7 @@ pub(crate) struct FetchPlan {
     /// The number of chunks that are durable here.
     pub(crate) durable_chunks: Arc<watch::Sender<u32>>,
     pub(crate) sources: Vec<Arc<str>>,
-    /// Whether the payload belongs to a log that the store is copying, so that no push waits for it.
+    /// Whether the payload belongs to a log that the store is copying when the fetch starts.
     pub(crate) is_copy: bool,
 }
 
