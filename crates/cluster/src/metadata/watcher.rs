@@ -67,6 +67,10 @@ struct GroupView {
     /// The last result of [`Watcher::estimated_commit_time`].
     estimated_ms: AtomicU64,
     contact: Contact,
+    /// The nearest voter in the latest map.
+    nearest: Option<NodeId>,
+    /// When a map last changed `nearest`.
+    nearest_changed_at: Option<Instant>,
 }
 
 impl GroupView {
@@ -241,15 +245,21 @@ impl Watcher {
     /// committed at Raft `index`.
     ///
     /// This normally takes a few milliseconds. It takes about a second if a server has just failed, or while the
-    /// nearest voter is down, because the other servers need that long to switch to the next voter.
+    /// nearest voter is down or has just changed, because the other servers need that long to switch to the next voter.
     ///
     /// # Errors
     /// `UNAVAILABLE` if `deadline` passes first. The change is committed even then.
     pub async fn await_visible(&self, group: GroupId, index: u64, deadline: Instant) -> Result<(), Status> {
         let map = self.ctx.map();
-        let switched_at = Instant::now() + LEASE + RETRY_MAX + 2 * map.round_trip_worst();
+        let switch_time = LEASE + RETRY_MAX + 2 * map.round_trip_worst();
+        let switched_at = Instant::now() + switch_time;
         let until = switched_at.min(deadline);
-        if let Some(voter) = voters_by_distance(&map, group, &self.ctx.identity.datacenter).first() {
+        // A voter that has just become the nearest one does not know of the leases that the previous one has granted.
+        if let Some(voter) = voters_by_distance(&map, group, &self.ctx.identity.datacenter).first()
+            && self
+                .record_nearest(group, voter.id)
+                .is_none_or(|changed_at| changed_at.elapsed() >= switch_time)
+        {
             let request =
                 AwaitVisibleRequest { envelope: Some(self.ctx.envelope()), group: group.to_u32(), index };
             let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
@@ -267,6 +277,19 @@ impl Watcher {
         Ok(())
     }
 
+    /// Records that `voter` is the nearest voter of `group`, and returns when the nearest voter last changed.
+    fn record_nearest(&self, group: GroupId, voter: NodeId) -> Option<Instant> {
+        self.groups.send_if_modified(|groups| {
+            if let Some(view) = groups.get_mut(&group)
+                && view.nearest.replace(voter).is_some_and(|previous| previous != voter)
+            {
+                view.nearest_changed_at = Some(Instant::now());
+            }
+            false
+        });
+        self.view(group, |view| view.nearest_changed_at)
+    }
+
     /// A group that is not watched has no known changes. A client can name one, for example in a forged receipt.
     fn view<R>(&self, group: GroupId, read: impl FnOnce(&GroupView) -> R) -> R {
         read(self.groups.borrow().get(&group).unwrap_or(&GroupView::default()))
@@ -279,6 +302,9 @@ impl Watcher {
         for group in groups {
             let by_distance = voters_by_distance(map, group, local);
             let voters: Vec<NodeId> = by_distance.iter().map(|voter| voter.id).collect();
+            if let Some(nearest) = voters.first() {
+                self.record_nearest(group, *nearest);
+            }
             let spans_datacenters = by_distance.iter().any(|voter| voter.datacenter != *local);
             for (rank, voter) in by_distance.into_iter().enumerate() {
                 let membership = Membership { group, voters: voters.clone(), rank, spans_datacenters };

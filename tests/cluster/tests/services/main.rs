@@ -12,6 +12,7 @@
 
 mod harness;
 mod message_id;
+mod metadata;
 mod pop;
 mod probe;
 mod push;
