@@ -1,6 +1,7 @@
 // KafkaJS as a client of test_clients.py.
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
 import kafkajs from "kafkajs";
 
 const [addresses, topic, groupId] = process.argv.slice(2);
@@ -16,11 +17,19 @@ const consumer = kafka.consumer({ groupId, retry: { retries: 1 }, maxWaitTimeInM
 
 await Promise.all([producer.connect(), consumer.connect()]);
 await consumer.subscribe({ topic, fromBeginning: true });
-await consumer.run({ eachMessage: async ({ partition, message }) => console.log(`received ${partition} ${message.offset} ${message.value}`) });
+const received = new Map();
+const committed = new Map();
+consumer.on(consumer.events.COMMIT_OFFSETS, ({ payload }) => payload.topics[0].partitions.forEach((one) => committed.set(Number(one.partition), Number(one.offset))));
+await consumer.run({
+  eachMessage: async ({ partition, message }) => {
+    received.set(partition, Number(message.offset));
+    console.log(`received ${partition} ${message.offset} ${message.value}`);
+  },
+});
 for await (const line of createInterface({ input: process.stdin })) {
   const [sent] = await producer.send({ topic, messages: [{ key: line, value: line }] });
   console.log(`produced ${sent.partition} ${sent.baseOffset} ${line}`);
 }
-await Promise.all([producer.disconnect(), consumer.disconnect()]);
-// After a failover, KafkaJS can leave a connection open, which would keep the process running.
+// KafkaJS 2.2.4 does not always finish a disconnect, so the program waits for its commits instead.
+while (![...received].every(([partition, offset]) => committed.get(partition) > offset)) await setTimeout(50);
 process.exit();
