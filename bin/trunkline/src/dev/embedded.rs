@@ -39,14 +39,20 @@ impl EmbeddedNodes {
             client_routes.insert(datacenter, listener.client_routes());
             listeners.push(listener);
         }
-        let plans: Vec<NodeSpec> = layout.plans();
-        let starts = plans.iter().map(|plan| {
-            let routes = client_routes_for(&client_routes, plan);
-            Node::start(plan.clone(), &env, routes)
-        });
-        let started = skip_retired(join_all(starts).await).await?;
-        if let Err(error) = started.iter().try_for_each(|node| layout.check(&node.map())) {
-            return Err(abandon_start(started, error).await);
+        // Nodes that create a data directory start last, so that a layout that the data contradicts leaves none behind.
+        let is_new = |plan: &NodeSpec| plan.data.as_ref().is_some_and(|data| !data.exists());
+        let (new, others): (Vec<_>, Vec<_>) = layout.plans().into_iter().partition(is_new);
+        let mut started = Vec::new();
+        for plans in [others, new] {
+            let starts = plans.into_iter().map(|plan| {
+                let routes = client_routes_for(&client_routes, &plan);
+                Node::start(plan, &env, routes)
+            });
+            let results = join_all(starts).await;
+            started = skip_retired(started.into_iter().map(Ok).chain(results).collect()).await?;
+            if let Err(error) = started.iter().try_for_each(|node| layout.check(&node.map())) {
+                return Err(abandon_start(started, error).await);
+            }
         }
         let nodes = started.into_iter().map(|node| (node.identity().name.clone(), node)).collect();
         let plans = layout.all_plans().into_iter().map(|plan| (plan.name.clone(), plan)).collect();

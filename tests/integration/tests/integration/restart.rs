@@ -70,10 +70,10 @@ async fn restart_preserves_data() {
 }
 
 /// Runs `trunkline dev` on the data of `dev`, expects the exit code 2, and returns the lines of its standard error.
-fn rejected_start(dev: &TestCluster, ports: &Ports) -> Vec<String> {
+fn rejected_start(dev: &TestCluster, ports: &Ports, flags: &[&str]) -> Vec<String> {
     let mut command = command();
     command.args(["dev", "--wan", "none", "--base-port", &ports.base().to_string(), "--data"]);
-    let output = command.arg(dev.data(DEV)).output().expect("trunkline can be run");
+    let output = command.arg(dev.data(DEV)).args(flags).output().expect("trunkline can be run");
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect()
 }
@@ -82,12 +82,18 @@ fn rejected_start(dev: &TestCluster, ports: &Ports) -> Vec<String> {
 async fn rejected_start_names_its_cause_in_one_line() {
     let (mut dev, other_ports) = (TestCluster::dev("none").await, Ports::reserve().unwrap());
     let assert_rejected = |dev: &TestCluster, ports: &Ports, cause: &str| {
-        let lines = rejected_start(dev, ports);
+        let lines = rejected_start(dev, ports, &[]);
         assert!(lines.len() == 1 && lines[0].contains(cause), "{cause}: {lines:?}");
     };
     assert_rejected(&dev, &other_ports, "in use");
     dev.stop().await;
     assert_rejected(&dev, &other_ports, &format!("was created with --base-port {}", dev.ports().base()));
+
+    let directories = || fs::read_dir(dev.data(DEV).join("nyc")).unwrap().count();
+    let before = directories();
+    let lines = rejected_start(&dev, dev.ports(), &["--voters-per-datacenter", "3"]);
+    assert!(lines.len() == 1 && lines[0].contains("was created with --voters-per-datacenter 1"), "{lines:?}");
+    assert_eq!(directories(), before, "the rejected start has left directories behind");
 
     let taken = TcpListener::bind(dev.address("mci", "clients")).unwrap();
     assert_rejected(&dev, dev.ports(), &taken.local_addr().unwrap().port().to_string());
@@ -141,7 +147,7 @@ async fn start_rejects_rolled_back_directory() {
     dev.stop().await;
     fs::remove_dir_all(&store).expect("it can be removed");
     copy(&earlier, &store);
-    let lines = rejected_start(&dev, dev.ports());
+    let lines = rejected_start(&dev, dev.ports(), &[]);
     let errors: Vec<&String> = lines.iter().filter(|line| line.contains("ERROR")).collect();
     assert_eq!(errors.len(), 1, "{lines:?}");
     assert!(
