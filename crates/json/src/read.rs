@@ -166,7 +166,11 @@ impl Scalar {
             Self::Bytes => "a string in base64",
             Self::Duration => "a duration such as 30s, with the unit ms, s, m, h or d",
             Self::Timestamp => "a time such as 2030-01-15T08:00:00Z",
-            Self::Enum(values) => return format!("one of {}", short_names(values).join(", ")),
+            Self::Enum(values) => {
+                // This value is the same as omitting the field.
+                let names = short_names(values).into_iter().filter(|name| name != "unspecified");
+                return format!("one of {}", Vec::from_iter(names).join(", "));
+            }
         };
         text.to_owned()
     }

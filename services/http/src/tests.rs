@@ -192,7 +192,7 @@ async fn invalid_requests_name_the_field_and_make_no_call() {
             "acceptBatches is not one of",
         ),
         ("POST /v1/topics/t/messages?delay=5", "", "delay must be a duration such as 30s"),
-        ("POST /v1/topics/t/messages?ackLevel=all", "", "ackLevel must be one of unspecified, none, local"),
+        ("POST /v1/topics/t/messages?ackLevel=all", "", "ackLevel must be one of none, local"),
         ("POST /v1/topics/t/messages?deliverAt=noon", "", "deliverAt is not valid"),
         ("POST /v1/topics/t/subscriptions/c/ack", r#"{"topic": "other"}"#, "topic is in the URL"),
         ("POST /v1/topics/t/subscriptions/c/ack", r#"{"tokens": "AA=="}"#, "tokens must be an array"),
