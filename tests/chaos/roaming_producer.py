@@ -73,6 +73,8 @@ class RoamingProducer:
     def flush(self, _):
         pass
 
+    poll = flush
+
     def commit_transaction(self, _):
         self.next_epoch("EndTxn", committed=True)
 

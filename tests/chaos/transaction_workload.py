@@ -84,6 +84,8 @@ class TransactionWorkload:
         for partition in rng.choices(SOURCE_PARTITIONS, k=3):
             event["values"].append(next(self.values))
             send(producer, partition, encode(event["values"][-1]))
+        # An error of these records must not be mistaken for one of the commit, whose outcome would be unknown.
+        producer.poll(0)
 
     def transaction_copier(self, rng, datacenter):
         """Starts again from the committed offsets after an error."""
