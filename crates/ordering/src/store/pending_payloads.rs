@@ -157,10 +157,12 @@ impl<T> PendingPayloads<T> {
     }
 
     /// Notes that the large payload of the message at position `seq` of the [origin log](crate#logs) `log` could not be
-    /// fetched, and queues a retry. Retries have lower priority than the payloads of new messages.
+    /// fetched, and queues a retry. Retries have lower priority than the payloads of new messages, and a copy stays a copy.
     pub fn failed(&mut self, log: LogNo, seq: Sequence) {
-        if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
-            self.queues[RETRY].push_back((log, seq));
+        if let Some(queue) = self.fetching.remove(&(log, seq))
+            && self.get(log, seq).is_some()
+        {
+            self.queues[if queue == COPIED { COPIED } else { RETRY }].push_back((log, seq));
         }
     }
 
@@ -263,6 +265,10 @@ mod tests {
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
         awaiting.completed(B, Sequence(1));
         assert_eq!(fetches(&mut awaiting), [(B, 3)]);
+        awaiting.failed(B, Sequence(2));
+        awaiting.failed(A, Sequence(1));
+        awaiting.completed(A, Sequence(2));
+        assert_eq!(fetches(&mut awaiting), [(A, 3), (A, 1), (B, 2)], "no retry waits for a failed copy");
     }
 
     #[test]

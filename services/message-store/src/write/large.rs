@@ -19,6 +19,7 @@ pub(crate) mod upload;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
@@ -29,7 +30,7 @@ use trunkline_types::{BucketRole, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
-use self::fetch::{FetchPlan, PayloadFetcher};
+use self::fetch::{FetchPlan, PAYLOADS_REPLICATING_MAX, PayloadFetcher};
 use crate::disk::keys::PayloadNo;
 use crate::disk::loader::LoadPurpose;
 use crate::disk::log_batch::LogBatch;
@@ -43,8 +44,6 @@ use crate::shared::metrics::Metrics;
 use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::{Effect, StoreState};
 
-/// Maximum number of new payloads that one store replicates from others concurrently. It may also copy as many.
-const PAYLOADS_REPLICATING_MAX: usize = 4;
 /// Maximum number of replicated records that wait in one store for their large payload, which is transferred
 /// separately. The store drops further such records and requests them again later.
 const RECORDS_AWAITING_MAX: usize = 1_024;
@@ -65,9 +64,17 @@ struct InFlightPayload {
     payload_ref: PayloadRef,
     /// The number of durable chunks.
     durable_chunks: Arc<watch::Sender<u32>>,
-    fetch: Option<Task>,
+    fetch: Option<Fetch>,
     /// The payload is complete and its record is being written.
     stored: bool,
+}
+
+/// The latest task that fetches a payload.
+#[derive(Debug)]
+struct Fetch {
+    task: Task,
+    /// Shared with the task's [`FetchPlan`].
+    is_copy: Arc<AtomicBool>,
 }
 
 /// An upload from a push server. `chunks` holds the checksums once all chunks are durable.
@@ -266,9 +273,17 @@ impl LargePayloads {
             let Some(in_flight) = self.in_flight.get_mut(&(log, seq)) else { continue };
             let (payload_ref, durable_chunks) =
                 (in_flight.payload_ref.clone(), in_flight.durable_chunks.clone());
-            let plan = FetchPlan { name, at: (log, seq), payload_ref, durable_chunks, sources, is_copy };
-            let fetch = self.fetcher.clone().run(plan);
-            in_flight.fetch = Some(self.ctx.process.spawn("store-payload", fetch));
+            let is_copy = Arc::new(AtomicBool::new(is_copy));
+            let plan = FetchPlan {
+                name,
+                at: (log, seq),
+                payload_ref,
+                durable_chunks,
+                sources,
+                is_copy: is_copy.clone(),
+            };
+            let task = self.ctx.process.spawn("store-payload", self.fetcher.clone().run(plan));
+            in_flight.fetch = Some(Fetch { task, is_copy });
         }
     }
 
@@ -355,7 +370,9 @@ impl LargePayloads {
                 Some(in_flight) if in_flight.stored => {
                     store.batcher.drop_chunks(in_flight.payload_ref.number)
                 }
-                Some(in_flight) => self.drop_payload(in_flight.payload_ref.number, in_flight.fetch),
+                Some(in_flight) => {
+                    self.drop_payload(in_flight.payload_ref.number, in_flight.fetch.map(|fetch| fetch.task))
+                }
                 None => {}
             }
         }
@@ -382,7 +399,15 @@ impl LargePayloads {
             store.catalog.log_mut(log).drop_unwritten(end);
             self.on_truncated(store, log, end);
         }
-        self.awaiting.promote(|log, pending| quota(store, pending.source, log).is_some());
+        let is_new = |log, pending: &PendingRecord| quota(store, pending.source, log).is_some();
+        self.awaiting.promote(is_new);
+        for (&(log, seq), in_flight) in &self.in_flight {
+            if let Some(fetch) = &in_flight.fetch
+                && self.awaiting.get(log, seq).is_some_and(|pending| is_new(log, pending))
+            {
+                fetch.is_copy.store(false, Ordering::Relaxed);
+            }
+        }
         self.fetch_payloads(store);
     }
 

@@ -2,9 +2,10 @@
 //! chunk, from any source. The number of outstanding chunk requests is bounded across all payloads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::store::LogNo;
@@ -24,8 +25,13 @@ use crate::shared::handle::WorkerHandle;
 use crate::shared::input::PayloadInput;
 use crate::write::large::chunks::{ChunkDisk, ChunkWriter};
 
-/// The maximum number of outstanding chunk requests of one payload, and of all copies together: half of the store's limit.
+/// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
 const AHEAD_MAX: usize = PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2;
+/// Maximum number of new payloads that one store replicates from others concurrently. It may also copy as many.
+pub(super) const PAYLOADS_REPLICATING_MAX: usize = 4;
+/// [`AHEAD_MAX`] for a copy, which can wait long for a rate limit or for another learner. Each copy has a fixed share, so
+/// that it delays neither new payloads nor other copies.
+const COPY_AHEAD_MAX: usize = AHEAD_MAX / PAYLOADS_REPLICATING_MAX;
 /// The delay before reporting a fetch that made no progress. The worker then queues it again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -37,8 +43,6 @@ pub(crate) struct PayloadFetcher {
     disk: ChunkDisk,
     /// One permit per chunk that has been requested and is not yet durable.
     chunk_permits: Arc<Semaphore>,
-    /// The same for the chunks of copies, which need both permits. A rate limit can delay these chunks for a long time.
-    copy_permits: Arc<Semaphore>,
 }
 
 /// A payload to fetch, and the stores to try, in order.
@@ -49,8 +53,8 @@ pub(crate) struct FetchPlan {
     /// The number of chunks that are durable here.
     pub(crate) durable_chunks: Arc<watch::Sender<u32>>,
     pub(crate) sources: Vec<Arc<str>>,
-    /// Whether the payload belongs to a log that the store is copying when the fetch starts.
-    pub(crate) is_copy: bool,
+    /// Whether the payload belongs to a log that the store is copying. The switch of a change clears it.
+    pub(crate) is_copy: Arc<AtomicBool>,
 }
 
 /// A `ReadPayload` stream to one store.
@@ -61,8 +65,7 @@ struct PayloadStream {
 
 impl PayloadFetcher {
     pub(crate) fn new(ctx: NodeContext, handle: WorkerHandle, disk: ChunkDisk) -> Self {
-        let chunk_permits = Arc::new(Semaphore::new(PAYLOAD_CHUNKS_IN_FLIGHT_MAX));
-        Self { ctx, handle, disk, chunk_permits, copy_permits: Arc::new(Semaphore::new(AHEAD_MAX)) }
+        Self { ctx, handle, disk, chunk_permits: Arc::new(Semaphore::new(PAYLOAD_CHUNKS_IN_FLIGHT_MAX)) }
     }
 
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
@@ -113,9 +116,10 @@ impl PayloadFetcher {
         let mut last_received = Instant::now();
         let mut permits = std::collections::VecDeque::new();
         loop {
+            let ahead_max = if plan.is_copy.load(Ordering::Relaxed) { COPY_AHEAD_MAX } else { AHEAD_MAX };
             // Until the source has sent a chunk, take only one permit, so that an unresponsive source blocks
             // little.
-            let ahead = if chunks.next() > begin { AHEAD_MAX } else { 1 };
+            let ahead = if chunks.next() > begin { ahead_max } else { 1 };
             let may_request = requested < total && permits.len() < ahead;
             let is_waiting = requested > chunks.next();
             tokio::select! {
@@ -138,8 +142,8 @@ impl PayloadFetcher {
                         chunks.push(response.chunk);
                     }
                 }
-                permit = self.acquire_permits(plan.is_copy), if may_request => {
-                    permits.push_back(permit);
+                permit = self.chunk_permits.acquire(), if may_request => {
+                    permits.extend(permit.ok());
                     if !is_waiting {
                         last_received = Instant::now();
                     }
@@ -148,12 +152,6 @@ impl PayloadFetcher {
                 }
             }
         }
-    }
-
-    /// Waits until one more chunk may be requested.
-    async fn acquire_permits(&self, is_copy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
-        let copy = if is_copy { self.copy_permits.acquire().await.ok() } else { None };
-        [copy, self.chunk_permits.acquire().await.ok()]
     }
 
     async fn open(

@@ -201,6 +201,23 @@ async fn learner_reports_missing_payloads_and_copies_them_without_delaying_pushe
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_copy_of_a_payload_delays_no_other_copy() {
+    let mut cluster = two_buckets(1).await;
+    move_to(&mut cluster, [3, 2]).await;
+    let (topic, payload) = (create_topic(&cluster, 0), large::payload(1, 5_000));
+    let mut pusher = cluster.pusher(ONE).await;
+    let _upload = large::push(&cluster, ONE, &mut pusher, topic, &payload, AckLevel::Everywhere).await;
+    pusher.results(3).await;
+    // One chunk in ten seconds. The limit does not apply to later messages.
+    cluster.set_map(cluster.map.start(beside_one(&cluster, [2, 2]), 0, 10).unwrap()).await;
+    let has_chunks = async |count| (rows(&cluster, TWO, "chunks") >= count).then_some(());
+    eventually(Duration::from_secs(600), "the copy to run", async || has_chunks(5).await).await;
+
+    let _upload = large::push(&cluster, ONE, &mut pusher, topic, &payload, AckLevel::Local).await;
+    eventually(Duration::from_secs(5), "the second copy", async || has_chunks(55).await).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelled_gain_leaves_no_rows() {
     let mut cluster = two_buckets(1).await;
     let topic = history(&mut cluster).await;
