@@ -5,6 +5,12 @@
   <artifactId>kafka-ecosystem</artifactId>
   <version>0</version>
   <packaging>pom</packaging>
+  <build>
+    <plugins>
+      <!-- Maven 3.8 defaults to version 2.8, which ignores the pax headers of a tar archive and truncates long file names. -->
+      <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.7.0</version></plugin>
+    </plugins>
+  </build>
   <profiles>
     <profile>
       <id>streams</id>
