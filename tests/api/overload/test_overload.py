@@ -46,9 +46,10 @@ async def overload(cluster, factor):
         "recovery": recovery,
     }
     print(f"capacity {capacity:.0f}/s, {figures}")
-    assert figures["delivered"] >= 0.8 and figures["push p99"] <= 0.5, figures
     assert figures["elections"] == 0 and figures["WAN"] <= 1.2 and figures["recovery"] <= 10, figures
     assert "the cluster is overloaded" in status.stdout
+    # Speed comes last, so that a miss does not hide a collapse.
+    assert figures["delivered"] >= 0.8 and figures["push p99"] <= 0.5, figures
 
 
 @pytest.mark.parametrize(("wan", "factor"), [("real", 3), ("real", 10), ("150ms", 3)])
