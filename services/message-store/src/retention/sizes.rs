@@ -259,7 +259,8 @@ impl TopicSizes {
                 }
                 let uncounted = readable_ids(topic).end.saturating_since(state.sizes.next());
                 let is_cached = store.select_cached(topic, state.sizes.next()).is_some();
-                if state.sizes.limit() == 0 && uncounted > EXACT_MESSAGES_MAX && !is_cached {
+                let may_estimate = state.sizes.limit() == 0 && uncounted > EXACT_MESSAGES_MAX && !is_cached;
+                if may_estimate && !has_outlier(sizes, sample) {
                     let (skipped, mean) = (uncounted / 4, sample.bytes / sample.messages);
                     state.add(skipped, skipped.saturating_mul(mean));
                 }
@@ -373,6 +374,12 @@ impl TopicSizes {
             }
         }
     }
+}
+
+/// Returns whether one of `batches`, each as (messages, bytes), has over a quarter of the bytes of their `sample` in at most
+/// a sixteenth of its messages. Extrapolating such a sample would count one large message thousands of times.
+fn has_outlier(batches: &[(u64, u64)], sample: Volume) -> bool {
+    batches.iter().any(|&(messages, bytes)| bytes > sample.bytes / 4 && messages <= sample.messages / 16)
 }
 
 /// Returns a topic's retention size limit in bytes, or 0 if it has none.

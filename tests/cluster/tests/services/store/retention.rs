@@ -412,20 +412,33 @@ async fn size_survives_restarts_and_follows_trims() {
     cluster.assert_no_store_exited();
 }
 
-#[tokio::test(start_paused = true)]
-async fn uncached_messages_are_sampled_until_a_limit_is_set() {
-    let mut cluster = three_stores().await;
+/// Pushes `first` as one batch, and then 2,000 messages of 10 bytes. Restarts nyc, so that it measures them from disk.
+async fn uncached_topic(cluster: &mut Cluster, first: &[String]) -> TopicId {
     let topic = cluster.groups.create_topic("t");
     let mut pusher = cluster.pusher(NYC).await;
-    // The first sample has only large messages, so the estimate is too high.
-    pusher.push(topic, &vec!["x".repeat(1_000); 64]).await;
+    pusher.push(topic, first).await;
     for _ in 0..10 {
         pusher.push(topic, &vec!["x".repeat(10); 200]).await;
     }
-    cluster.read_all(NYC, topic, 2_064).await;
+    cluster.read_all(NYC, topic, first.len() as u64 + 2_000).await;
     // A lookup by time returns when the whole index is on disk.
     cluster.find_time(NYC, topic, 1, 0).await;
     cluster.restart(&[NYC]).await;
+    topic
+}
+
+#[tokio::test(start_paused = true)]
+async fn sampled_outlier_is_counted_once() {
+    let mut cluster = three_stores().await;
+    let topic = uncached_topic(&mut cluster, &["x".repeat(500_000)]).await;
+    wait_for_size(&cluster, topic, 2_001, stored_size(500_000) + 2_000 * stored_size(10)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn uncached_messages_are_sampled_until_a_limit_is_set() {
+    let mut cluster = three_stores().await;
+    // The first sample has only large messages, so the estimate is too high.
+    let topic = uncached_topic(&mut cluster, &vec!["x".repeat(1_000); 64]).await;
     // A quarter of the 2,000 small messages is assumed to be large.
     wait_for_size(&cluster, topic, 2_064, 564 * stored_size(1_000) + 1_500 * stored_size(10)).await;
     cluster.groups.configure(topic, &TopicOptions { retention_bytes: 1 << 20, ..Default::default() });
