@@ -35,8 +35,8 @@ const SAVE_EVERY: u64 = 10;
 const BACKGROUND_READS_MAX: usize = 2;
 /// The number of messages after which such a read ends with its current batch.
 const SAMPLE_MESSAGES: u64 = 64;
-/// While a topic without a limit has more uncounted and uncached messages than this, each read is extrapolated to a
-/// quarter of them. Measuring a million messages then reads about 2,500.
+/// While a topic without a limit has more uncounted and uncached messages than this, each read without an outlier is
+/// extrapolated to a quarter of them. Measuring a million messages then reads about 2,500.
 const EXACT_MESSAGES_MAX: u64 = 1_024;
 
 /// The measurement of one topic.
