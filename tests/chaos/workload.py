@@ -193,7 +193,7 @@ class Workload:
     def position(self, datacenter, topic):
         with self.call("position", datacenter, topic_id=self.topic_ids[topic], position=0) as event:
             event["position"] = self.clients[datacenter].GetSubscription(DEADLINE_SECONDS, topic=topic).subscription.position
-        return event["position"]
+        return event
 
     def create(self, datacenter, topic, permanent=False):
         with self.call("create", datacenter, topic=topic, topic_id=None, permanent=False) as event:
@@ -350,8 +350,11 @@ class Workload:
                     return f"an EVERYWHERE push in {datacenter} fails: {event['error']}"
                 markers[datacenter, topic] = results[0].message_id
         for (datacenter, topic), marker in markers.items():
-            if (position := self.position(datacenter, topic)) < marker:
-                return f"the subscription of topic {topic} is at {position} in {datacenter}, before ID {marker}"
+            event = self.position(datacenter, topic)
+            if event["error"]:
+                return f"reading the subscription of topic {topic} in {datacenter} fails: {event['error']}"
+            if event["position"] < marker:
+                return f"the subscription of topic {topic} is at {event['position']} in {datacenter}, before ID {marker}"
         if self.stopping["producers"].is_set():
             return None
         return next((f"{name} does not succeed" for name, time in self.last_success.items() if time < since), None)
