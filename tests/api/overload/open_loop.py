@@ -204,6 +204,11 @@ async def totals(cluster):
     return sums
 
 
+def are_in_time(latencies, share):
+    """Returns whether at least `share` of the latencies meet the objective."""
+    return sum(latency <= LATENCY_MAX for latency in latencies) >= share * len(latencies)
+
+
 @dataclasses.dataclass
 class Phase:
     """Rates are messages per second. Latencies count from the scheduled time, and are infinite for failed and open calls."""
@@ -214,7 +219,7 @@ class Phase:
     pops: list
 
     def is_normal(self):
-        return all(sum(latency <= LATENCY_MAX for latency in calls) >= 0.9 * len(calls) for calls in (self.pushes, self.pops))
+        return are_in_time(self.pushes, 0.9) and are_in_time(self.pops, 0.9)
 
     def accepted(self):
         return sorted(latency for latency in self.pushes if latency < float("inf"))

@@ -10,7 +10,7 @@ import pytest
 from client import wait_until
 from cluster import Dev, Processes
 from confluent_kafka import Producer
-from open_loop import PAYLOAD, Caller, Load, concurrently, limit_cpu, subscriptions, totals
+from open_loop import PAYLOAD, Caller, Load, are_in_time, concurrently, limit_cpu, subscriptions, totals
 
 pytestmark = [pytest.mark.overload, pytest.mark.timeout(1_500)]
 
@@ -95,16 +95,12 @@ def test_kafka_producers_are_slowed_down_and_lose_nothing(tmp_path, acks):
         assert asyncio.run(totals(cluster))["terms"] == before["terms"]
 
 
-def share_in_time(pushes):
-    return sum(latency <= 0.5 for latency in pushes) / len(pushes)
-
-
 def test_returning_datacenter_catches_up_without_rejected_pushes(tmp_path):
     async def run(cluster):
         load = await Load(await Caller.open(cluster, datacenters=2), TOPICS).start()
         rate = 0.7 * await load.find_capacity()
         # The capacity varies with the machine's speed. Without this control, the outage would be blamed for that.
-        assert share_in_time((await load.run(rate, 60)).pushes) >= 0.99, "the cluster does not carry this load even without an outage"
+        assert are_in_time((await load.run(rate, 60)).pushes, 0.99), "the cluster does not carry this load even without an outage"
         await asyncio.to_thread(cluster.cli, "cut", "sea")
         await load.run(rate, OUTAGE_SECONDS)
         await asyncio.to_thread(cluster.cli, "heal", "sea")
@@ -113,7 +109,7 @@ def test_returning_datacenter_catches_up_without_rejected_pushes(tmp_path):
             pushes += (await load.run(rate, 10)).pushes
             assert now() < healed_at + OUTAGE_SECONDS + 60, "the catch-up is slower than the outage"
         print(f"caught up after {now() - healed_at:.0f} s; {pushes.count(float('inf'))} of {len(pushes)} pushes failed or were late")
-        assert share_in_time(pushes) >= 0.99
+        assert are_in_time(pushes, 0.99)
 
     with Dev(tmp_path) as cluster, limit_cpu(cluster.launch("real"), CORES):
         asyncio.run(run(cluster))
