@@ -50,6 +50,8 @@ public class Transactions {
                 if (load.equals("offsets")) {
                     producer.sendOffsetsToTransaction(Map.of(new TopicPartition(topic, 0), new OffsetAndMetadata(sent)), consumer.groupMetadata());
                 }
+                // The commit could otherwise overtake the records (findings/kafka-java-commit-overtakes-records.sh).
+                producer.flush();
                 producer.commitTransaction();
                 return isBulk ? records : 1;
             });
