@@ -114,6 +114,14 @@ impl Run<'_> {
         meanwhile: impl Future<Output = Result<(), Failure>>,
     ) -> Result<Report> {
         let report = run_load(spec, self.context, meanwhile).await?;
+        for (count, calls, first) in [
+            (report.failed, "pushes", &report.first_failure),
+            (report.pops_failed, "pops", &report.first_pop_failure),
+        ] {
+            if let Some(error) = first {
+                self.context.note(&format!("{count} {calls} failed, the first: {error}"));
+            }
+        }
         let problems = report.problems();
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         ensure!(
