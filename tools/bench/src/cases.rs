@@ -334,7 +334,9 @@ static CASES: &[Case] = &[
         60,
     )
     .showing(&[DELIVERED_RATE, PUSH_P99, POP_P99, VISIBLE_P99, FAILED, CPU_PER_MESSAGE]),
-    Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, nine voters, real WAN", PRODUCTION, 60),
+    // The capacity plan takes its latencies from this case, and the p99 of a single run varies tenfold.
+    Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, nine voters, real WAN", PRODUCTION, 60)
+        .repeated(),
     Case::load(
         "ordered-150ms",
         "723 `ordered` pushes/s of 5 kB, 3 subscribers, nine voters, 150 ms WAN",
