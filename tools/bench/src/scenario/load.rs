@@ -82,9 +82,8 @@ pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> 
         let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
         // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
         let cached_bytes = bytes_per_second * every.as_secs() * 3 / 2;
-        // The two stores of a datacenter divide the messages between their caches.
-        let cache = format!("--record-cache-bytes={}", cached_bytes / 2);
-        cluster.command_of(DEV).arg(cache);
+        // Each store gets all of that. `dev` has only 16 buckets, so one store can serve most of a datacenter's reads.
+        cluster.command_of(DEV).arg(format!("--record-cache-bytes={cached_bytes}"));
     }
     cluster.start_dev().await?;
     Ok(cluster)
