@@ -73,7 +73,8 @@ pub mod reason {
     /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
     pub const NO_QUORUM: &str = "NO_QUORUM";
     /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so an empty result could be wrong, a push to a compacted
-    /// topic discarded, or small and large messages reordered. Use another datacenter. This one still returns the messages that it has.
+    /// topic discarded, or small and large messages reordered. Use another datacenter, where a push can overtake earlier `local`
+    /// ones. This one still returns the messages that it has.
     pub const CUT_OFF: &str = "CUT_OFF";
     /// `UNAVAILABLE`: The change is committed, but has not taken effect everywhere yet. The message names what it waits for.
     /// It needs no retry, and cannot be cancelled.
