@@ -16,8 +16,10 @@ pub struct FeatureVersion(pub u32);
 impl FeatureVersion {
     /// The formats of release 0.1.0.
     pub const FIRST: Self = Self(1);
+    /// The formats of release 0.2.0, which `docs/reference/compatibility.md` lists.
+    pub const SECOND: Self = Self(2);
     /// The newest version of this release.
-    pub const LATEST: Self = Self::FIRST;
+    pub const LATEST: Self = Self::SECOND;
 
     /// Converts a protobuf field. An absent one stands for [`Self::FIRST`].
     pub fn from_wire(number: u32) -> Self {
