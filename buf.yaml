@@ -11,5 +11,16 @@ lint:
     RPC_RESPONSE_STANDARD_NAME: [proto/trunkline/internal]
     RPC_REQUEST_RESPONSE_UNIQUE: [proto/trunkline/internal]
 breaking:
-  # Two versions run side by side during an upgrade, so they must agree on the encoding and on the methods.
-  use: [WIRE, RPC_NO_DELETE, PACKAGE_SERVICE_NO_DELETE]
+  # Two versions run side by side during an upgrade, so they must agree on the encoding and on the methods. Generated
+  # clients, the HTTP API and exports also depend on the names in the public API.
+  use: [WIRE, WIRE_JSON, RPC_NO_DELETE, PACKAGE_SERVICE_NO_DELETE, FIELD_NO_DELETE, ENUM_VALUE_NO_DELETE]
+  ignore_only:
+    ENUM_VALUE_NO_DELETE: &internal [proto/trunkline/internal]
+    ENUM_VALUE_NO_DELETE_UNLESS_NAME_RESERVED: *internal
+    ENUM_VALUE_SAME_NAME: *internal
+    FIELD_NO_DELETE: *internal
+    FIELD_NO_DELETE_UNLESS_NAME_RESERVED: *internal
+    FIELD_SAME_JSON_NAME: *internal
+    FIELD_SAME_NAME: *internal
+    FIELD_WIRE_JSON_COMPATIBLE_CARDINALITY: *internal
+    FIELD_WIRE_JSON_COMPATIBLE_TYPE: *internal
