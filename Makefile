@@ -33,9 +33,6 @@ setup: ## Install the tools that the build needs, or name the missing ones
 build: setup ## Build the binary (PROFILE=dist: fully optimized)
 	@deploy/build $(PROFILE)
 
-build-trial: setup ## Build target/debug/trunkline-trial, which also supports a made-up next feature version
-	@deploy/build trial
-
 build-optimized: setup
 	@deploy/build $(OPTIMIZED_PROFILE)
 

@@ -39,7 +39,6 @@ class Run:
         self.transactions = self.groups = None
 
     def start_transactions(self):
-        """An upgrade calls this only after it has finalized, because the old binary may lack transactions."""
         self.transactions = TransactionWorkload(self.kafka)
         self.transactions.start()
 

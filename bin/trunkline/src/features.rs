@@ -6,8 +6,7 @@ use trunkline_runtime::metrics::computed_gauge;
 use trunkline_types::SupportedVersions;
 
 /// The feature versions that this binary supports.
-pub(crate) const SUPPORTED: SupportedVersions =
-    if cfg!(feature = "trial-format") { SupportedVersions::TRIAL } else { SupportedVersions::RELEASE };
+pub(crate) const SUPPORTED: SupportedVersions = SupportedVersions::RELEASE;
 
 /// Adds the feature versions of a node to its metrics.
 pub(crate) fn register(ctx: &NodeContext, registry: &mut Registry) {

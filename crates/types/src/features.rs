@@ -78,8 +78,8 @@ pub struct SupportedVersions {
 impl SupportedVersions {
     /// The versions of this release.
     pub const RELEASE: Self = Self { min: FeatureVersion::FIRST, max: FeatureVersion::LATEST };
-    /// The versions of a build with the Cargo feature `trial-format`, which stands in for the next release in tests.
-    pub const TRIAL: Self = Self { max: FeatureVersion::LATEST.next(), ..Self::RELEASE };
+    /// The versions of the last release that lacks [`FeatureVersion::LATEST`]. Tests upgrade from it.
+    pub const PREVIOUS: Self = Self { max: FeatureVersion(FeatureVersion::LATEST.0 - 1), ..Self::RELEASE };
 
     /// Checks that the binary can run in a cluster with `features`.
     ///

@@ -117,14 +117,14 @@ async fn init_is_idempotent() {
 
 #[tokio::test(start_paused = true)]
 async fn new_cluster_gets_the_newest_feature_version_that_all_nodes_support() {
-    let (old, new) = (SupportedVersions::RELEASE, SupportedVersions::TRIAL);
+    let (old, new) = (SupportedVersions::PREVIOUS, SupportedVersions::RELEASE);
     let only_new = SupportedVersions { min: new.max, ..new };
     for (binary, upgraded, expected) in
         [(new, 12, Some(new.max)), (new, 11, Some(old.max)), (only_new, 11, None)]
     {
         let mut fixture = Fixture::new();
-        fixture.supported = binary;
-        for index in 0..upgraded {
+        for index in 0..fixture.nodes.len() {
+            fixture.supported = if index < upgraded { binary } else { old };
             fixture.nodes[index].0.crash();
             fixture.start_node(index, "test");
         }

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use trunkline_api::v1::AckLevel;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, eventually, fixture};
-use trunkline_types::{Role, SupportedVersions};
+use trunkline_types::{ClusterMap, FeatureState, Role, SupportedVersions};
 
 use super::setup::{Setup, small_map};
 use crate::cluster::{Admin, Cluster};
@@ -16,8 +16,8 @@ use crate::plan::index;
 use crate::services::{Options, PortHooks};
 use crate::simulation::World;
 
-const OLD: SupportedVersions = SupportedVersions::RELEASE;
-const NEW: SupportedVersions = SupportedVersions::TRIAL;
+const OLD: SupportedVersions = SupportedVersions::PREVIOUS;
+const NEW: SupportedVersions = SupportedVersions::RELEASE;
 const TOPIC: &str = "orders";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,16 +31,15 @@ pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
 }
 
 async fn run_script(world: &World, hooks: Arc<dyn PortHooks>) -> Result<(), String> {
-    let map = small_map().build();
+    let map = ClusterMap { features: FeatureState::finalized(OLD.max), ..small_map().build() };
     let mut cluster = Cluster::new(world, &map, hooks, Options::default());
     let mut clients = cluster.clients_everywhere();
     clients.rotate_left(index(&world.random, 3));
     let (outdated, current) = (&clients[0], &clients[1]);
     let old_pop = fixture::node(Role::Pop, &outdated.name().into(), 1).name;
     let straggler = map.nodes[index(&world.random, map.nodes.len())].name.as_str();
-    for name in cluster.names_where(|node| node.name != old_pop && node.name != straggler) {
-        cluster.install(&name, NEW);
-    }
+    cluster.install(&old_pop, OLD);
+    cluster.install(straggler, OLD);
     cluster.start_all().await;
     let admin = cluster.admin();
     current.create_topic(TOPIC).await.expect("there are no faults");
