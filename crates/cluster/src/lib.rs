@@ -10,11 +10,13 @@
 //! - [`access`]: permissions and quotas of clients.
 //! - [`storage_quotas`]: the limits on the bytes that the topics of a prefix store.
 //! - [`datacenter`]: whether a datacenter is part of the cluster.
+//! - [`formats`]: runs a Raft group in the format of the cluster's feature version.
 //! - [`guard`]: the checks that precede every call of a client.
 
 pub mod access;
 pub mod append;
 pub mod datacenter;
+pub mod formats;
 pub mod guard;
 pub mod keys;
 pub mod metadata;

@@ -37,7 +37,9 @@ mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::SUBSCRIPTIONS_PER_GROUP_MAX;
+use trunkline_types::stored::{self, DecodeError};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
 pub use apply_result::{ApplyResult, CommitRejection};
@@ -46,7 +48,6 @@ pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedriv
 pub(crate) use errors::ERROR_OVERHEAD_BYTES;
 pub use errors::StoredErrors;
 pub use filters::{FilterChange, FilterHistory, Filters};
-pub use format::DecodeError;
 pub use history::{History, HistoryLimits};
 pub use options::Options;
 pub use progress::{AckSummary, Progress};
@@ -63,6 +64,7 @@ const DELETED_WITH_REDRIVES_MAX: usize = 16;
 /// that a topic that is deleted and created again does not inherit the old subscriptions.
 pub type SubscriptionKey = (TopicId, ConsumerName);
 type ListingKey = (TopicName, ConsumerName, TopicId);
+type Orphaned = BTreeMap<SubscriptionKey, BTreeMap<Partition, Redrives>>;
 
 /// The maximum number of subscriptions that one [`Positions::page`] call examines.
 const SCAN_MAX: usize = 10_000;
@@ -82,12 +84,30 @@ pub struct Positions {
     /// The subscriptions that are deleted when they are idle.
     with_idle_limit: BTreeSet<SubscriptionKey>,
     /// The redrives of deleted subscriptions. The next subscription with the same name inherits them.
-    orphaned: BTreeMap<SubscriptionKey, BTreeMap<Partition, Redrives>>,
+    orphaned: Orphaned,
     /// The sum of [`Subscription::weight`], to which `subscriptions_max` applies.
     weight: usize,
     subscriptions_max: usize,
     consumer_groups: ConsumerGroups,
     transactions: Transactions,
+}
+
+/// The stored form of [`Positions`]. Its fields are borrowed for encoding.
+#[derive(Encode, Decode)]
+struct Snapshot<
+    S = Vec<Subscription>,
+    O = Orphaned,
+    G = consumer_groups::Snapshot,
+    T = transactions::Snapshot,
+> {
+    #[n(0)]
+    subscriptions: S,
+    #[n(1)]
+    orphaned: O,
+    #[n(2)]
+    consumer_groups: G,
+    #[n(3)]
+    transactions: T,
 }
 
 impl Default for Positions {
@@ -241,16 +261,17 @@ impl Positions {
         }
     }
 
-    /// Encodes the state in key order, for a Raft snapshot. That of transactions is an extension, which is absent until there is some.
+    /// Encodes the state in key order, for a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
         let bytes = subscriptions.len() * SUBSCRIPTION_BYTES + self.consumer_groups.counted_bytes();
-        let state = (&subscriptions, &self.orphaned, self.consumer_groups.snapshot());
-        let pending = self.consumer_groups.pending_snapshot();
-        if pending.is_none() && self.transactions.last_index() == 0 {
-            return format::encode_large(&state, bytes);
-        }
-        format::encode_large(&(state, (pending, self.transactions.snapshot())), bytes)
+        let snapshot = Snapshot {
+            subscriptions,
+            orphaned: &self.orphaned,
+            consumer_groups: self.consumer_groups.snapshot(),
+            transactions: self.transactions.snapshot(),
+        };
+        stored::to_bytes_with_capacity(&snapshot, bytes)
     }
 
     /// Replaces the state with the output of [`Self::snapshot`].
@@ -258,9 +279,9 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let (state, (pending, transactions)) = format::decode_extended(bytes)?;
-        let (subscriptions, orphaned, groups): (Vec<Subscription>, _, _) = state;
-        let consumer_groups = ConsumerGroups::restore(groups, pending);
+        let Snapshot { subscriptions, orphaned, consumer_groups, transactions }: Snapshot =
+            stored::from_bytes(bytes)?;
+        let consumer_groups = ConsumerGroups::restore(consumer_groups);
         let transactions = Transactions::restore(transactions);
         let mut restored =
             Self { orphaned, consumer_groups, transactions, ..Self::new(self.subscriptions_max) };

@@ -8,6 +8,7 @@ use std::hash::Hasher as _;
 use std::num::NonZeroU64;
 use std::ops::Range;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use thiserror::Error;
@@ -83,8 +84,8 @@ pub struct ExpiredRangeToken {
 /// new dispatcher verify tokens that an earlier dispatcher issued.
 ///
 /// The key is generated at random when the subscription is created, and is never sent to clients.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenKey(pub u64, pub u64);
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct TokenKey(#[n(0)] pub u64, #[n(1)] pub u64);
 
 impl TokenKey {
     /// Returns `token` with its `signature` field set to the signature of its other fields, except `selection`.

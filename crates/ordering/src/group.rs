@@ -41,7 +41,7 @@ pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReferen
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
 pub use entry::{
     ApplyResult, CompactEntry, CompactionBounds, CompactionOutcome, CompactionStep, Cutover, DrainedStore,
-    Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart, WrittenCopies,
+    Entry, Trim, TrimPart, WrittenCopies,
 };
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use history::{EventHistory, HistoryRead};

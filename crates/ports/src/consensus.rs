@@ -10,7 +10,7 @@ use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 /// A function that checks whether a proposed Raft entry can be decoded, without using any state. The error
 /// describes the defect.
-pub type EntryValidator = fn(&[u8]) -> Result<(), String>;
+pub type EntryValidator = Box<dyn Fn(&[u8]) -> Result<(), String> + Send + Sync>;
 
 /// The replicated state of a Raft group.
 ///
@@ -20,7 +20,7 @@ pub trait StateMachine: Send + 'static {
     /// Returns the check that every proposal must pass before it enters the log, because a committed entry that cannot
     /// be applied stops every voter. The default accepts all entries.
     fn validator(&self) -> EntryValidator {
-        |_| Ok(())
+        Box::new(|_| Ok(()))
     }
     /// Applies the entry committed at `index`, and returns the encoded result for the proposer.
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes;

@@ -5,22 +5,28 @@
 
 use std::ops::Range;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MessageId;
 
 /// The part of a partition that is read from its compacted log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Compaction {
     /// The partition's first ID that has not expired. It is below `below`, and need not have a message.
+    #[n(0)]
     pub earliest: MessageId,
     /// The first ID that is not compacted. The message before it is at the last position.
+    #[n(1)]
     pub below: MessageId,
     /// Tombstones below this ID may have been removed. At most `below`.
+    #[n(2)]
     pub tombstones_below: MessageId,
     /// The position of the first message that was kept. It may have expired since.
+    #[n(3)]
     pub first_position: MessageId,
     /// The position after the last message.
+    #[n(4)]
     pub end_position: MessageId,
 }
 

@@ -3,14 +3,17 @@
 use std::fmt;
 use std::ops::{Add, AddAssign, Range, Sub};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Encode, Decode)]
         #[serde(transparent)]
-        pub struct $name(pub $inner);
+        #[cbor(transparent)]
+        pub struct $name(#[n(0)] pub $inner);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -150,8 +153,10 @@ macro_rules! hexadecimal {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Encode, Decode)]
         #[serde(into = "String", try_from = "String")]
-        pub struct $name(pub u64);
+        #[cbor(transparent)]
+        pub struct $name(#[n(0)] pub u64);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -194,11 +199,15 @@ hexadecimal! {
 
 /// Identifies one run of a node, from its start until it stops. A node keeps its ID across restarts, but gets a new
 /// incarnation each time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct Incarnation {
     /// Increases with each start and is fsynced before use, so it shows which of two incarnations is newer.
+    #[n(0)]
     pub counter: u32,
     /// A random value that exposes a copied or rolled-back data directory, which would repeat a counter.
+    #[n(1)]
     pub random: u64,
 }
 
@@ -220,9 +229,12 @@ impl fmt::Display for Incarnation {
 /// | 52 | set only in the ID of a [compacted log](Self::compacted_log) |
 /// | 53 to 62 | the partition |
 /// | 63 | set only in the ID of a [delay log](Self::delay_log) |
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 #[serde(transparent)]
-pub struct TopicId(pub u64);
+#[cbor(transparent)]
+pub struct TopicId(#[n(0)] pub u64);
 
 impl TopicId {
     /// Stands for any topic in the key of a subscription that is found by its global consumer name. No topic has this ID.
@@ -306,17 +318,24 @@ impl Lane {
 ///
 /// A store writes separate logs for small and large payloads, and starts new logs after every restart. Once the
 /// store has stopped, or has replaced a log with a new one, it never appends to the old log again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct LogId {
     /// The bucket of all records in the log.
+    #[n(0)]
     pub bucket: Bucket,
     /// The store that writes the log.
+    #[n(1)]
     pub node: NodeId,
     /// The incarnation of that store.
+    #[n(2)]
     pub incarnation: Incarnation,
     /// Whether the log holds small records or the records of large payloads.
+    #[n(3)]
     pub lane: Lane,
     /// The log's position among this incarnation's logs for the bucket and lane.
+    #[n(4)]
     pub ordinal: Ordinal,
 }
 
@@ -327,23 +346,32 @@ impl fmt::Display for LogId {
 }
 
 /// The kind of state that a Raft group replicates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupKind {
     /// The cluster map. This is group 0, which runs on the message-id nodes.
+    #[n(0)]
     Map,
     /// The message order of the buckets that map to this group. Runs on the message-id nodes.
+    #[n(1)]
     Ordering,
     /// The positions of subscriptions. Runs on the subscription-position nodes.
+    #[n(2)]
     Position,
 }
 
 /// Identifies a Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct GroupId {
     /// The kind of state that the group replicates.
+    #[n(0)]
     pub kind: GroupKind,
     /// The group's index among the groups of its kind, starting at 0.
+    #[n(1)]
     pub number: u16,
 }
 
@@ -396,9 +424,12 @@ impl fmt::Display for GroupId {
 }
 
 /// A 128-bit ID that a producer chooses for itself. Together with a sequence number, it deduplicates pushes.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 #[serde(transparent)]
-pub struct ProducerId(pub [u8; 16]);
+#[cbor(transparent)]
+pub struct ProducerId(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 16]);
 
 impl ProducerId {
     /// The first bytes of every producer ID that a client library generates, as opposed to one that the application
@@ -514,8 +545,9 @@ impl ProducerId {
 }
 
 /// A short hash of a principal's name, which is part of each of its producer IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ProducerOwner(pub [u8; 4]);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+#[cbor(transparent)]
+pub struct ProducerOwner(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 4]);
 
 /// Parses a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
 impl std::str::FromStr for ProducerId {
@@ -551,11 +583,15 @@ impl fmt::Debug for ProducerId {
 /// same partition is a duplicate.
 ///
 /// A batch of consecutively numbered messages is described by the key of its first message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct ProducerSeq {
     /// The producer that pushed the message.
+    #[n(0)]
     pub producer: ProducerId,
     /// The producer's sequence number, from 1 to `limits::PRODUCER_SEQUENCE_MAX`.
+    #[n(1)]
     pub sequence: u64,
 }
 

@@ -13,6 +13,7 @@
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
 //! - [`features`]: the feature versions of a cluster and of a binary.
+//! - [`stored`]: the encoding of Raft entries, results and snapshots.
 //! - [`access`]: principals, grants, quotas and revocations.
 //! - [`invariants`]: the guarantees that must hold under any failure.
 //! - [`limits`]: the size limits, count limits and timeouts that crates share.
@@ -34,6 +35,7 @@ mod rate_limiter;
 mod rate_meter;
 pub mod receipt;
 pub mod releases;
+pub mod stored;
 pub mod transactions;
 
 pub use bucket_role::BucketRole;

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -23,9 +24,12 @@ pub use change::{Change, ChangeError, NodeStatus, Phase, Replaced};
 pub use placement::{BucketTable, Placement, PlacementRef};
 
 /// A datacenter's name, for example `nyc`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 #[serde(transparent)]
-pub struct DatacenterName(pub String);
+#[cbor(transparent)]
+pub struct DatacenterName(#[n(0)] pub String);
 
 impl fmt::Display for DatacenterName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -6,26 +6,30 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::ids::{MessageId, NodeId};
 use crate::limits::{CANCELLED_MESSAGES_MAX, RELEASE_CUTOFFS_MAX, RELEASES_PENDING_MAX};
 
 /// A delayed message's place in the order of release.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct DueKey {
     /// The commit time at which the message is due, in milliseconds since the Unix epoch.
+    #[n(0)]
     pub due_ms: u64,
     /// The message's ID in the delay log.
+    #[n(1)]
     pub id: MessageId,
 }
 
 /// The set of messages that have an ID below `end` and a key up to `last`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Cutoff {
     /// The exclusive end of the IDs.
+    #[n(0)]
     pub end: MessageId,
     /// The highest key.
+    #[n(1)]
     pub last: DueKey,
 }
 
@@ -38,48 +42,63 @@ impl Cutoff {
 
 /// A store's proposal to release messages. Its proposer may copy all pending messages, so a round without messages
 /// serves to take over from another store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Round {
     /// One more than the [`Releases::round`] from which the round was computed.
+    #[n(0)]
     pub number: u64,
     /// The store that proposes the round.
+    #[n(1)]
     pub proposer: NodeId,
     /// The messages that are released after this round, in addition to the earlier ones. `None` adds none.
+    #[n(2)]
     pub cutoff: Option<Cutoff>,
     /// The messages that `cutoff` covers and no earlier one did, in key order.
+    #[n(3)]
     pub ids: Vec<MessageId>,
     /// After this round, all messages below this ID are released.
+    #[n(4)]
     pub waiting_from: MessageId,
 }
 
 /// The result of cancelling delayed messages.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cancellation {
     /// The number of messages that were waiting and are now cancelled.
+    #[n(0)]
     pub count: u64,
     /// The requested messages that were already released, or do not exist.
+    #[n(1)]
     pub released: Vec<MessageId>,
 }
 
 /// Which messages of a delay log have been released and copied. Its size does not depend on the number of waiting
 /// messages.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Releases {
     /// The number of the last round, or 0.
+    #[n(0)]
     pub round: u64,
     /// The proposer of the last round, or 0. It is only a hint for the other stores.
+    #[n(1)]
     pub owner: NodeId,
     /// Together they cover the released messages from `waiting_from` on. `end` ascends, and `last` descends.
+    #[n(2)]
     pub cutoffs: Vec<Cutoff>,
     /// The released messages whose copies have no ID yet. The first has the release number `copied + 1`.
+    #[n(3)]
     pub pending: VecDeque<MessageId>,
     /// The number of messages whose copies have IDs.
+    #[n(4)]
     pub copied: u64,
     /// All messages below this ID are released.
+    #[n(5)]
     pub waiting_from: MessageId,
     /// The cancelled messages that no round has released yet. That round leaves them out of `pending`.
+    #[n(6)]
     pub cancelled: BTreeSet<MessageId>,
     /// The number of messages that were ever cancelled.
+    #[n(7)]
     pub cancelled_count: u64,
 }
 

@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use minicbor::{Decode, Decoder, Encode, decode};
 use thiserror::Error;
 
 use crate::ids::{GroupId, ProducerOwner};
 
 /// Identifies a transaction in the whole cluster. Later transactions of a transactional ID have higher numbers. 0 stands for none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct TransactionNumber(pub u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
+pub struct TransactionNumber(#[n(0)] pub u64);
 
 impl TransactionNumber {
     /// Returns the number that the position group `coordinator` issues in its Raft entry `index`.
@@ -36,44 +36,57 @@ impl TransactionNumber {
 
 /// The producer that holds a transactional ID (KIP-98).
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TransactionalProducer {
     /// The name that the application has chosen.
+    #[n(0)]
     pub transactional_id: String,
     /// Kafka's producer ID.
+    #[n(1)]
     pub id: i64,
     /// Kafka's producer epoch.
+    #[n(2)]
     pub epoch: i16,
     /// The principal whose records the transaction admits. `None` without authentication.
+    #[n(3)]
     pub owner: Option<ProducerOwner>,
 }
 
 /// The committed state of a transactional ID, as a Raft entry for its participants. It may be late or repeated.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Advance {
     /// Identifies the slot. It is the first number of the transactional ID.
+    #[n(0)]
     pub key: TransactionNumber,
     /// The open transaction, or else the next one. All lower ones have ended.
+    #[n(1)]
     pub number: TransactionNumber,
     /// The transaction that was committed last. The coordinator commits another only when no slot has this one.
+    #[n(2)]
     pub committed: TransactionNumber,
     /// Whether the participant admits `number`. Otherwise it removes the slot.
+    #[n(3)]
     pub admits: bool,
     /// The coordinator's applied Raft index when this state was read.
+    #[n(4)]
     pub as_of: u64,
     /// The producer of `number`.
+    #[n(5)]
     pub producer: TransactionalProducer,
 }
 
 /// A participant's state for one transactional ID.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Slot<T> {
+    #[n(0)]
     key: TransactionNumber,
     /// The producer of the admitted transaction.
+    #[n(1)]
     pub producer: TransactionalProducer,
     /// The records or offsets that the admitted transaction has written to this Raft group.
+    #[n(2)]
     pub writes: T,
 }
 
@@ -98,22 +111,20 @@ pub struct Outdated;
 /// The slots of one participant. `T` holds the writes of a transaction.
 ///
 /// **Invariant** (I16): once a transaction has ended here, no slot admits it again.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode)]
 pub struct Slots<T> {
+    #[n(0)]
     by_number: BTreeMap<TransactionNumber, Slot<T>>,
     /// The admitted transaction of each [`Advance::key`].
+    #[cbor(skip)]
     numbers: BTreeMap<TransactionNumber, TransactionNumber>,
     /// By the number of the coordinator, the highest of its Raft indexes that has removed a slot. A state that was read at or
     /// after that index reflects all these removals, so they need no tombstones.
+    #[n(1)]
     floors: BTreeMap<u16, u64>,
 }
 
 impl<T: Default> Slots<T> {
-    /// Returns whether no [`Advance`] has ever had an effect.
-    pub fn is_unused(&self) -> bool {
-        self.by_number.is_empty() && self.floors.is_empty()
-    }
-
     /// Returns the slot that admits this transaction.
     pub fn get(&self, number: TransactionNumber) -> Option<&Slot<T>> {
         self.by_number.get(&number)
@@ -168,16 +179,18 @@ impl<T: Default> Slots<T> {
     }
 }
 
-impl<T: Serialize> Serialize for Slots<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (&self.by_number, &self.floors).serialize(serializer)
-    }
+/// The stored fields of [`Slots`].
+#[derive(Decode)]
+struct StoredSlots<T> {
+    #[n(0)]
+    by_number: BTreeMap<TransactionNumber, Slot<T>>,
+    #[n(1)]
+    floors: BTreeMap<u16, u64>,
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Slots<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (by_number, floors): (BTreeMap<TransactionNumber, Slot<T>>, BTreeMap<u16, u64>) =
-            Deserialize::deserialize(deserializer)?;
+impl<'b, C, T: Decode<'b, C>> Decode<'b, C> for Slots<T> {
+    fn decode(from: &mut Decoder<'b>, context: &mut C) -> Result<Self, decode::Error> {
+        let StoredSlots { by_number, floors } = StoredSlots::<T>::decode(from, context)?;
         let numbers = by_number.iter().map(|(number, slot)| (slot.key, *number)).collect();
         Ok(Self { by_number, numbers, floors })
     }

@@ -3,5 +3,3 @@
 pub(crate) mod machine;
 pub(crate) mod member;
 pub(crate) mod topology;
-#[cfg(feature = "trial-format")]
-pub(crate) mod trial_format;

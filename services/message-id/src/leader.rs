@@ -375,8 +375,6 @@ impl LeaderDriver {
     fn submit(&mut self, Proposal { id, entry }: Proposal) {
         let Some((term, _)) = self.leading else { return };
         let entry = entry.encode();
-        #[cfg(feature = "trial-format")]
-        let entry = crate::groups::trial_format::encode_entry(self.ctx.map().features, entry);
         self.metrics.entry_bytes.inc_by(entry.len() as u64);
         let proposed = self.member.raft().propose(entry.into(), Instant::now() + PROPOSAL_DEADLINE);
         let mut completion = proposed.map(move |outcome| (term, id, outcome)).boxed();

@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
+use trunkline_cluster::formats;
 use trunkline_cluster::metadata::Feed;
 use trunkline_ordering::group::GroupState;
 use trunkline_placement::{all_voters, required_voters};
 use trunkline_ports::services::{BrokerService, MapService, OrderService};
-use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
+use trunkline_ports::{Consensus, Group, NodeContext};
 use trunkline_rpc::Router;
 use trunkline_runtime::metrics::{collector, computed_gauge};
 use trunkline_runtime::{Service, Shutdown, replaced};
@@ -67,7 +68,8 @@ pub fn start(
         let (map_machine, committed_map) = MapMachine::new(ctx.process.clone());
         let mut map_group = None;
         if is_voter(&ctx, &map, GroupId::MAP) {
-            let raft = start_group(consensus.as_ref(), GroupId::MAP, Box::new(map_machine)).await?;
+            let started = consensus.start(GroupId::MAP, Box::new(map_machine)).await;
+            let raft = started.map_err(|error| StartError::Group(GroupId::MAP, error))?;
             map_group = Some(MapGroup::new(raft, committed_map.clone()));
         }
         let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
@@ -123,14 +125,6 @@ fn is_voter(ctx: &NodeContext, map: &ClusterMap, group: GroupId) -> bool {
     all_voters(map, group).iter().any(|voter| voter.id == ctx.identity.node)
 }
 
-async fn start_group(
-    consensus: &dyn Consensus,
-    group: GroupId,
-    machine: Box<dyn StateMachine>,
-) -> Result<Arc<dyn Group>, StartError> {
-    consensus.start(group, machine).await.map_err(|error| StartError::Group(group, error))
-}
-
 /// Starts the ordering groups of which this node is a voter.
 async fn start_members(
     ctx: &NodeContext,
@@ -143,10 +137,9 @@ async fn start_members(
     for number in (0..map.ordering_groups).filter(|&number| is_voter(ctx, map, GroupId::ordering(number))) {
         let (machine, view) =
             OrderingMachine::new(layout(map, number), ctx.clone(), metrics.clone(), feed.clone());
-        #[cfg(feature = "trial-format")]
-        let machine =
-            crate::groups::trial_format::Machine::new(machine, ctx.process.clone(), metrics.trial.clone());
-        let raft = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
+        let group = GroupId::ordering(number);
+        let started = formats::start_group(ctx, consensus, group, Box::new(machine)).await;
+        let raft = started.map_err(|error| StartError::Group(group, error))?;
         feed.attach(&raft);
         members.push(Arc::new(Member::new(number, raft, view)));
     }

@@ -8,8 +8,9 @@ use trunkline_api::convert::duration;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::SubscriptionOptions;
 use trunkline_api::v1::start_position::At;
-use trunkline_delivery::position::{ApplyResult, DecodeError, Subscription};
+use trunkline_delivery::position::{ApplyResult, Subscription};
 use trunkline_ports::{ConsensusError, ProposeError};
+use trunkline_types::stored::DecodeError;
 use trunkline_types::{ConsumerName, GroupId};
 use trunkline_wire::convert::Malformed;
 

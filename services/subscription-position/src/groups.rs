@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::formats;
 use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{ApplyResult, DeleteIdle, Entry, Positions};
 use trunkline_placement::{all_voters, required_voters};
@@ -82,7 +83,7 @@ impl PositionGroups {
                 group: id,
                 feed: feed.clone(),
             };
-            let started = consensus.start(id, Box::new(machine)).await;
+            let started = formats::start_group(ctx, consensus, id, Box::new(machine)).await;
             let group = started.map_err(|source| StartError::Group { group: id, source })?;
             feed.attach(&group);
             members.insert(id, GroupMember { group, state });
@@ -238,7 +239,7 @@ impl PositionStateMachine {
 
 impl StateMachine for PositionStateMachine {
     fn validator(&self) -> EntryValidator {
-        |entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string())
+        Box::new(|entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string()))
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {

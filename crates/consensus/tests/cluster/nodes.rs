@@ -34,7 +34,7 @@ impl AppliedEntries {
 
 impl StateMachine for AppliedEntries {
     fn validator(&self) -> EntryValidator {
-        |entry| if entry == b"malformed" { Err("malformed".to_owned()) } else { Ok(()) }
+        Box::new(|entry| if entry == b"malformed" { Err("malformed".to_owned()) } else { Ok(()) })
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {

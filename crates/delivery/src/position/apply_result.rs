@@ -1,82 +1,107 @@
 //! The results of applying entries.
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::TopicId;
+use trunkline_types::stored::{self, DecodeError};
 
 use super::consumer_groups::Outcome;
-use super::format::{self, DecodeError};
 use super::subscription::{PopNode, Subscription};
 use super::transactions;
 
 /// The result of applying a position group's Raft [`Entry`](super::Entry). It is returned to the proposer. If a
 /// variant contains a subscription, that is the subscription's state after the entry was applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ApplyResult {
     /// The subscription was created.
-    Created(Box<Subscription>),
+    #[n(0)]
+    Created(#[n(0)] Box<Subscription>),
     /// The subscription already exists with the same options.
-    Existing(Box<Subscription>),
+    #[n(1)]
+    Existing(#[n(0)] Box<Subscription>),
     /// The subscription already exists with different options.
-    OptionsDiffer(Box<Subscription>),
+    #[n(2)]
+    OptionsDiffer(#[n(0)] Box<Subscription>),
     /// The group has reached its subscription limit. Nothing has changed.
+    #[n(3)]
     Full,
     /// The proposer is now the dispatcher.
-    Acquired(Box<Subscription>),
+    #[n(4)]
+    Acquired(#[n(0)] Box<Subscription>),
     /// The acquisition failed, because the fencing token has changed since the proposer read it.
-    AcquireConflict(Box<Subscription>),
+    #[n(5)]
+    AcquireConflict(#[n(0)] Box<Subscription>),
     /// The commit, or the record of redrives, was applied.
+    #[n(6)]
     Committed,
     /// The commit was rejected, because the subscription has since been recreated, moved by a seek, or acquired by
     /// another dispatcher.
-    Fenced(Box<Subscription>),
+    #[n(7)]
+    Fenced(#[n(0)] Box<Subscription>),
     /// The commit was rejected, because the acknowledged IDs would have too many ranges.
+    #[n(8)]
     TooManyRanges,
     /// The subscription does not exist.
+    #[n(9)]
     NotFound,
     /// The seek was applied, by this entry or by an earlier one with the same seek ID.
+    #[n(10)]
     SeekApplied {
         /// The subscription after the seek.
+        #[n(0)]
         subscription: Box<Subscription>,
         /// The dispatcher that this entry has replaced, if any.
+        #[n(1)]
         previous_dispatcher: Option<PopNode>,
     },
     /// The subscription has the requested options.
-    Updated(Box<Subscription>),
+    #[n(11)]
+    Updated(#[n(0)] Box<Subscription>),
     /// The seek, update or idle deletion was rejected, because the subscription has changed since the proposer read it.
-    Conflict(Box<Subscription>),
+    #[n(12)]
+    Conflict(#[n(0)] Box<Subscription>),
     /// The subscription was deleted.
+    #[n(13)]
     Deleted {
         /// Its last dispatcher, if any.
+        #[n(0)]
         previous_dispatcher: Option<PopNode>,
     },
     /// This many subscriptions were deleted with their topic.
-    TopicDeleted(usize),
+    #[n(14)]
+    TopicDeleted(#[n(0)] usize),
     /// The consumer name is global, and a subscription to this other topic has it. Nothing has changed.
-    NameTaken(TopicId),
+    #[n(15)]
+    NameTaken(#[n(0)] TopicId),
     /// The outcome of an entry that concerns consumer groups.
-    ConsumerGroup(Outcome),
+    #[n(16)]
+    ConsumerGroup(#[n(0)] Outcome),
     /// The result of each commit of an [`Entry::Commits`](super::Entry::Commits), in order.
-    Commits(Vec<Result<(), CommitRejection>>),
+    #[n(17)]
+    Commits(#[n(0)] Vec<Result<(), CommitRejection>>),
     /// The outcome of an entry that concerns a transactional ID.
-    Transaction(transactions::Outcome),
+    #[n(18)]
+    Transaction(#[n(0)] transactions::Outcome),
 }
 
 /// The reason why a commit was not applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CommitRejection {
     /// See [`ApplyResult::Fenced`]. The subscription has no partitions and no state of messages, because one entry can
     /// have hundreds of commits.
-    Fenced(Box<Subscription>),
+    #[n(0)]
+    Fenced(#[n(0)] Box<Subscription>),
     /// The acknowledged IDs would have too many ranges.
+    #[n(1)]
     TooManyRanges,
     /// The subscription does not exist.
+    #[n(2)]
     NotFound,
 }
 
 impl ApplyResult {
     /// Encodes the result for the response to the proposer.
     pub fn encode(&self) -> Vec<u8> {
-        format::encode(self)
+        stored::to_bytes(self)
     }
 
     /// Decodes the output of [`ApplyResult::encode`].
@@ -84,6 +109,6 @@ impl ApplyResult {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        format::decode(bytes)
+        stored::from_bytes(bytes)
     }
 }

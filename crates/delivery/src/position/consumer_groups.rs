@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::transactions::{Advance, Ended, Slots};
 use trunkline_types::{ConsumerGroupName, MessageId, Partition, TopicId};
@@ -22,7 +22,7 @@ pub use change::{
     Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic, StoredMembership,
 };
 pub use group::ConsumerGroup;
-use group::{OffsetIndex, PendingOffsets};
+use group::OffsetIndex;
 
 /// All consumer groups of one position group.
 #[derive(Debug, Default)]
@@ -30,26 +30,36 @@ pub struct ConsumerGroups {
     groups: BTreeMap<Arc<str>, ConsumerGroup>,
     counters: Counters,
     /// The transactions that may write offsets, each with the consumer groups in which it has some.
-    slots: Slots<BTreeSet<ConsumerGroupName>>,
+    slots: OffsetSlots,
     /// Derived from `groups`.
     by_offset: OffsetIndex,
     /// Derived from `groups`.
     usage: Usage,
 }
 
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Counters {
+#[derive(Clone, Copy, Debug, Default, Encode, Decode)]
+struct Counters {
+    #[n(0)]
     hour: u64,
+    #[n(1)]
     last_index: u64,
     /// The Raft index of the latest deletion of a consumer group.
+    #[n(2)]
     last_deletion_index: u64,
 }
 
-/// The decoded form of [`ConsumerGroups::snapshot`].
-pub(super) type Snapshot = (Counters, BTreeMap<ConsumerGroupName, ConsumerGroup>);
-/// The decoded form of [`ConsumerGroups::pending_snapshot`].
-pub(super) type PendingSnapshot =
-    (Slots<BTreeSet<ConsumerGroupName>>, BTreeMap<ConsumerGroupName, PendingOffsets>);
+type OffsetSlots = Slots<BTreeSet<ConsumerGroupName>>;
+
+/// The stored form of [`ConsumerGroups`]. Its fields are borrowed for encoding.
+#[derive(Encode, Decode)]
+pub(super) struct Snapshot<G = BTreeMap<ConsumerGroupName, ConsumerGroup>, S = OffsetSlots> {
+    #[n(0)]
+    counters: Counters,
+    #[n(1)]
+    groups: G,
+    #[n(2)]
+    slots: S,
+}
 
 impl ConsumerGroups {
     /// Returns the number of consumer groups.
@@ -210,23 +220,15 @@ impl ConsumerGroups {
         self.offsets_from(from, Partition::FIRST, i64::MIN).next().map(|entry| entry.0)
     }
 
-    /// Returns a value whose encoding is that of [`Snapshot`].
-    pub(super) fn snapshot(&self) -> impl Serialize {
-        (self.counters, BTreeMap::from_iter(self.groups.values().map(|group| (group.name(), group))))
+    pub(super) fn snapshot(&self) -> impl Encode<()> {
+        let groups = BTreeMap::from_iter(self.groups.values().map(|group| (group.name(), group)));
+        Snapshot { counters: self.counters, groups, slots: &self.slots }
     }
 
-    /// Returns a value whose encoding is that of [`PendingSnapshot`], or `None` if no transaction has ever been admitted.
-    pub(super) fn pending_snapshot(&self) -> Option<impl Serialize> {
-        let pending = self.groups.values().map(|group| (group.name(), group.pending()));
-        let pending = pending.filter(|(_, offsets)| offsets.transactions().next().is_some());
-        (!self.slots.is_unused()).then(|| (&self.slots, BTreeMap::from_iter(pending)))
-    }
-
-    pub(super) fn restore((counters, groups): Snapshot, pending: Option<PendingSnapshot>) -> Self {
-        let (slots, mut pending) = pending.unwrap_or_default();
+    pub(super) fn restore(Snapshot { counters, groups, slots }: Snapshot) -> Self {
         let mut restored = Self { counters, slots, ..Self::default() };
         for (name, mut group) in groups {
-            group.restore(&name, pending.remove(&name).unwrap_or_default(), &mut restored.by_offset);
+            group.restore(&name, &mut restored.by_offset);
             restored.put(group);
         }
         restored

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::MessageId;
 use trunkline_types::limits::NACK_ERRORS_STORED_BYTES_MAX;
 
@@ -11,8 +11,9 @@ pub(crate) const ERROR_OVERHEAD_BYTES: usize = 64;
 
 /// The latest error texts of some unacknowledged messages. Collecting them leaves out empty texts, and stops at
 /// [`NACK_ERRORS_STORED_BYTES_MAX`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredErrors(BTreeMap<MessageId, String>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct StoredErrors(#[n(0)] BTreeMap<MessageId, String>);
 
 impl StoredErrors {
     /// Returns the text of message `id`, which is empty if there is none.

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::v1::{EarlierFilter, RevisitedMessages};
 use trunkline_types::limits::FILTER_BYTES_MAX;
 use trunkline_types::{IntervalSet, MessageId};
@@ -22,20 +22,24 @@ use crate::limits::EARLIER_FILTERS_MAX;
 type Spans = Vec<(MessageId, String)>;
 
 /// The earlier filters of a subscription in one partition, as text. The current one is in its options.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FilterHistory {
+    #[n(0)]
     earlier: Spans,
     /// The revisited IDs, by the filter under which they were acknowledged. A message that is forgotten because of a
     /// limit may be delivered again.
+    #[n(1)]
     revisited: Vec<(String, IntervalSet)>,
 }
 
 /// A change of the filter that the current dispatcher does not apply. It lasts until the next acquisition or seek.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FilterChange {
     /// The lowest ID whose filter has changed.
+    #[n(0)]
     from: MessageId,
     /// The filters that the dispatcher applies.
+    #[n(1)]
     dispatched: Spans,
 }
 

@@ -1,77 +1,77 @@
-//! The encoding of entries, results and snapshots: a version byte followed by a postcard value.
+//! The stored forms of the public API's types.
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use thiserror::Error;
-
-/// The format version. Adding an enum variant or an extension at the end is compatible; any other change needs a new version.
-const VERSION: u8 = 12;
-
-/// The error returned when a position group's Raft entry, result or snapshot is malformed or has an unknown format
-/// version.
-///
-/// A voter that cannot decode a committed entry or a snapshot stops its process, because skipping the data would
-/// make its state differ from that of the other voters.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum DecodeError {
-    /// The data has this unsupported format version.
-    #[error("position group data has format version {0}, but this binary needs {VERSION}")]
-    Version(u8),
-    /// The data is not a valid encoding.
-    #[error("malformed position group data: {0}")]
-    Malformed(String),
-}
-
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    encode_large(value, 0)
-}
-
-/// Encodes a value into a buffer with an initial capacity of `bytes`, which avoids repeated reallocation.
-pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
-    let mut encoded = Vec::with_capacity(1 + bytes);
-    encoded.push(VERSION);
-    postcard::to_extend(value, encoded).expect("plain data in memory always encodes")
-}
-
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    decode_all(body(bytes)?)
-}
-
-/// Decodes a pair, or only its first value. The second then has its default.
-pub(super) fn decode_extended<T: DeserializeOwned, E: DeserializeOwned + Default>(
-    bytes: &[u8],
-) -> Result<(T, E), DecodeError> {
-    let (value, rest) =
-        postcard::take_from_bytes(body(bytes)?).map_err(|error| DecodeError::Malformed(error.to_string()))?;
-    Ok((value, if rest.is_empty() { E::default() } else { decode_all(rest)? }))
-}
-
-fn body(bytes: &[u8]) -> Result<&[u8], DecodeError> {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => Ok(body),
-        Some((&version, _)) => Err(DecodeError::Version(version)),
-        None => Err(DecodeError::Malformed("empty".to_owned())),
-    }
-}
-
-fn decode_all<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
-    match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) => Err(DecodeError::Malformed("trailing bytes".to_owned())),
-        Err(error) => Err(DecodeError::Malformed(error.to_string())),
-    }
-}
-
-/// Encodes a protobuf enum as its number.
+/// Stores a protobuf enum as its number.
 pub(super) mod enumeration {
-    use serde::de::Error as _;
-    use serde::{Deserialize as _, Deserializer, Serializer};
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::stored::Encoded;
 
-    pub(crate) fn serialize<T: Copy + Into<i32>, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_i32((*value).into())
+    pub(crate) fn encode<C, T: Copy + Into<i32>, W: Write>(
+        value: &T,
+        to: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Encoded<W> {
+        to.i32((*value).into())?.ok()
     }
 
-    pub(crate) fn deserialize<'de, T: TryFrom<i32>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-        T::try_from(i32::deserialize(from)?).map_err(|_| D::Error::custom("unknown enum value"))
+    pub(crate) fn decode<C, T: TryFrom<i32>>(from: &mut Decoder<'_>, _: &mut C) -> Result<T, Error> {
+        T::try_from(from.i32()?).map_err(|_| Error::message("unknown enum value"))
+    }
+}
+
+/// Stores a subscription's options as the protobuf bytes that their proposer wrote.
+pub(super) mod options_bytes {
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_api::Message as _;
+    use trunkline_api::subscription_options::StoredOptions;
+    use trunkline_types::stored::Encoded;
+
+    pub(crate) fn encode<C, W: Write>(options: &StoredOptions, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.bytes(options.as_bytes())?.ok()
+    }
+
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<StoredOptions, Error> {
+        StoredOptions::decode(from.bytes()?).map_err(Error::message)
+    }
+}
+
+/// Stores the identity of a consumer group's member.
+pub(super) mod identity {
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_api::v1::MemberIdentity;
+    use trunkline_types::stored::Encoded;
+
+    pub(crate) fn encode<C, W: Write>(member: &MemberIdentity, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        let MemberIdentity { member_id, instance_id, generation } = member;
+        to.encode((member_id, instance_id, generation))?.ok()
+    }
+
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<MemberIdentity, Error> {
+        let (member_id, instance_id, generation) = from.decode()?;
+        Ok(MemberIdentity { member_id, instance_id, generation })
+    }
+}
+
+/// Stores an offset of a consumer group.
+pub(super) mod committed_offset {
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_api::v1::CommittedOffset;
+    use trunkline_types::stored::Encoded;
+
+    pub(crate) fn encode<C, W: Write>(value: &CommittedOffset, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        let CommittedOffset { topic, partition, offset, metadata } = value;
+        to.encode((topic, partition, offset, metadata))?.ok()
+    }
+
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<CommittedOffset, Error> {
+        let (topic, partition, offset, metadata) = from.decode()?;
+        Ok(CommittedOffset { topic, partition, offset, metadata })
     }
 }

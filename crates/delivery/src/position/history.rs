@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::v1::SubscriptionHistory;
 use trunkline_types::limits::HISTORY_RANGES_MAX;
 use trunkline_types::{IntervalSet, MessageId, ProducerSeq, TopicName};
@@ -36,24 +36,32 @@ impl HistoryLimits {
 }
 
 /// A subscription's record of its earlier acknowledgements, filters, dead letters and redrives in one partition.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct History {
     /// The IDs that already existed when the subscription was created or last moved, from its start position on. Both a
     /// message and its redriven copy can be among them.
+    #[n(0)]
     pub replayed: Range<MessageId>,
     /// The IDs that were acknowledged before the latest seek. They are not dead-lettered because of their TTL.
+    #[n(1)]
     pub finished: IntervalSet,
     /// The earlier filters.
+    #[n(2)]
     pub filters: FilterHistory,
     /// The redriven copies.
+    #[n(3)]
     pub redrives: Redrives,
     /// The number of dead letters that have not been redriven. It includes expired ones, and can be too high.
+    #[n(4)]
     waiting_dead_letters: u64,
     /// The topic that has received the latest dead letter.
+    #[n(5)]
     dead_letter_topic: Option<TopicName>,
     /// The highest ID of a recorded copy. Used to recognize a repeated record.
+    #[n(6)]
     last_redriven_id: MessageId,
     /// The ID after the highest one that was acknowledged as expired or lost, or 0.
+    #[n(7)]
     pub expired_end: MessageId,
 }
 

@@ -1,23 +1,25 @@
 //! The stored options of a subscription.
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_api::Message as _;
+use minicbor::{Decode, Encode};
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_types::access::Authority;
 
+use super::format::options_bytes;
+
 /// The options of a subscription, and the principals on whose authority they move messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Options {
     /// The normalized options of the public API. They are stored as protobuf, so a new option does not change the format
     /// of entries and snapshots. The position group acts only on `delete_after_idle`, and records the filter and the
     /// dead-letter topic in the history.
-    #[serde(serialize_with = "serialize", deserialize_with = "deserialize")]
+    #[cbor(n(0), with = "options_bytes")]
     pub values: StoredOptions,
     /// The authority under which the dead-letter policy moves messages. `None` if there is no
     /// such policy, or if it was set without authentication.
+    #[n(1)]
     pub dead_letter_owner: Option<Authority>,
     /// Like `dead_letter_owner`, for the webhook.
+    #[n(2)]
     pub webhook_owner: Option<Authority>,
 }
 
@@ -26,12 +28,4 @@ impl Options {
     pub(super) fn delete_after_idle_ms(&self) -> Option<u64> {
         self.values.idle_limit()?.as_millis().try_into().ok()
     }
-}
-
-fn serialize<S: Serializer>(values: &StoredOptions, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(values.as_bytes())
-}
-
-fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StoredOptions, D::Error> {
-    StoredOptions::decode(<&[u8]>::deserialize(deserializer)?).map_err(D::Error::custom)
 }

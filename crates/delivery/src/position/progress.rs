@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::{IntervalSet, MessageId};
 
 use super::filters::FilterChange;
@@ -10,15 +10,19 @@ use super::history::{History, HistoryLimits};
 
 /// The acknowledgements and the history of a subscription in one partition, in that partition's message IDs. The default
 /// starts at the first message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Progress {
     /// The first ID to deliver, as set by the subscription's creation or the latest seek of this partition.
+    #[n(0)]
     pub start_id: MessageId,
     /// The acknowledged IDs at or above `start_id`.
+    #[n(1)]
     pub acknowledged: IntervalSet,
     /// The state that outlasts a seek.
+    #[n(2)]
     pub history: History,
     /// Set if the filter has changed since the latest acquisition.
+    #[n(3)]
     pub filter_change: Option<FilterChange>,
 }
 

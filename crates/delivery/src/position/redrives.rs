@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::v1::RedrivenMessages;
 use trunkline_types::limits::HISTORY_RANGES_MAX;
 use trunkline_types::{IntervalSet, MessageId, ProducerId, ProducerSeq};
@@ -14,17 +14,21 @@ use super::ids::{decode_range, encode_range};
 
 /// Maps the IDs of copies to their dead letters. A dead letter is identified by the deduplication key of its first
 /// redrive.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Redrives {
     /// In ID order. Beyond [`HISTORY_RANGES_MAX`] runs, the oldest are forgotten.
+    #[n(0)]
     runs: Vec<Run>,
 }
 
 /// Copies with consecutive IDs, whose dead letters have consecutive keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 struct Run {
+    #[n(0)]
     ids: Range<u64>,
+    #[n(1)]
     first_key: ProducerSeq,
+    #[n(2)]
     is_acknowledged: bool,
 }
 

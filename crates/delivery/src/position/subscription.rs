@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, Partition, PartitionedId,
@@ -25,11 +25,13 @@ const RECENT_SEEKS_MAX: usize = 8;
 ///
 /// A dispatcher states its end on its own monotonic clock. The position group stores it as a commit time of the
 /// topic's ordering group, which all pop servers share. The pop server converts between the two.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryDelay {
     /// The end of the delay, in milliseconds.
+    #[n(0)]
     pub ends_at_ms: u64,
     /// The length of the whole delay, in milliseconds. Above 0.
+    #[n(1)]
     pub length_ms: u32,
 }
 
@@ -61,13 +63,16 @@ impl RetryDelay {
 
 /// The number of failed delivery attempts of one message, and how many of them were nacks. Used to compute the
 /// retry delay and to decide when the message moves to the dead-letter topic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AttemptCounts {
     /// The number of attempts that ended in a nack, a missed ack deadline or a disconnect.
+    #[n(0)]
     pub deliveries: u32,
     /// The number of nacks.
+    #[n(1)]
     pub nacks: u32,
     /// The delay after the last failed attempt, which may be over.
+    #[n(2)]
     pub delay: Option<RetryDelay>,
 }
 
@@ -76,75 +81,100 @@ pub struct AttemptCounts {
 pub type DeadLetterDedupKeys = BTreeMap<MessageId, ProducerSeq>;
 
 /// The part of a [`Commit`](super::Commit) that concerns one partition, in that partition's message IDs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PartitionCommit {
     /// The newly acknowledged IDs.
+    #[n(0)]
     pub acknowledged: IntervalSet,
     /// The failed attempts of unacknowledged messages, by ID. They replace the stored counts of those
     /// messages.
+    #[n(1)]
     pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them, and
     /// these were never delivered. Empty except in a dispatcher's last commit.
+    #[n(2)]
     pub released: IntervalSet,
     /// The ID after the highest one that the dispatcher has acknowledged as expired or lost, or 0.
+    #[n(3)]
     pub expired_end: MessageId,
 }
 
 /// The pop server that is a subscription's dispatcher, or a consumer group's coordinator.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PopNode {
     /// The server's node ID. A pop server gets a new one at each start.
+    #[n(0)]
     pub node: NodeId,
     /// The name of the server's datacenter.
+    #[n(1)]
     pub datacenter: String,
     /// The `HOST:PORT` of the server's internal listener.
+    #[n(2)]
     pub address: String,
 }
 
 /// The committed state of a subscription: its options, its acknowledgements and its dispatcher.
 ///
 /// The message IDs in `counts`, `dead_letter_keys` and `errors` are [packed](PartitionedId::pack).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Subscription {
     /// The ID of the topic.
+    #[n(0)]
     pub topic_id: TopicId,
     /// The name of the topic.
+    #[n(1)]
     pub topic: TopicName,
     /// The name of the consumer.
+    #[n(2)]
     pub consumer: ConsumerName,
     /// The Raft log index that created the subscription. Distinguishes it from earlier subscriptions with the
     /// same name.
+    #[n(3)]
     pub instance: u64,
     /// The current options.
+    #[n(4)]
     pub options: Options,
     /// The number of seeks so far.
+    #[n(5)]
     pub generation: Generation,
     /// The progress in each partition, in order. A partition without an entry has the default, so a topic can get more
     /// partitions without a change to its subscriptions.
+    #[n(6)]
     pub partitions: Vec<Progress>,
     /// The current dispatcher. `None` before the first acquisition and after a seek.
+    #[n(7)]
     pub dispatcher: Option<PopNode>,
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
+    #[n(8)]
     pub fencing_token: FencingToken,
     /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
+    #[n(9)]
     pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// The number of updates so far.
+    #[n(10)]
     pub revision: u64,
     /// The IDs of the latest seeks, newest first. Used to recognize a retry, or an attempt that has waited in a server.
+    #[n(11)]
     pub recent_seeks: Vec<u64>,
     /// Signs the subscription's ack tokens.
+    #[n(12)]
     pub token_key: TokenKey,
     /// The deduplication keys of the messages in `counts` that are being dead-lettered.
+    #[n(13)]
     pub dead_letter_keys: DeadLetterDedupKeys,
     /// The number of entries that have shown that the subscription is in use. It changes only while
     /// the option `delete_after_idle` is set.
+    #[n(14)]
     pub activity: u64,
     /// The filter at the latest acquisition, if it has been replaced since. The dispatcher still applies it to the
     /// partitions that have no progress yet.
+    #[n(15)]
     pub dispatched_filter: Option<String>,
     /// Whether a client held a message at the latest commit.
+    #[n(16)]
     pub holds_messages: bool,
     /// The error texts of messages in `counts`.
+    #[n(17)]
     pub errors: StoredErrors,
 }
 

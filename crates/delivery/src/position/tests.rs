@@ -9,6 +9,7 @@ use trunkline_api::Message as _;
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{StartPosition, SubscriptionOptions};
+use trunkline_migration::POSITION;
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
     FencingToken, Generation, IntervalSet, NodeId, PartitionedId, ProducerId, ProducerSeq,
@@ -335,11 +336,12 @@ fn encoding_is_stable_and_versioned() {
         ),
         (administration::delete(9), "0c0585801c016309"),
     ] {
-        assert_eq!(hex(&entry.encode()), golden);
-        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+        let version_1 = POSITION.entry.to_version_1(&entry.encode()).unwrap();
+        assert_eq!(hex(&version_1), golden);
+        assert_eq!(Entry::decode(&POSITION.entry.to_current(&version_1).unwrap()), Ok(entry));
     }
     assert_eq!(
-        hex(&dispatched().snapshot()),
+        hex(&POSITION.snapshot.to_version_1(&dispatched().snapshot()).unwrap()),
         concat!(
             "0c0185801c066f7264657273016309040a020a00000000",
             "0105000000000000000000000000",
@@ -355,8 +357,8 @@ fn encoding_is_stable_and_versioned() {
 fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
-    assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[12, 99]), Err(DecodeError::Malformed(_))));
+    assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Format(5)));
+    assert!(matches!(Entry::decode(&[stored::FORMAT, 0x82, 0x18, 99, 0x80]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }

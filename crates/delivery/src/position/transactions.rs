@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use serde::Serialize;
+use minicbor::{Decode, Encode};
 use trunkline_api::v1::TransactionError;
 use trunkline_types::ProducerOwner;
 use trunkline_types::access::NamePattern;
@@ -37,8 +37,14 @@ pub struct Transactions {
     usage: Usage,
 }
 
-/// The decoded form of [`Transactions::snapshot`].
-pub(super) type Snapshot = (u64, Vec<Producer>);
+/// The stored form of [`Transactions`]. The producers are borrowed for encoding.
+#[derive(Encode, Decode)]
+pub(super) struct Snapshot<P = Vec<Producer>> {
+    #[n(0)]
+    last_index: u64,
+    #[n(1)]
+    producers: P,
+}
 
 impl Transactions {
     /// Returns the number of transactional IDs.
@@ -112,11 +118,11 @@ impl Transactions {
     }
 
     /// Returns a value whose encoding is that of [`Snapshot`].
-    pub(super) fn snapshot(&self) -> impl Serialize {
-        (self.last_index, Vec::from_iter(self.producers.values()))
+    pub(super) fn snapshot(&self) -> impl Encode<()> {
+        Snapshot { last_index: self.last_index, producers: Vec::from_iter(self.producers.values()) }
     }
 
-    pub(super) fn restore((last_index, producers): Snapshot) -> Self {
+    pub(super) fn restore(Snapshot { last_index, producers }: Snapshot) -> Self {
         let mut restored = Self { last_index, ..Self::default() };
         for producer in producers {
             restored.put(producer);

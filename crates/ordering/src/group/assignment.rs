@@ -15,12 +15,13 @@
 //! A part without runs, which only opens its log, is encoded as one run with counter 0 and count 0.
 //! Anywhere else, such a run is followed by the `seen_below` of the part's next runs, which is initially 0.
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_types::{LogId, MessageId, ProducerId, Sequence};
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
+use serde::{Deserialize, Serialize};
+use trunkline_types::stored::Encoded;
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, Sequence};
 
 use super::commit_time::EntryTime;
-use super::encoding::log_id;
 use super::report::Predecessor;
 
 /// The Raft entry that gives stored messages their IDs.
@@ -125,12 +126,28 @@ const LAST: u64 = 1;
 /// The encoded reference to a log that has no number yet.
 #[derive(Serialize, Deserialize)]
 struct UnnumberedLog {
-    #[serde(with = "log_id")]
-    log_id: LogId,
+    bucket: Bucket,
+    /// A `NodeId` would be serialized as text.
+    node: u64,
+    incarnation: Incarnation,
+    lane: Lane,
+    ordinal: Ordinal,
     predecessor: Option<Predecessor>,
 }
 
-pub(super) fn serialize<S: Serializer>(assignment: &Assignment, serializer: S) -> Result<S::Ok, S::Error> {
+impl<C> Encode<C> for Assignment {
+    fn encode<W: Write>(&self, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.bytes(&write(self))?.ok()
+    }
+}
+
+impl<C> Decode<'_, C> for Assignment {
+    fn decode(from: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        read(from.bytes()?).map_err(decode::Error::message)
+    }
+}
+
+fn write(assignment: &Assignment) -> Vec<u8> {
     let Assignment { map_version, time, drop_events_through, logs } = assignment;
     let flag_if = |is_present: bool, flag: u64| if is_present { flag } else { 0 };
     let flags = flag_if(time.is_some(), WITH_TIME) | flag_if(*drop_events_through > 0, WITH_TRIM);
@@ -138,14 +155,15 @@ pub(super) fn serialize<S: Serializer>(assignment: &Assignment, serializer: S) -
     if *drop_events_through > 0 {
         bytes = put(bytes, drop_events_through);
     }
-    serializer.serialize_bytes(&logs.iter().fold(bytes, put_part))
+    logs.iter().fold(bytes, put_part)
 }
 
 fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
     let bytes = match part.log {
         LogReference::Number(number) => put(bytes, &number),
         LogReference::Id { log_id, predecessor } => {
-            put(bytes, &(0_u8, UnnumberedLog { log_id, predecessor }))
+            let LogId { bucket, node: NodeId(node), incarnation, lane, ordinal } = log_id;
+            put(bytes, &(0_u8, UnnumberedLog { bucket, node, incarnation, lane, ordinal, predecessor }))
         }
     };
     let mut bytes = put(bytes, &part.from);
@@ -189,11 +207,6 @@ fn put(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, bytes).expect("writing to memory cannot fail")
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Assignment, D::Error> {
-    let bytes = <&[u8]>::deserialize(deserializer)?;
-    read(bytes).map_err(D::Error::custom)
-}
-
 fn read(mut bytes: &[u8]) -> postcard::Result<Assignment> {
     let head: u64 = take(&mut bytes)?;
     let time = if head & WITH_TIME > 0 { Some(take(&mut bytes)?) } else { None };
@@ -208,7 +221,8 @@ fn read(mut bytes: &[u8]) -> postcard::Result<Assignment> {
 fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
     let log = match take(bytes)? {
         0 => {
-            let UnnumberedLog { log_id, predecessor } = take(bytes)?;
+            let UnnumberedLog { bucket, node, incarnation, lane, ordinal, predecessor } = take(bytes)?;
+            let log_id = LogId { bucket, node: NodeId(node), incarnation, lane, ordinal };
             LogReference::Id { log_id, predecessor }
         }
         number => LogReference::Number(number),

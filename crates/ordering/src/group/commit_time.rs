@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use trunkline_types::NodeId;
 use trunkline_types::clock::{TimeRange, TimeTracker};
@@ -34,15 +35,18 @@ const READING_AGE_MAX: Duration = STANDBY_INTERVAL.saturating_add(DEFAULT_FAILUR
 /// There are two:
 /// - *Commit time* is wall-clock time. It dates the messages that get their IDs.
 /// - *Retention time* counts elapsed time, so no wall clock affects it. It decides when messages expire.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct EntryTime {
     /// Commit time, in milliseconds since the Unix epoch. It goes back when clocks that were ahead are
     /// corrected.
+    #[n(0)]
     pub commit_ms: u64,
     /// Retention time, in milliseconds since an arbitrary start. It never goes back.
+    #[n(1)]
     pub retention_ms: u64,
     /// The milliseconds by which `commit_ms` may be ahead of the true time. This is normally a network delay. It is
     /// more while the known clocks disagree, and after a forward jump that the leader has not accepted yet.
+    #[n(2)]
     pub ahead_ms: u64,
 }
 

@@ -1,109 +1,75 @@
-//! Compact serde representations for entries and snapshots. By default, a node ID is serialized as a
-//! hexadecimal string.
+//! The stored forms of field types for which the default encoding is missing or wasteful.
 
-/// Serializes a node ID as an integer.
-pub(super) mod node_id {
-    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
-    use trunkline_types::NodeId;
+/// Stores each `Vec<u8>` of a list as a byte string, and not as a list of numbers.
+pub(super) mod byte_strings {
+    use minicbor::bytes::{ByteSlice, ByteVec};
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::stored::Encoded;
 
-    pub(crate) fn serialize<S: Serializer>(node: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
-        node.0.serialize(serializer)
+    pub(crate) fn encode<C, W: Write>(list: &[Vec<u8>], to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.encode(Vec::from_iter(list.iter().map(|bytes| <&ByteSlice>::from(&bytes[..]))))?.ok()
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeId, D::Error> {
-        u64::deserialize(deserializer).map(NodeId)
-    }
-}
-
-/// Serializes a list of node IDs as integers.
-pub(super) mod node_ids {
-    use serde::{Deserialize as _, Deserializer, Serializer};
-    use trunkline_types::NodeId;
-
-    pub(crate) fn serialize<S: Serializer>(nodes: &[NodeId], serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(nodes.iter().map(|node| node.0))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<NodeId>, D::Error> {
-        Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<Vec<Vec<u8>>, Error> {
+        Ok(from.decode::<Vec<ByteVec>>()?.into_iter().map(Vec::from).collect())
     }
 }
 
-/// Serializes a log ID as a tuple of integers.
-pub(super) mod log_id {
-    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
-    use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal};
+/// Like [`byte_strings`], for the options and the first ID of each restored partition.
+pub(super) mod restored_partitions {
+    use minicbor::bytes::{ByteSlice, ByteVec};
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::MessageId;
+    use trunkline_types::stored::Encoded;
 
-    pub(crate) fn serialize<S: Serializer>(log: &LogId, serializer: S) -> Result<S::Ok, S::Error> {
-        (log.bucket.0, log.node.0, log.incarnation.counter, log.incarnation.random, log.lane.0, log.ordinal.0)
-            .serialize(serializer)
+    type Restored = (Vec<u8>, MessageId);
+
+    pub(crate) fn encode<C, W: Write>(list: &[Restored], to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.encode(Vec::from_iter(list.iter().map(|(bytes, id)| (<&ByteSlice>::from(&bytes[..]), id))))?.ok()
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<LogId, D::Error> {
-        let (bucket, node, counter, random, lane, ordinal) =
-            <(u16, u64, u32, u64, u8, u32)>::deserialize(deserializer)?;
-        let incarnation = Incarnation { counter, random };
-        Ok(LogId {
-            bucket: Bucket(bucket),
-            node: NodeId(node),
-            incarnation,
-            lane: Lane(lane),
-            ordinal: Ordinal(ordinal),
-        })
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<Vec<Restored>, Error> {
+        let list: Vec<(ByteVec, MessageId)> = from.decode()?;
+        Ok(list.into_iter().map(|(bytes, id)| (bytes.into(), id)).collect())
     }
 }
 
-/// Serializes an `Option` that is always set as its value.
-pub(super) mod required {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(crate) fn serialize<T: Serialize, S: Serializer>(
-        value: &Option<T>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        value.as_ref().expect("a voter sets every field").serialize(to)
-    }
-
-    pub(crate) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<T>, D::Error> {
-        T::deserialize(from).map(Some)
-    }
-}
-
-/// Combines [`required`] and [`log_id`].
-pub(super) mod required_log_id {
-    use serde::{Deserializer, Serializer};
-    use trunkline_types::LogId;
-
-    use super::log_id;
-
-    pub(crate) fn serialize<S: Serializer>(log: &Option<LogId>, to: S) -> Result<S::Ok, S::Error> {
-        log_id::serialize(&log.expect("a voter sets every field"), to)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<LogId>, D::Error> {
-        log_id::deserialize(from).map(Some)
-    }
-}
-
-/// Serializes the content of an `Arc`.
-pub(super) mod shared {
+/// Stores the content of an `Arc<str>`.
+pub(super) mod shared_text {
     use std::sync::Arc;
 
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::stored::Encoded;
 
-    pub(crate) fn serialize<T: Serialize + ?Sized, S: Serializer>(
-        value: &Arc<T>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        T::serialize(value, to)
+    pub(crate) fn encode<C, W: Write>(text: &str, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.str(text)?.ok()
     }
 
-    pub(crate) fn deserialize<'de, T: ?Sized, D: Deserializer<'de>>(from: D) -> Result<Arc<T>, D::Error>
-    where
-        Box<T>: Deserialize<'de>,
-    {
-        Box::<T>::deserialize(from).map(Arc::from)
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<Arc<str>, Error> {
+        from.str().map(Arc::from)
+    }
+}
+
+/// Stores the content of an `Arc<[u8]>`.
+pub(super) mod shared_bytes {
+    use std::sync::Arc;
+
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::stored::Encoded;
+
+    pub(crate) fn encode<C, W: Write>(bytes: &[u8], to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.bytes(bytes)?.ok()
+    }
+
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<Arc<[u8]>, Error> {
+        from.bytes().map(Arc::from)
     }
 }

@@ -3,11 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
-use super::encoding::{log_id, node_id, required, required_log_id};
 use super::report::Predecessor;
 use super::retention::Retention;
 
@@ -22,120 +21,160 @@ const PRODUCER_BYTES: usize = 20;
 /// The fields marked *voters only* are always set in the group's state. They are not sent, so they are `None` in a store.
 ///
 /// Add new variants at the end, because a variant's index is its tag in snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OrderEvent {
     /// A topic was created. This and the other events treat each partition as a topic.
+    #[n(0)]
     TopicCreated {
         /// The new topic's ID.
+        #[n(0)]
         topic: TopicId,
         /// The topic's name.
+        #[n(1)]
         name: String,
         /// The encoded topic options.
+        #[cbor(n(2), with = "minicbor::bytes")]
         options: Vec<u8>,
         /// The retention settings from those options. Voters only.
-        #[serde(with = "required")]
+        #[n(3)]
         retention: Option<Retention>,
     },
     /// A topic was deleted.
+    #[n(1)]
     TopicDeleted {
         /// The deleted topic.
+        #[n(0)]
         topic: TopicId,
     },
     /// The group has learned of an [origin log](crate#logs), and has given it a short number.
+    #[n(2)]
     LogOpened {
         /// The number by which later events refer to the log. It is never reused.
+        #[n(0)]
         number: u32,
         /// The log's ID.
-        #[serde(with = "log_id")]
+        #[n(1)]
         log: LogId,
         /// The preceding log, if there is one and the group knows it.
+        #[n(2)]
         predecessor: Option<Predecessor>,
     },
     /// Consecutive records of a log each got a message ID or were [discarded](crate#ordering).
+    #[n(3)]
     Ordered {
         /// The log's number.
+        #[n(0)]
         number: u32,
         /// The log's bucket. Voters only.
-        #[serde(with = "required")]
+        #[n(1)]
         bucket: Option<Bucket>,
         /// The log position of the first record.
+        #[n(2)]
         from: Sequence,
         /// The records and their IDs, in log order.
+        #[n(3)]
         runs: Vec<OrderedRun>,
     },
     /// A store has restarted, so the logs that it wrote before get no new records.
+    #[n(4)]
     IncarnationsEnded {
         /// The store.
-        #[serde(with = "node_id")]
+        #[n(0)]
         node: NodeId,
         /// The number of times that the store has started. Its earlier starts have lower counters.
+        #[n(1)]
         counter: u32,
     },
     /// A log's length is final: its writer has stopped appending, and all its records are ordered. Records beyond its end
     /// were never acknowledged, and stores drop them.
+    #[n(5)]
     LogClosed {
         /// The log's number.
+        #[n(0)]
         number: u32,
         /// The log's ID. Voters only.
-        #[serde(with = "required_log_id")]
+        #[n(1)]
         log: Option<LogId>,
         /// The position after the log's last record.
+        #[n(2)]
         end: Sequence,
     },
     /// The group has dropped the deduplication state of some producers, or a part of it after an abort. Stores drop all of it.
+    #[n(6)]
     ProducersForgotten {
         /// The topic of the producers.
+        #[n(0)]
         topic: TopicId,
         /// The forgotten producers.
+        #[n(1)]
         producers: Vec<ProducerId>,
     },
     /// A topic's options were replaced.
+    #[n(7)]
     TopicConfigured {
         /// The updated topic.
+        #[n(0)]
         topic: TopicId,
         /// The new encoded options.
+        #[cbor(n(1), with = "minicbor::bytes")]
         options: Vec<u8>,
         /// The retention settings from the new options. Voters only.
-        #[serde(with = "required")]
+        #[n(2)]
         retention: Option<Retention>,
     },
     /// Retention has removed a topic's oldest messages.
+    #[n(8)]
     Trimmed {
         /// The trimmed topic.
+        #[n(0)]
         topic: TopicId,
         /// The first message ID that remains.
+        #[n(1)]
         below: MessageId,
     },
     /// Every datacenter has saved the earlier events. Stores may delete the records that those events discarded, and
     /// the data of the topics that they deleted.
+    #[n(9)]
     DurableEverywhere {
         /// The last Raft index whose events are durable everywhere.
+        #[n(0)]
         index: u64,
     },
     /// The group has applied a [`Cutover`](super::Cutover), so no later event was decided under an older cluster map.
+    #[n(10)]
     Cutover {
         /// The cutover's map version.
+        #[n(0)]
         map_version: u64,
     },
     /// A partition's compaction was replaced. This precedes the entry's `Trimmed` events for it and for its compacted log.
+    #[n(11)]
     Compacted {
         /// The partition.
+        #[n(0)]
         topic: TopicId,
         /// The new state, or `None` if all compacted messages have expired.
+        #[n(1)]
         compaction: Option<Compaction>,
     },
     /// A partition's oldest open transaction has changed. This precedes the `Ordered` event that assigns its first ID.
+    #[n(12)]
     OpenFrom {
         /// The partition.
+        #[n(0)]
         topic: TopicId,
         /// The first ID of that transaction, which may have expired. `None` if no transaction is open.
+        #[n(1)]
         first: Option<MessageId>,
     },
     /// Consecutive records of a transaction are aborted. This precedes the `OpenFrom` event that lets readers reach them.
+    #[n(13)]
     Aborted {
         /// The partition.
+        #[n(0)]
         topic: TopicId,
         /// The IDs of the records.
+        #[n(1)]
         ids: Range<MessageId>,
     },
 }
@@ -145,16 +184,20 @@ pub enum OrderEvent {
 /// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
 /// duplicate, if its topic is deleted, if it has lost a write conflict (I13), if its transaction has ended (I16), or if it
 /// is a restored, delayed or compacted message that arrived out of turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OrderedRun {
     /// The topic of the records.
+    #[n(0)]
     pub topic: TopicId,
     /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records are duplicates exactly if they have a
     /// `producer_seq`.
+    #[n(1)]
     pub first_id: MessageId,
     /// The number of records.
+    #[n(2)]
     pub count: u64,
     /// The first record's producer ID and producer sequence number, if the records have them.
+    #[n(3)]
     pub producer_seq: Option<ProducerSeq>,
 }
 

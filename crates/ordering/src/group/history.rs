@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::EVENTS_MESSAGE_RUNS_MAX;
 
 use super::event::{EntryEvents, OrderEvent};
@@ -134,11 +134,13 @@ fn run_count(events: &[OrderEvent]) -> usize {
 
 /// Tracks whether stores may delete discarded records and deleted topics. They may once the corresponding
 /// events are durable in every datacenter.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct DiscardTracker {
     /// The last Raft index that discarded records or deleted a topic.
+    #[n(0)]
     last_discard_index: u64,
     /// The events up to this index are durable in every datacenter.
+    #[n(1)]
     durable_everywhere: u64,
 }
 

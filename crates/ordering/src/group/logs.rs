@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
 
 use super::assignment::LogReference;
@@ -12,16 +12,19 @@ use crate::limits::OPEN_LOGS_PER_GROUP_MAX;
 
 /// Whether the messages in a store's log ([origin log](crate#logs)) must wait for their IDs until those in the store's
 /// previous log have theirs. The wait keeps a producer's messages in order when the store starts a new log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LogDependency {
     /// The group knows the log only because a later log waits for it. Its messages get no IDs until an entry names its
     /// own predecessor.
+    #[n(0)]
     Unknown,
     /// The log waits for nothing, because it is the first that the store has written for its bucket and
     /// [lane](crate#logs) since it started.
+    #[n(1)]
     First,
     /// The log follows this predecessor.
-    After(Predecessor),
+    #[n(2)]
+    After(#[n(0)] Predecessor),
 }
 
 /// How far a Raft group has assigned message IDs in one [origin log](crate#logs), a log to which one store appends the

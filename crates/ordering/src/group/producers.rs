@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::{
     GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX, RETENTION_AGE_MAX,
 };
@@ -30,37 +30,44 @@ const REUSED_NUMBER: u32 = 1 << 31;
 /// The deduplication state of one producer in one topic: the sequence numbers that it has used, and when it last
 /// pushed.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Producer {
     /// The producer's ID.
+    #[n(0)]
     pub id: ProducerId,
     /// The producer sequence numbers that have a message ID.
+    #[n(1)]
     pub sequences: IntervalSet,
     /// The producer's last push, from which its expiry is measured.
+    #[n(2)]
     pub last: LastPush,
 }
 
 /// The time at which the Raft group that assigns message IDs last processed a push of a producer, even a duplicate. The
 /// producer's deduplication state expires relative to this time.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LastPush {
     /// The entry's Raft index.
+    #[n(0)]
     pub index: u64,
     /// The entry's [retention time](crate#time), a clock of elapsed time, in milliseconds.
+    #[n(1)]
     pub retention_ms: u64,
 }
 
 /// The producers of one topic.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct TopicProducers {
     /// The last producer number assigned below `REUSED_NUMBER`. Those are never reused.
+    #[n(0)]
     pub(super) last_number: u32,
+    #[n(1)]
     pub(super) by_number: BTreeMap<u32, Producer>,
-    #[serde(skip)]
+    #[cbor(skip)]
     numbers: BTreeMap<ProducerId, u32>,
-    #[serde(skip)]
+    #[cbor(skip)]
     counts: OwnerCounts,
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::{Bucket, NodeId, PartitionLayout};
 
 use super::entry::Cutover;
@@ -184,13 +184,16 @@ fn highest_two<T: Progress>((first, second): (T, T), value: T) -> (T, T) {
 ///
 /// Topics are hashed into [buckets](crate#logs), and bucket `b` belongs to group `b % groups`. The layout is fixed when
 /// the cluster is initialized.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GroupLayout {
     /// This group's number.
+    #[n(0)]
     pub group: u16,
     /// The number of ordering groups in the cluster.
+    #[n(1)]
     pub groups: u16,
     /// The number of buckets in the cluster.
+    #[n(2)]
     pub buckets: u32,
 }
 

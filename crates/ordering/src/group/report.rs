@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, hash64};
@@ -85,18 +86,23 @@ pub struct TopicProgress {
 /// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
 /// numbers. They can belong to several [batches](crate#logs), unless `batch_continues` is set.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Run {
     /// The topic of the records.
+    #[n(0)]
     pub topic: TopicId,
     /// The number of records.
+    #[n(1)]
     pub count: u64,
     /// The first record's producer ID and producer sequence number, if the records have them.
+    #[n(2)]
     pub producer_seq: Option<ProducerSeq>,
     /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
+    #[n(3)]
     pub batch_continues: bool,
     /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the
     /// topic. The records of a transactional producer have their [transaction](Self::transaction) here. 0 for other records.
+    #[n(4)]
     pub seen_below: MessageId,
 }
 
@@ -157,15 +163,18 @@ impl Run {
 ///
 /// The messages of the earlier log normally get their IDs first. That keeps a producer's messages in order when the
 /// store switches logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Predecessor {
     /// The earlier log's ordinal, which numbers the writer's logs for this bucket and lane, starting at 1.
+    #[n(0)]
     pub ordinal: u32,
     /// The position after the earlier log's last record. Unless `overtaking` is set, no record of the new log gets an
     /// ID until the earlier log is ordered up to here.
+    #[n(1)]
     pub end: Sequence,
     /// Whether the new log's records may get their IDs first. A store sets it after an outage, so that new messages do
     /// not wait until the earlier log has been replicated.
+    #[n(2)]
     pub overtaking: bool,
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::MessageId;
 
 /// For messages within the retention age, samples are at most that age divided by this number apart.
@@ -24,18 +24,23 @@ const SAMPLES_MAX: usize = 1_024;
 
 /// A topic's retention settings. The oldest messages are removed once they are older than `age_ms`, or once the
 /// topic is larger than `bytes`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Retention {
     /// The maximum age of a message in milliseconds, measured in [retention time](crate#time).
+    #[n(0)]
     pub age_ms: u64,
     /// The total size in bytes of the newest messages that are kept. 0 means no limit.
+    #[n(1)]
     pub bytes: u64,
     /// Unacknowledged messages are kept up to this age in milliseconds, even if they exceed the other two
     /// limits. 0 disables this.
+    #[n(2)]
     pub until_acknowledged_ms: u64,
     /// Whether `bytes` also removes the messages that `until_acknowledged_ms` protects.
+    #[n(3)]
     pub is_size_strict: bool,
     /// The settings for compaction, or `None` if the topic is not compacted.
+    #[n(4)]
     pub compaction: Option<CompactionPolicy>,
 }
 
@@ -55,9 +60,10 @@ impl Default for Retention {
 }
 
 /// A sparse index from retention time to the message IDs that a topic had assigned by then.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct AgeIndex {
     /// (retention time, ID) pairs, ascending in both. All lower IDs were assigned at or before that time.
+    #[n(0)]
     samples: VecDeque<(u64, MessageId)>,
 }
 
@@ -123,13 +129,16 @@ impl AgeIndex {
 }
 
 /// A topic's settings for compaction, in milliseconds of [retention time](crate#time).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CompactionPolicy {
     /// The minimum time for which a tombstone stays, counted from the first compaction that covers it. `u64::MAX` means forever.
+    #[n(0)]
     pub tombstone_ms: u64,
     /// A compaction covers only messages of at least this age.
+    #[n(1)]
     pub lag_min_ms: u64,
     /// Messages of this age should be compacted. `u64::MAX` means no limit.
+    #[n(2)]
     pub lag_max_ms: u64,
 }
 

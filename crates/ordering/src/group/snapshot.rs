@@ -1,18 +1,18 @@
-//! Snapshots of a group's state: a format version byte followed by postcard data. Two states are equal
+//! Snapshots of a group's state, encoded as [`stored`] describes. Two states are equal
 //! exactly if their snapshots are.
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::releases::Releases;
+use trunkline_types::stored::{self, DecodeError};
 use trunkline_types::{
     Bucket, DatacenterName, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId,
 };
 
 use super::commit_time::EntryTime;
-use super::encoding::log_id;
 use super::event::OrderEvent;
 use super::history::DiscardTracker;
 use super::logs::{LogDependency, LogTable, OpenLog};
@@ -23,77 +23,64 @@ use super::topics::{CompactionState, Topic};
 use super::transactions::TransactionTable;
 use crate::closed_logs::ClosedLogs;
 
-/// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 12;
-/// The format of a group that has taken part in a transaction. Its [`TransactionTable`] follows the other data.
-const FORMAT_WITH_TRANSACTIONS: u8 = FORMAT | 0x40;
-
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
-    /// The snapshot has this unsupported format version.
-    #[error(
-        "the snapshot has format {0}, but this version supports only formats {FORMAT} and {FORMAT_WITH_TRANSACTIONS}"
-    )]
-    Format(u8),
-    /// The bytes are corrupt. The field holds the decoder's error.
-    #[error("malformed snapshot: {0}")]
-    Malformed(String),
+    /// The bytes are corrupt, or have an unsupported format.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
     /// The snapshot belongs to another Raft group. The first field is the snapshot's layout, and the second is this
     /// group's.
     #[error("the snapshot is for {0:?}, but this group is {1:?}")]
     OtherGroup(GroupLayout, GroupLayout),
 }
 
-/// The stored form of a group's state. The order of the fields, here and in the nested types, is the format.
-#[derive(Serialize, Deserialize)]
+/// The stored form of a group's state.
+#[derive(Encode, Decode)]
 pub(super) struct Snapshot<'a> {
+    #[n(0)]
     pub(super) layout: GroupLayout,
+    #[n(1)]
     pub(super) applied: u64,
+    #[n(2)]
     pub(super) time: EntryTime,
+    #[n(3)]
     pub(super) topic_counter: u64,
+    #[n(4)]
     pub(super) topics: Vec<Topic>,
+    #[n(5)]
     pub(super) logs: StoredLogs,
+    #[n(6)]
     pub(super) history_from: u64,
     /// (Raft index, commit time, events)
+    #[n(7)]
     pub(super) history: Vec<(u64, u64, Vec<OrderEvent>)>,
+    #[n(8)]
     pub(super) producers: Vec<(TopicId, Cow<'a, TopicProducers>)>,
+    #[n(9)]
     pub(super) discards: DiscardTracker,
     /// (map version, Raft index)
+    #[n(10)]
     pub(super) cutover: (u64, u64),
+    #[n(11)]
     pub(super) preferred: Option<DatacenterName>,
-    #[serde(skip)]
+    #[n(12)]
     pub(super) transactions: Cow<'a, TransactionTable>,
 }
 
 impl Snapshot<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let encoded = if self.transactions.is_unused() {
-            postcard::to_extend(self, vec![FORMAT])
-        } else {
-            postcard::to_extend(&(self, &self.transactions), vec![FORMAT_WITH_TRANSACTIONS])
-        };
-        encoded.expect("writing to memory cannot fail")
+        stored::to_bytes(self)
     }
 
     /// Decodes and validates a snapshot of the group with this layout.
     pub(super) fn decode(layout: GroupLayout, bytes: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let malformed = |error: postcard::Error| InvalidSnapshot::Malformed(error.to_string());
-        let snapshot: Self = match bytes.split_first() {
-            Some((&FORMAT, stored)) => postcard::from_bytes(stored).map_err(malformed)?,
-            Some((&FORMAT_WITH_TRANSACTIONS, stored)) => {
-                let (snapshot, table): (Self, TransactionTable) =
-                    postcard::from_bytes(stored).map_err(malformed)?;
-                Self { transactions: Cow::Owned(table), ..snapshot }
-            }
-            Some((&format, _)) => return Err(InvalidSnapshot::Format(format)),
-            None => return Err(InvalidSnapshot::Malformed("empty".to_owned())),
-        };
+        let snapshot: Self = stored::from_bytes(bytes)?;
         if snapshot.layout != layout {
             return Err(InvalidSnapshot::OtherGroup(snapshot.layout, layout));
         }
         match snapshot.field_out_of_range() {
-            Some(field) => Err(InvalidSnapshot::Malformed(format!("{field} is out of range"))),
+            Some(field) => Err(DecodeError::Malformed(format!("{field} is out of range")).into()),
             None => Ok(snapshot),
         }
     }
@@ -116,24 +103,33 @@ impl Snapshot<'_> {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 pub(super) struct StoredLogs {
+    #[n(0)]
     last_number: u32,
+    #[n(1)]
     open: Vec<StoredLog>,
     /// By (bucket, node, lane). The sets hold `incarnation counter << 32 | ordinal`.
+    #[n(2)]
     closed: Vec<((u16, u64, u8), IntervalSet)>,
     /// (node, counter below which its incarnations have ended, Raft index)
+    #[n(3)]
     ended: Vec<(u64, u32, u64)>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Encode, Decode)]
 struct StoredLog {
+    #[n(0)]
     number: u32,
-    #[serde(with = "log_id")]
+    #[n(1)]
     log_id: LogId,
+    #[n(2)]
     ordered: Sequence,
+    #[n(3)]
     dependency: LogDependency,
+    #[n(4)]
     declared_end: Option<(Sequence, u64)>,
+    #[n(5)]
     last: Option<(TopicId, Option<ProducerSeq>, MessageId)>,
 }
 

@@ -4,49 +4,60 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{Bucket, MessageId, NodeId, Partition, PartitionCount, PartitionLayout, TopicId};
 
-use super::encoding::{node_id, shared};
+use super::encoding::{shared_bytes, shared_text};
 use super::entry::CompactionBounds;
 use super::event::OrderEvent;
 use super::retention::{AgeIndex, CompactionPolicy, Retention};
 
 /// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Topic {
     /// The partition's topic ID.
+    #[n(0)]
     pub id: TopicId,
     /// The topic's name. It is empty for a [hidden topic](TopicId::is_hidden).
-    #[serde(with = "shared")]
+    #[cbor(n(1), with = "shared_text")]
     pub name: Arc<str>,
     /// The encoded topic options. This crate only compares them bytewise.
-    #[serde(with = "shared")]
+    #[cbor(n(2), with = "shared_bytes")]
     pub options: Arc<[u8]>,
     /// The ID that the topic's next message gets.
+    #[n(3)]
     pub next_id: MessageId,
     /// The retention settings from the options.
+    #[n(4)]
     pub retention: Retention,
     /// The Raft index at which the options were last set. It serves as their version: updates and expiries that were
     /// proposed under an earlier value are rejected. That of partition 0 advances with a change of any partition.
+    #[n(5)]
     pub config_index: u64,
     /// The first ID that is neither expired nor compacted. Readers start at [`Self::first_readable_id`].
+    #[n(6)]
     pub earliest_id: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
+    #[n(7)]
     pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
+    #[n(8)]
     pub(super) ages: AgeIndex,
     /// The delayed messages that have been released so far. It is set exactly if this is a [delay log](crate#delays).
+    #[n(9)]
     pub releases: Option<Box<Releases>>,
     /// A client has requested that the messages below this ID expire. In a compacted log, an abandoned compaction wrote them.
     /// At most `next_id`.
+    #[n(10)]
     pub(super) trim_below: MessageId,
+    #[n(11)]
     pub(super) last_writer: LastWriter,
     /// Set exactly if the partition has a compacted log.
+    #[n(12)]
     pub(super) compaction: Option<Box<CompactionState>>,
 }
 
@@ -412,40 +423,52 @@ impl TopicTable {
 }
 
 /// The replicated state of one partition's compactions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct CompactionState {
+    #[n(0)]
     pub(super) current: Option<Compaction>,
+    #[n(1)]
     pub(super) unfinished: Option<Unfinished>,
     /// The serial number of the compaction that began last.
+    #[n(2)]
     pub(super) serial: u64,
     /// The first record number of the compaction that finished last, or 0.
+    #[n(3)]
     pub(super) finished_number: u64,
     /// The `below` of up to three compactions, and the retention time at which each finished. Ascending in both.
+    #[n(4)]
     pub(super) finishes: Vec<(MessageId, u64)>,
 }
 
 /// A compaction that has begun.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Unfinished {
-    #[serde(with = "node_id")]
+    #[n(0)]
     pub(super) store: NodeId,
+    #[n(1)]
     pub(super) bounds: CompactionBounds,
     /// The settings from which `bounds` were computed.
+    #[n(2)]
     pub(super) policy: CompactionPolicy,
+    #[n(3)]
     pub(super) first_number: u64,
+    #[n(4)]
     pub(super) first_position: MessageId,
     /// The retention time at which it began or last got a position.
+    #[n(5)]
     pub(super) active_ms: u64,
 }
 
 /// Decides whether a conditional push may get IDs (ADR 41).
 ///
 /// Holds the origin log that has a partition's latest message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct LastWriter {
     /// The group's number for the log, or 0 if no message has got an ID.
+    #[n(0)]
     log: u32,
     /// All IDs from this one on belong to that log.
+    #[n(1)]
     first_id: MessageId,
 }
 

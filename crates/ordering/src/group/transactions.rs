@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_types::limits::{TRANSACTION_PARTITIONS_MAX, TRANSACTION_RANGES_MAX};
 use trunkline_types::transactions::{Advance, Outdated, Slots, TransactionNumber, TransactionalProducer};
 use trunkline_types::{MessageId, ProducerId, ProducerOwner, ProducerSeq, TopicId};
@@ -28,34 +28,46 @@ pub struct OpenRecords<'a> {
     pub since_ms: u64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 struct Writes {
+    #[n(0)]
     partitions: BTreeMap<TopicId, PartitionWrites>,
     /// Where this epoch has deduplication state, also from earlier transactions. What does not fit expires by its age.
+    #[n(1)]
     producers: BTreeMap<TopicId, ProducerId>,
     /// A limit has discarded a batch. All later ones are discarded too, because they would overtake its retry.
+    #[n(2)]
     is_full: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 struct PartitionWrites {
+    #[n(0)]
     since_ms: u64,
+    #[n(1)]
     first: MessageId,
+    #[n(2)]
     ids: Vec<Range<MessageId>>,
+    #[n(3)]
     producer: ProducerId,
+    #[n(4)]
     lowest_sequence: u64,
 }
 
 /// The transactions that may write to the partitions of one Raft group.
 // The order of the fields, here and in the nested types, is part of the format on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TransactionTable {
+    #[n(0)]
     slots: Slots<Writes>,
     /// The aborted records that have no event yet, because the events of one entry are limited.
+    #[n(1)]
     aborting: Vec<(TopicId, PartitionWrites)>,
     /// The partition and first ID of the writes in `slots` and `aborting`, except in deleted partitions.
+    #[n(2)]
     open: BTreeSet<(TopicId, MessageId)>,
     /// The number of ID ranges in `slots`, for each principal that has any.
+    #[n(3)]
     ranges: BTreeMap<Option<ProducerOwner>, usize>,
 }
 
@@ -89,11 +101,6 @@ impl TransactionTable {
 
     fn open_from(&self, topic: TopicId) -> Option<MessageId> {
         self.open.range((topic, MessageId(0))..(topic, MessageId::MAX)).next().map(|(_, first)| *first)
-    }
-
-    /// Returns whether the group has never taken part in a transaction.
-    pub(super) fn is_unused(&self) -> bool {
-        self.slots.is_unused()
     }
 
     /// Decides whether records of `producer` in this transaction may get IDs in `topic`.

@@ -122,7 +122,7 @@ impl OrderingMachine {
 
 impl StateMachine for OrderingMachine {
     fn validator(&self) -> EntryValidator {
-        |entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string())
+        Box::new(|entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string()))
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {

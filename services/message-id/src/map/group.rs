@@ -222,13 +222,13 @@ impl MapMachine {
 
 impl StateMachine for MapMachine {
     fn validator(&self) -> EntryValidator {
-        |entry| {
+        Box::new(|entry| {
             if let Ok(PolicyEntry { change, .. }) = serde_json::from_slice(entry) {
                 return change.validate().map_err(|error| error.to_string());
             }
             let map: ClusterMap = serde_json::from_slice(entry).map_err(|error| error.to_string())?;
             map.validate().map_err(|error| error.to_string())
-        }
+        })
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {

@@ -28,8 +28,6 @@ pub(crate) struct Metrics {
     pub(crate) clock_offset_seconds: Gauge,
     /// Number of (store, closed log) pairs for which the store lacks records, in the groups led here.
     pub(crate) incomplete_logs: Gauge,
-    #[cfg(feature = "trial-format")]
-    pub(crate) trial: TrialCounters,
 }
 
 /// One group's contribution to a gauge that sums over all groups.
@@ -90,24 +88,6 @@ impl Metrics {
         let help =
             "Origin logs that have ended and of which a store still lacks records, counted once per store";
         registry.register("logs_incomplete", help, metrics.incomplete_logs.clone());
-        #[cfg(feature = "trial-format")]
-        metrics.trial.register(registry);
         metrics
-    }
-}
-
-/// Counts the uses of the trial formats. Clones share the values.
-#[cfg(feature = "trial-format")]
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TrialCounters {
-    pub(crate) entries: Counter,
-    pub(crate) snapshots: Counter,
-}
-
-#[cfg(feature = "trial-format")]
-impl TrialCounters {
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register("trial_entries", "Entries applied in the trial format", self.entries.clone());
-        registry.register("trial_snapshots", "Snapshots taken in the trial format", self.snapshots.clone());
     }
 }

@@ -3,27 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use minicbor::bytes::ByteSlice;
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 use trunkline_api::Message as _;
 use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
+use trunkline_types::stored::Encoded;
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, TopicName};
 
-use crate::position::format::enumeration;
+use crate::position::format::{committed_offset, enumeration, identity};
 use crate::position::subscription::PopNode;
 
 /// A Raft command that changes one consumer group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Change {
     /// The name of the consumer group.
+    #[n(0)]
     pub name: ConsumerGroupName,
     /// Becomes [`Header::owner`] if the command creates the consumer group.
+    #[n(1)]
     pub owner: u64,
     /// The highest Raft index that the sender has seen. A commit or a deletion has no effect if the state that it would replace
     /// was written later, so that a delayed copy cannot undo a later change.
+    #[n(2)]
     pub index_seen: u64,
     /// The change to make.
+    #[n(3)]
     pub action: Action,
 }
 
@@ -33,52 +39,69 @@ pub type Offsets = BTreeMap<(TopicId, Partition), Offset>;
 /// Some partitions of each of several topics.
 pub type PartitionsByTopic = BTreeMap<TopicId, (TopicName, BTreeSet<Partition>)>;
 
-/// The kinds of [`Change`]. New variants must be added at the end, because the encoding stores a variant's index.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The kinds of [`Change`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Action {
     /// Makes a pop server the group coordinator. The entry's index is its fencing token.
+    #[n(0)]
     Acquire {
         /// Must equal the fencing token, if the consumer group exists.
+        #[n(0)]
         token_seen: FencingToken,
         /// The new group coordinator.
+        #[n(1)]
         coordinator: PopNode,
         /// Whether to create the consumer group if it does not exist.
+        #[n(2)]
         create: bool,
     },
     /// Replaces the membership.
+    #[n(1)]
     Save {
         /// Must equal the fencing token.
+        #[n(0)]
         token: FencingToken,
         /// Counts the saves under `token`, from 1. A save that does not raise the number has no effect.
+        #[n(1)]
         number: u64,
         /// The new membership.
+        #[n(2)]
         membership: StoredMembership,
     },
     /// Stores all offsets or none.
+    #[n(2)]
     Commit {
         /// The sender. A client that is no member has a negative generation, and creates the consumer group if necessary.
-        #[serde(with = "IdentityFields")]
+        #[cbor(n(0), with = "identity")]
         member: MemberIdentity,
         /// The Raft index of the first commit on the sender's connection, or 0 if this is the first. A member cannot replace
         /// an offset that it has committed in a later epoch.
+        #[n(1)]
         epoch: u64,
         /// The new offsets.
+        #[n(2)]
         offsets: Offsets,
     },
     /// Stores offsets from a backup, whatever members there are. Creates the consumer group if necessary.
-    Restore(Offsets),
+    #[n(3)]
+    Restore(#[n(0)] Offsets),
     /// Deletes the offsets in these partitions, except in the topics to which a member subscribes.
-    DeleteOffsets(PartitionsByTopic),
+    #[n(4)]
+    DeleteOffsets(#[n(0)] PartitionsByTopic),
     /// Deletes a consumer group that has no members, with its offsets.
+    #[n(5)]
     Delete,
     /// Like `Commit`, for offsets that take effect when their transaction commits (KIP-447).
+    #[n(6)]
     CommitPending {
         /// The consumer whose progress they are. It is not checked if it has neither an ID nor a generation.
-        #[serde(with = "IdentityFields")]
+        #[cbor(n(0), with = "identity")]
         member: MemberIdentity,
         /// The stamp of the request.
+        #[n(1)]
         transaction: TransactionNumber,
         /// The new offsets.
+        #[n(2)]
         offsets: Offsets,
     },
 }
@@ -103,19 +126,24 @@ impl Action {
 }
 
 /// A committed offset in an entry or a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offset(#[serde(with = "OffsetFields")] pub CommittedOffset);
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Offset(#[cbor(n(0), with = "committed_offset")] pub CommittedOffset);
 
 /// The state of a consumer group, without its offsets.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Header {
     /// The tag of the principal that created the consumer group, and toward whose size limit it counts. 0 if there is none.
+    #[n(0)]
     pub owner: u64,
     /// The pop server that acquired the consumer group last.
+    #[n(1)]
     pub coordinator: Option<PopNode>,
     /// The Raft index of that acquisition, or 0.
+    #[n(2)]
     pub fencing_token: FencingToken,
     /// The membership that was saved last.
+    #[n(3)]
     pub membership: StoredMembership,
 }
 
@@ -132,41 +160,32 @@ pub enum Decision {
 }
 
 /// The result of a [`Change`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     /// The change was made, or the state was already as requested.
+    #[n(0)]
     Done,
     /// The proposer is now the group coordinator. Holds the state after the entry.
-    Acquired(Box<Header>),
+    #[n(1)]
+    Acquired(#[n(0)] Box<Header>),
     /// The offsets are deleted, except in these topics, to which a member subscribes.
-    OffsetsDeleted(Vec<TopicId>),
+    #[n(2)]
+    OffsetsDeleted(#[n(0)] Vec<TopicId>),
     /// The protocol forbids the change.
-    Rejected(#[serde(with = "enumeration")] GroupError),
+    #[n(3)]
+    Rejected(#[cbor(n(0), with = "enumeration")] GroupError),
     /// The state has changed since the sender saw it.
+    #[n(4)]
     Conflict,
     /// The fencing token or the epoch of a commit is outdated. Holds the current state.
-    Fenced(Box<Header>),
+    #[n(5)]
+    Fenced(#[n(0)] Box<Header>),
     /// The consumer group does not exist.
+    #[n(6)]
     NotFound,
     /// The change would exceed the size limit of the owner or of the position group.
+    #[n(7)]
     Full,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "MemberIdentity")]
-struct IdentityFields {
-    member_id: String,
-    instance_id: Option<String>,
-    generation: i32,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "CommittedOffset")]
-struct OffsetFields {
-    topic: String,
-    partition: u32,
-    offset: i64,
-    metadata: String,
 }
 
 // The stored membership of a consumer group.
@@ -216,25 +235,16 @@ impl PartialEq for StoredMembership {
 
 impl Eq for StoredMembership {}
 
-impl Serialize for StoredMembership {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (self.counted_bytes, Encoded(&self.encoded)).serialize(serializer)
+impl<C> Encode<C> for StoredMembership {
+    fn encode<W: Write>(&self, to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.encode((self.counted_bytes, <&ByteSlice>::from(&self.encoded[..])))?.ok()
     }
 }
 
-impl<'de> Deserialize<'de> for StoredMembership {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (counted_bytes, encoded) = <(u32, &[u8])>::deserialize(deserializer)?;
-        let decoded = Membership::decode(encoded).map_err(D::Error::custom)?;
+impl<C> Decode<'_, C> for StoredMembership {
+    fn decode(from: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        let (counted_bytes, encoded): (u32, &ByteSlice) = from.decode()?;
+        let decoded = Membership::decode(&encoded[..]).map_err(decode::Error::message)?;
         Ok(Self { counted_bytes, encoded: encoded.to_vec(), decoded })
-    }
-}
-
-/// Bytes that are serialized with one copy, and not one by one.
-struct Encoded<'a>(&'a [u8]);
-
-impl Serialize for Encoded<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::consumer_groups::CONSUMER_PROTOCOL_TYPE;
 use trunkline_api::v1::{
     CommittedOffset, ConsumerGroupState, GroupError, GroupType, MemberIdentity, Membership,
@@ -22,8 +22,9 @@ pub(super) type OffsetIndex = BTreeSet<(TopicId, Partition, i64, Arc<str>)>;
 type OffsetKey = (TopicId, Partition);
 
 /// The offsets of open transactions in one consumer group.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct PendingOffsets(BTreeMap<TransactionNumber, BTreeMap<OffsetKey, StoredOffset>>);
+#[derive(Debug, Default, Encode, Decode)]
+#[cbor(transparent)]
+pub(super) struct PendingOffsets(#[n(0)] BTreeMap<TransactionNumber, BTreeMap<OffsetKey, StoredOffset>>);
 
 impl PendingOffsets {
     pub(super) fn transactions(&self) -> impl Iterator<Item = TransactionNumber> {
@@ -40,45 +41,57 @@ impl PendingOffsets {
 }
 
 /// The committed state of a consumer group.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Encode, Decode)]
 pub struct ConsumerGroup {
-    #[serde(skip)]
+    #[cbor(skip)]
     name: Arc<str>,
+    #[n(0)]
     header: Header,
     /// The number of the latest save under the current fencing token, or 0.
+    #[n(1)]
     save_number: u64,
+    #[n(2)]
     offsets: BTreeMap<OffsetKey, StoredOffset>,
-    /// A snapshot has them in its extension.
-    #[serde(skip)]
+    #[n(6)]
     pending: PendingOffsets,
     /// The counted size of `offsets` and `pending`, so that a transaction's commit never exceeds a limit.
-    #[serde(skip)]
+    #[cbor(skip)]
     offsets_bytes: usize,
     /// The Raft index of the latest [`Change`] that had an effect.
+    #[n(3)]
     written_index: u64,
     /// The hour of that change.
+    #[n(4)]
     written_hour: u64,
     /// The Raft index at which an absent offset counts as written. No offset under this name was deleted later.
+    #[n(5)]
     deletion_index: u64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Encode, Decode)]
 struct StoredOffset {
+    #[n(0)]
     value: Offset,
+    #[n(1)]
     written_index: u64,
     /// The latest hour in which the offset was written, or at whose start a member subscribed to its topic.
+    #[n(2)]
     used_hour: u64,
     /// The hour in which a client that is no member committed this value, if one did.
+    #[n(3)]
     outside_hour: Option<u64>,
     /// `None` for an offset from a restore or a transaction.
+    #[n(4)]
     committer: Option<Committer>,
 }
 
 /// The sender of an [`Action::Commit`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct Committer {
     /// The hash of the member ID. `None` for a client that is no member, because it has no identity.
+    #[n(0)]
     member: Option<u64>,
+    #[n(1)]
     epoch: u64,
 }
 
@@ -101,14 +114,9 @@ impl ConsumerGroup {
     }
 
     /// Sets the fields that a snapshot omits, and adds the offsets to `by_offset`.
-    pub(super) fn restore(
-        &mut self,
-        name: &ConsumerGroupName,
-        pending: PendingOffsets,
-        by_offset: &mut OffsetIndex,
-    ) {
-        self.offsets_bytes = pending.iter().map(|(_, stored)| stored.value.0.counted_bytes()).sum();
-        (self.name, self.pending) = (name.as_str().into(), pending);
+    pub(super) fn restore(&mut self, name: &ConsumerGroupName, by_offset: &mut OffsetIndex) {
+        self.name = name.as_str().into();
+        self.offsets_bytes = self.pending.iter().map(|(_, stored)| stored.value.0.counted_bytes()).sum();
         for (key, stored) in std::mem::take(&mut self.offsets) {
             self.insert(key, stored, by_offset);
         }

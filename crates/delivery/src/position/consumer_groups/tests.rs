@@ -3,6 +3,7 @@ use trunkline_api::v1::{
     CommittedOffset, ConsumerGroupState, GroupError, Member, MemberIdentity, MemberProperties,
     MemberProtocol, Membership,
 };
+use trunkline_migration::POSITION;
 use trunkline_types::limits::{MEMBERSHIP_BYTES_MAX, OFFSETS_BYTES_MAX};
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{FencingToken, NodeId, TopicName};
@@ -47,6 +48,9 @@ impl Log {
     fn append(&mut self, entry: Entry) -> ApplyResult {
         self.index += 1;
         let result = self.positions.apply(self.index, Entry::decode(&entry.encode()).unwrap());
+        if self.index < 20 {
+            POSITION.assert_round_trips(&entry.encode(), &result.encode(), &self.positions.snapshot());
+        }
         ApplyResult::decode(&result.encode()).unwrap()
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::v1::{AddMode, TransactionError};
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{GroupId, Partition, ProducerOwner, TopicName};
@@ -13,68 +13,90 @@ use crate::position::format::enumeration;
 pub type Epoch = (i64, i16);
 
 /// A Raft command that changes one transactional ID.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Change {
     /// The name that the application has chosen.
+    #[n(0)]
     pub transactional_id: String,
     /// The position group that applies the command.
+    #[n(1)]
     pub coordinator: GroupId,
     /// The number in the [`Decision::Write`] that the request got when it arrived. The command has no effect unless it gets the
     /// same decision again (I16).
+    #[n(2)]
     pub stamp: TransactionNumber,
     /// The epoch that the client has named. `None` matches every epoch.
+    #[n(3)]
     pub epoch: Option<Epoch>,
     /// The client's principal. `None` without authentication.
+    #[n(4)]
     pub owner: Option<ProducerOwner>,
     /// A random producer ID, for a transactional ID that is new or has used up its epochs.
+    #[n(5)]
     pub unused_producer_id: i64,
     /// The proposer's clock, in Unix milliseconds. No outcome of a transaction depends on it.
+    #[n(6)]
     pub now_ms: u64,
     /// The change to make.
+    #[n(7)]
     pub action: Action,
 }
 
-/// The kinds of [`Change`]. New variants must be added at the end, because the encoding stores a variant's index.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The kinds of [`Change`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Action {
     /// Aborts the open transaction, and starts an epoch for [`Change::owner`]. Creates the transactional ID if necessary.
+    #[n(0)]
     Init {
         /// The time after which an open transaction is aborted.
+        #[n(0)]
         timeout_ms: u32,
         /// The name of the owner.
+        #[n(1)]
         principal: String,
         /// The number of transactional IDs that the owner may have in this position group.
+        #[n(2)]
         ids_max: u64,
     },
     /// Opens a transaction if necessary, and adds targets to it.
+    #[n(1)]
     Add {
         /// Decides which targets must be added.
-        #[serde(with = "enumeration")]
+        #[cbor(n(0), with = "enumeration")]
         mode: AddMode,
         /// The targets of the coming writes.
+        #[n(1)]
         targets: Targets,
     },
     /// Ends the transaction for its producer.
+    #[n(2)]
     End {
         /// `false` aborts it.
+        #[n(0)]
         commit: bool,
         /// Whether to start a new epoch (KIP-890).
+        #[n(1)]
         bump_epoch: bool,
     },
     /// Aborts the open transaction, and ends its epoch. The producer could otherwise commit the rest of its writes.
+    #[n(3)]
     Abort,
     /// Makes the participants of an idle transactional ID remove their slots.
+    #[n(4)]
     Release,
     /// Records that they all have.
+    #[n(5)]
     Released,
 }
 
 /// The places to which a transaction writes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Targets {
     /// The partitions. Under protocol version 2, a transaction records only those of the writes that open it or add a participant.
+    #[n(0)]
     pub topics: BTreeMap<TopicName, BTreeSet<Partition>>,
     /// The ordering groups of the topics, and the position groups of the consumer groups.
+    #[n(1)]
     pub groups: BTreeSet<GroupId>,
 }
 
@@ -117,16 +139,21 @@ pub enum Decision {
 }
 
 /// The result of a [`Change`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     /// The change was made, or the state was already as requested. Holds the current epoch.
-    Done(Epoch),
+    #[n(0)]
+    Done(#[n(0)] Epoch),
     /// The protocol forbids the change.
-    Rejected(#[serde(with = "enumeration")] TransactionError),
+    #[n(1)]
+    Rejected(#[cbor(n(0), with = "enumeration")] TransactionError),
     /// The stamp is outdated.
+    #[n(2)]
     Conflict,
     /// The change would exceed a limit of the owner or of the position group.
+    #[n(3)]
     Full,
     /// The transaction would have too many partitions, or has reached a limit of a participant.
+    #[n(4)]
     TooLarge,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 use trunkline_api::convert::timestamp;
 use trunkline_api::v1::{self, AddMode, TransactionError, TransactionState};
 use trunkline_types::limits::TRANSACTION_PARTITIONS_MAX;
@@ -21,39 +21,59 @@ pub(super) const EXPIRY_HOURS: u64 = 7 * 24;
 pub(super) const EVICTABLE_AFTER_MS: u64 = 15 * 60 * 1_000;
 
 /// The committed state of a transactional ID.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Encode, Decode)]
 pub struct Producer {
+    #[n(0)]
     identity: TransactionalProducer,
+    #[n(1)]
     principal: String,
+    #[n(2)]
     timeout_ms: u32,
     /// The epoch before the current one, while its producer may not have learned of the change.
+    #[n(3)]
     previous: Option<Epoch>,
     /// The number that the latest [`Action::Init`] has issued.
+    #[n(4)]
     init: TransactionNumber,
+    #[n(5)]
     latest: Latest,
     /// The groups that may have a slot. They stay across transactions, so that one entry there ends one and admits the next.
+    #[n(6)]
     participants: BTreeSet<GroupId>,
     // These four are as in `Advance`.
+    #[n(7)]
     key: TransactionNumber,
+    #[n(8)]
     number: TransactionNumber,
+    #[n(9)]
     committed: TransactionNumber,
+    #[n(10)]
     admits: bool,
     /// Whether more than one transaction has been committed.
+    #[n(11)]
     is_reused: bool,
+    #[n(12)]
     written_ms: u64,
+    #[n(13)]
     written_hour: u64,
 }
 
 /// The latest transaction since [`Action::Init`].
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Encode, Decode)]
 enum Latest {
     #[default]
+    #[n(0)]
     None,
+    #[n(1)]
     Open {
+        #[n(0)]
         started_ms: u64,
+        #[n(1)]
         targets: Targets,
     },
+    #[n(2)]
     Ended {
+        #[n(0)]
         commit: bool,
     },
 }

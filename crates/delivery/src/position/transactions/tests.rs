@@ -1,5 +1,6 @@
 use trunkline_api::v1::AddMode;
 use trunkline_api::v1::TransactionError::{Aborted, Fenced, InvalidState, UnknownProducer};
+use trunkline_migration::POSITION;
 use trunkline_types::{GroupId, PartitionCount, TopicName};
 
 use super::producer::{EVICTABLE_AFTER_MS, EXPIRY_HOURS};
@@ -52,8 +53,10 @@ impl Log {
 
     fn send(&mut self, change: Change) -> Outcome {
         self.index += 1;
-        let entry = Entry::decode(&Entry::Transaction(Box::new(change)).encode()).unwrap();
-        let result = ApplyResult::decode(&self.positions.apply(self.index, entry).encode());
+        let entry = Entry::Transaction(Box::new(change)).encode();
+        let result = self.positions.apply(self.index, Entry::decode(&entry).unwrap()).encode();
+        POSITION.assert_round_trips(&entry, &result, &self.positions.snapshot());
+        let result = ApplyResult::decode(&result);
         self.positions.restore(&self.positions.snapshot()).unwrap();
         let Ok(ApplyResult::Transaction(outcome)) = result else { panic!("{result:?}") };
         outcome

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use trunkline_migration::ORDERING;
 use trunkline_types::transactions::{TransactionNumber, TransactionalProducer};
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, Ordinal, ProducerId};
 
@@ -26,6 +27,12 @@ fn producer_run(topic_counter: u64, producer: ProducerReference, sequence: u64, 
 fn log(ordinal: u32) -> LogId {
     let incarnation = Incarnation { counter: 3, random: 4 };
     LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(ordinal) }
+}
+
+/// Checks that `entry` is `bytes` in feature version 1, in both directions.
+fn assert_version_1(entry: &Entry, bytes: &[u8]) {
+    assert_eq!(ORDERING.entry.to_version_1(&entry.encode()).as_deref(), Ok(bytes), "{entry:?}");
+    assert_eq!(Entry::decode(&ORDERING.entry.to_current(bytes).unwrap()).as_ref(), Ok(entry));
 }
 
 #[test]
@@ -103,8 +110,7 @@ fn golden_bytes() {
         (Entry::PreferLeader { datacenter: Some("a".into()) }, &[8, 15, 1, 1, b'a']),
     ];
     for (entry, bytes) in cases {
-        assert_eq!(entry.encode(), bytes, "{entry:?}");
-        assert_eq!(Entry::decode(bytes), Ok(entry));
+        assert_version_1(&entry, bytes);
     }
 }
 
@@ -117,9 +123,9 @@ fn restore_entries_keep_their_encoding() {
         counter_min: 5,
         compactions: Vec::new(),
     };
-    assert_eq!(topic.encode(), [8, 9, 1, b't', 1, 1, 9, 0xac, 2, 5, 0]);
+    assert_version_1(&topic, &[8, 9, 1, b't', 1, 1, 9, 0xac, 2, 5, 0]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
-    assert_eq!(producers.encode(), [&[8, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+    assert_version_1(&producers, &[&[8, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
 }
 
 #[test]
@@ -128,15 +134,18 @@ fn transaction_entry_keeps_its_encoding() {
     let producer = TransactionalProducer { transactional_id: "t".to_owned(), id: 6, epoch: 7, owner: None };
     let entry =
         Entry::AdvanceTransaction(Advance { key, number, committed, admits: true, as_of: 5, producer });
-    assert_eq!(entry.encode(), [8, 16, 2, 4, 3, 1, 5, 1, b't', 12, 14, 0]);
+    assert_version_1(&entry, &[8, 16, 2, 4, 3, 1, 5, 1, b't', 12, 14, 0]);
 }
 
 #[test]
 fn decode_rejects_unknown_and_malformed_entries() {
-    assert_eq!(Entry::decode(&[6, 0, 0]), Err(InvalidEntry::Format(6)));
-    assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[8, 99]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[8, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
+    assert_eq!(Entry::decode(&[6, 0, 0]), Err(DecodeError::Format(6)));
+    assert!(matches!(Entry::decode(&[]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[stored::FORMAT, 0x81, 0x18, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(
+        Entry::decode(&[stored::FORMAT, 0x82, 2, 0x43, 4, 5, 9]),
+        Err(DecodeError::Malformed(_))
+    ));
 }
 
 /// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every
@@ -247,6 +256,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-        let _ = Entry::decode(&bytes);
+        let _ = Entry::decode(&[&[stored::FORMAT][..], &bytes].concat());
+        let _ = ORDERING.entry.to_current(&[&[8][..], &bytes].concat());
     }
 }

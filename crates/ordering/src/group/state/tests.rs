@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use trunkline_migration::ORDERING;
+use trunkline_types::stored::DecodeError;
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 mod delays;
@@ -12,7 +14,7 @@ mod transactions;
 mod write_conflicts;
 
 use super::*;
-use crate::group::{InvalidApplyResult, Predecessor};
+use crate::group::Predecessor;
 
 mod cutover;
 
@@ -71,7 +73,11 @@ impl Group {
     fn apply(&mut self, entry: &Entry) -> ApplyResult {
         self.index += 1;
         let decoded = Entry::decode(&entry.encode()).unwrap();
-        self.state.apply(self.index, &decoded)
+        let result = self.state.apply(self.index, &decoded);
+        if self.index < 50 {
+            ORDERING.assert_round_trips(&entry.encode(), &result.encode(), &self.state.snapshot());
+        }
+        result
     }
 
     /// Applies an assignment of one part, and returns the number of records that got an ID or were discarded.
@@ -385,10 +391,11 @@ fn apply_result_encoding_round_trips() {
         ApplyResult::Changed(3),
     ];
     for result in results {
-        assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
+        let version_1 = ORDERING.result.to_version_1(&result.encode()).unwrap();
+        assert_eq!(ApplyResult::decode(&ORDERING.result.to_current(&version_1).unwrap()), Ok(result));
     }
     assert_eq!(ApplyResult::Assigned { records: 300 }.encode(), [4, 0xac, 2]);
-    assert_eq!(ApplyResult::decode(&[77]), Err(InvalidApplyResult));
+    assert_eq!(ApplyResult::decode(&[77]), Err(DecodeError::Format(77)));
 }
 
 #[test]

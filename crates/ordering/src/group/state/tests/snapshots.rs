@@ -1,9 +1,10 @@
 //! Tests of the snapshot format.
 
+use trunkline_types::stored::FORMAT;
+
 use super::*;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
-const FORMAT: u8 = 12;
 
 #[test]
 fn golden_bytes() {
@@ -16,15 +17,15 @@ fn golden_bytes() {
         .apply(5, &Entry::Cutover(Cutover { map_version: 6, retired: vec![NodeId(7)], drained: Vec::new() }));
     let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
     let expected: Vec<u8> = [
-        vec![FORMAT, 0, 1, 4, 5, 0, 0, 0, 1, 1],
+        vec![12, 0, 1, 4, 5, 0, 0, 0, 1, 1],
         vec![0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 1, 7, 6, 0, 1, 0, 3, 1, 0, 0, 0, 1, 0, 0, 0],
         vec![0, 0, 0, 2, 7, 0xff, 0xff, 0xff, 0xff, 15, 5, 9, 2, 4, 0, 3],
         vec![3, 0, 1, 0, 0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 7, 6, 0, 1, 0, 4, 0, 1, 4, 9, 2],
         vec![5, 0, 2, 4, 7, 0xff, 0xff, 0xff, 0xff, 15, 10, 6, 0, 0, 0, 6, 5, 0],
     ]
     .concat();
-    assert_eq!(state.snapshot(), expected);
-    assert_eq!(GroupState::restore(LAYOUT, &expected), Ok(state));
+    assert_eq!(ORDERING.snapshot.to_version_1(&state.snapshot()).as_ref(), Ok(&expected));
+    assert_eq!(GroupState::restore(LAYOUT, &ORDERING.snapshot.to_current(&expected).unwrap()), Ok(state));
 }
 
 #[test]
@@ -45,8 +46,8 @@ fn restore_rejects_foreign_snapshots() {
     let other = GroupLayout { groups: 2, ..LAYOUT };
     assert_eq!(GroupState::restore(other, &snapshot), Err(InvalidSnapshot::OtherGroup(LAYOUT, other)));
     snapshot[0] = FORMAT + 1;
-    assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
-    assert!(matches!(GroupState::restore(LAYOUT, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
+    assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(DecodeError::Format(FORMAT + 1).into()));
+    assert!(matches!(GroupState::restore(LAYOUT, &[FORMAT, 7]), Err(InvalidSnapshot::Decode(_))));
 }
 
 #[test]
@@ -54,5 +55,5 @@ fn index_that_would_overflow_is_refused() {
     let mut state = GroupState::new(LAYOUT);
     state.apply(u64::MAX, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
     let restored = GroupState::restore(LAYOUT, &state.snapshot());
-    assert_eq!(restored, Err(InvalidSnapshot::Malformed("history.index is out of range".to_owned())));
+    assert_eq!(restored, Err(DecodeError::malformed("history.index is out of range").into()));
 }
