@@ -45,7 +45,7 @@ impl OffsetService for OffsetServer {
         request: ChangeConsumerGroupRequest,
     ) -> Result<ChangeConsumerGroupResponse, PositionError> {
         let until = admit(&self.ctx, &context, request.envelope.as_ref())?;
-        let change = convert::change(request)?;
+        let change = convert::change(request, self.ctx.map().features.active)?;
         let (name, call) = (change.name.clone(), call_label(&change.action));
         let member = self.groups.get(self.ctx.map().position_group_of(&name))?;
         let mut decided = decide(member, &change);

@@ -108,23 +108,26 @@ impl ConsumerGroups {
         {
             return Decision::Answer(Outcome::Conflict);
         }
-        let (decision, owner, created_bytes) = match self.find(&change.name) {
-            Some(group) => (group.decide(change, self.counters.hour), group.header().owner, 0),
+        let created;
+        let (group, decision, created_bytes) = match self.find(&change.name) {
+            Some(group) => (group, group.decide(change, self.counters.hour), 0),
             None => {
                 if let Some(outcome) = change.action.outcome_if_absent() {
                     return Decision::Answer(outcome);
                 }
-                let group = self.new_group(change);
+                created = self.new_group(change);
                 let decision = match change.action {
                     Action::Acquire { .. } => Decision::Write { added_bytes: 0 },
-                    _ => group.decide(change, self.counters.hour),
+                    _ => created.decide(change, self.counters.hour),
                 };
-                (decision, change.owner, group.counted_bytes())
+                (&created, decision, created.counted_bytes())
             }
         };
         let Decision::Write { added_bytes } = decision else { return decision };
         let added_bytes = added_bytes + created_bytes;
-        if self.usage.has_room(owner, added_bytes) {
+        let owner = group.owner_after(change, added_bytes);
+        let moved_bytes = if owner == group.header().owner { 0 } else { group.counted_bytes() };
+        if self.usage.has_room(owner, moved_bytes + added_bytes) {
             Decision::Write { added_bytes }
         } else {
             Decision::Answer(Outcome::Full)
@@ -133,10 +136,12 @@ impl ConsumerGroups {
 
     pub(super) fn apply(&mut self, index: u64, change: Change) -> Outcome {
         self.counters.last_index = index;
-        if let Decision::Answer(outcome) = self.decide(&change) {
-            return outcome;
-        }
+        let added_bytes = match self.decide(&change) {
+            Decision::Write { added_bytes } => added_bytes,
+            Decision::Answer(outcome) => return outcome,
+        };
         let mut group = self.take(change.name.as_str()).unwrap_or_else(|| self.new_group(&change));
+        group.set_owner(group.owner_after(&change, added_bytes));
         if let Action::CommitPending { transaction, .. } = change.action
             && let Some(slot) = self.slots.get_mut(transaction)
         {

@@ -13,7 +13,7 @@ use trunkline_types::limits::{
     CONSUMER_GROUP_NAME_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, OFFSET_OVERHEAD_BYTES, OFFSETS_BYTES_MAX,
 };
 use trunkline_types::transactions::TransactionNumber;
-use trunkline_types::{ConsumerGroupName, FencingToken, TopicId};
+use trunkline_types::{ConsumerGroupName, FeatureVersion, FencingToken, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::change_consumer_group_request::Change as Requested;
 use trunkline_wire::internal::{
@@ -28,7 +28,10 @@ pub(crate) fn name(name: String) -> Result<ConsumerGroupName, Malformed> {
     ConsumerGroupName::new(name).map_err(|_| Malformed("consumer_group"))
 }
 
-pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, PositionError> {
+pub(crate) fn change(
+    request: ChangeConsumerGroupRequest,
+    version: FeatureVersion,
+) -> Result<Change, PositionError> {
     let mut index_seen = request.index_seen;
     let action = match request.change.ok_or(Malformed("change"))? {
         Requested::Acquire(acquire) => Action::Acquire {
@@ -56,7 +59,8 @@ pub(crate) fn change(request: ChangeConsumerGroupRequest) -> Result<Change, Posi
         Requested::DeleteOffsets(delete) => Action::DeleteOffsets(partitions(delete.offsets)?),
         Requested::Delete(_) => Action::Delete,
     };
-    Ok(Change { name: name(request.consumer_group)?, owner: request.owner, index_seen, action })
+    let owns_growth = version >= FeatureVersion::SECOND;
+    Ok(Change { name: name(request.consumer_group)?, owner: request.owner, index_seen, action, owns_growth })
 }
 
 fn member(member: Option<MemberIdentity>) -> Result<MemberIdentity, Malformed> {

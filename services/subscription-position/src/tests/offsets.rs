@@ -143,7 +143,8 @@ fn largest_membership_and_commit_fit_in_a_raft_entry() {
             change: Some(change),
             ..Default::default()
         };
-        let change = crate::offsets::convert::change(request).unwrap();
+        let change =
+            crate::offsets::convert::change(request, trunkline_types::FeatureVersion::LATEST).unwrap();
         let bytes = trunkline_delivery::position::Entry::ConsumerGroup(Box::new(change)).encode().len();
         assert!(bytes < 2 << 20, "{bytes} bytes");
     }

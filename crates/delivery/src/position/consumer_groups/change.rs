@@ -8,7 +8,7 @@ use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 use trunkline_api::Message as _;
 use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
-use trunkline_types::stored::Encoded;
+use trunkline_types::stored::{Encoded, is_default};
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId, TopicName};
 
@@ -21,7 +21,7 @@ pub struct Change {
     /// The name of the consumer group.
     #[n(0)]
     pub name: ConsumerGroupName,
-    /// Becomes [`Header::owner`] if the command creates the consumer group.
+    /// The tag of the sender's principal. It becomes [`Header::owner`] if the command creates the consumer group.
     #[n(1)]
     pub owner: u64,
     /// The highest Raft index that the sender has seen. A commit or a deletion has no effect if the state that it would replace
@@ -31,6 +31,9 @@ pub struct Change {
     /// The change to make.
     #[n(3)]
     pub action: Action,
+    /// Whether the sender also becomes the owner if the command makes the consumer group larger. Needs feature version 2.
+    #[cbor(n(4), skip_if = "is_default")]
+    pub owns_growth: bool,
 }
 
 /// The offsets of a commit.
@@ -133,7 +136,7 @@ pub struct Offset(#[cbor(n(0), with = "committed_offset")] pub CommittedOffset);
 /// The state of a consumer group, without its offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Header {
-    /// The tag of the principal that created the consumer group, and toward whose size limit it counts. 0 if there is none.
+    /// The tag of the principal that has last made the consumer group larger, and toward whose size limit it counts. 0 if there is none.
     #[n(0)]
     pub owner: u64,
     /// The pop server that acquired the consumer group last.

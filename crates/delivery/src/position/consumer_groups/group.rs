@@ -136,6 +136,16 @@ impl ConsumerGroup {
         &self.header
     }
 
+    /// Returns the owner after `change`, which adds `added_bytes`. No principal can thus fill the size limit of another, such
+    /// as the one that has copied the offsets of all tenants from another cluster.
+    pub(super) fn owner_after(&self, change: &Change, added_bytes: usize) -> u64 {
+        if change.owns_growth && added_bytes > 0 { change.owner } else { self.header.owner }
+    }
+
+    pub(super) fn set_owner(&mut self, owner: u64) {
+        self.header.owner = owner;
+    }
+
     /// Returns whether the saved membership has members.
     pub fn has_members(&self) -> bool {
         !self.header.membership.members.is_empty()

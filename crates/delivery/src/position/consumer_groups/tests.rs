@@ -42,7 +42,13 @@ impl Log {
     }
 
     fn change(&self, action: Action) -> Change {
-        Change { name: self.name.clone(), owner: self.owner, index_seen: self.groups().last_index(), action }
+        Change {
+            name: self.name.clone(),
+            owner: self.owner,
+            index_seen: self.groups().last_index(),
+            action,
+            owns_growth: false,
+        }
     }
 
     fn append(&mut self, entry: Entry) -> ApplyResult {
@@ -266,7 +272,7 @@ fn full_owner_can_only_replace_bytes_and_leaves_room_for_others() {
     let mut groups = log.positions.consumer_groups;
     groups.usage.add(1, BYTES_PER_PRINCIPAL_MAX - groups.counted_bytes());
     let is_full = |groups: &ConsumerGroups, text: &str, owner: u64, action: Action| {
-        let change = Change { name: name(text), owner, index_seen: u64::MAX, action };
+        let change = Change { name: name(text), owner, index_seen: u64::MAX, action, owns_growth: false };
         groups.decide(&change) == Decision::Answer(Outcome::Full)
     };
     for (text, owner, action, expected) in [
@@ -283,6 +289,29 @@ fn full_owner_can_only_replace_bytes_and_leaves_room_for_others() {
     assert!(!is_full(&groups, "new", NO_OWNER, commit(A, 1)));
     groups.usage.add(NO_OWNER, BYTES_MAX - groups.counted_bytes());
     assert!(is_full(&groups, "new", NO_OWNER, commit(A, 1)) && is_full(&groups, "new", 2, commit(A, 1)));
+}
+
+#[test]
+fn consumer_group_counts_toward_the_principal_that_makes_it_larger() {
+    let mut log = Log::with(membership(Empty));
+    log.run(commit(A, 1));
+    let mut groups = log.positions.consumer_groups;
+    let bytes = groups.counted_bytes();
+    groups.usage.add(1, BYTES_PER_PRINCIPAL_MAX - bytes);
+    // Principal 3 has room for another offset, but not for the whole consumer group.
+    groups.usage.add(3, (BYTES_MAX - BYTES_PER_PRINCIPAL_MAX) / 8 - bytes);
+    let steps = [
+        (2, commit(A, 2), Outcome::Done, 1),
+        (3, commit(B, 1), Outcome::Full, 1),
+        (2, commit(B, 1), Outcome::Done, 2),
+        (1, commit(B, 2), Outcome::Done, 2),
+    ];
+    for (index, (owner, action, outcome, owner_after)) in (100..).zip(steps) {
+        let change = Change { name: name("g"), owner, index_seen: u64::MAX, action, owns_growth: true };
+        assert_eq!(groups.apply(index, change), outcome, "entry {index}");
+        assert_eq!(groups.find(&name("g")).unwrap().header().owner, owner_after, "entry {index}");
+    }
+    assert_eq!((groups.usage.count(1), groups.usage.count(2)), (1, 1));
 }
 
 #[test]

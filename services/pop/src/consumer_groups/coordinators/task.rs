@@ -198,9 +198,12 @@ impl<'a> Task<'a> {
                     self.machine.saved(now_ms);
                 }
             }
-            for (MemberCall { request, payer, .. }, sender) in commands.drain(..) {
+            for (MemberCall { request, payer, principal_tag, .. }, sender) in commands.drain(..) {
+                if calls::may_add_bytes(&request) {
+                    may_have_resized = true;
+                    self.ownership.owner = principal_tag;
+                }
                 if !matches!(request, Call::Heartbeat(_)) {
-                    may_have_resized |= calls::may_add_bytes(&request);
                     self.payer =
                         Caller::new(payer.map_or(Authentication::Disabled, Authentication::Principal));
                 }
@@ -345,6 +348,7 @@ pub(super) struct Acquisition {
 struct Ownership<'a> {
     offsets: &'a OffsetClient,
     name: &'a ConsumerGroupName,
+    /// The tag of the principal toward whose size limit a larger membership counts.
     owner: u64,
     token: u64,
 }
