@@ -143,7 +143,7 @@ impl ProcessSecurity {
         key_cache: Option<&Path>,
     ) -> Result<Self, StartupError> {
         let tokens = TokenVerifier::new(auth, cluster, key_cache).map_err(StartupError::new)?;
-        // The certificates of all roles name the same hosts.
+        // If there are several certificates, the first is that of the push role, which names all hosts.
         if let Some((_, tls)) = certificates.first() {
             tokens.set_certificate(tls);
         }
@@ -203,9 +203,12 @@ impl ProcessSecurity {
         self.certificates.iter().find(|(roles, _)| roles.contains(&Role::Pop)).map(|(_, tls)| tls.clone())
     }
 
-    /// Returns the names in the setting `auth.superusers`.
-    pub(crate) fn superusers(&self) -> &[String] {
-        self.tokens.superusers()
+    /// Returns the settings with which a pop server checks the owners of webhooks and dead-letter policies.
+    pub(crate) fn pop_settings(&self) -> trunkline_pop::AuthSettings {
+        trunkline_pop::AuthSettings {
+            superusers: self.tokens.superusers().to_vec(),
+            allows_plaintext: self.mode != TlsMode::Require,
+        }
     }
 
     /// Returns the issuer at which the console's users sign in, if single sign-on is on.

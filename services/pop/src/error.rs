@@ -317,6 +317,8 @@ pub(crate) enum AccessError {
     NoOwnGrant(Box<PermissionDenied>),
     #[error("the credential with which {0} set it is revoked")]
     CredentialRevoked(String),
+    #[error("it has no owner, because it was set without authentication")]
+    NoOwner,
     #[error(
         "{0} owns the dead-letter policy, and may not push to its new topic; grant that, or add --take-ownership to \
          `trunkline subscriptions update`"
@@ -344,6 +346,7 @@ impl AccessError {
             | Self::NoConsumerGroupGrants(_)
             | Self::GlobalNameDenied(..)
             | Self::CredentialRevoked(_)
+            | Self::NoOwner
             | Self::OwnerMayNotPush(_) => status::permission_denied(message),
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => QuotaExceeded::clone(exceeded).into(),

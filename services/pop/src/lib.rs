@@ -77,22 +77,21 @@ use transactions::TransactionServer;
 
 pub use error::StartError;
 pub use options::Options;
+pub use shared::calls::access::AuthSettings;
 
 /// Maximum number of topics whose ID is cached.
 const TOPICS_CACHED_MAX: usize = 131_072;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
-/// `superusers` has the names of the principals that need no grants, or is `None` if the process authenticates no
-/// callers. The server needs them to act on behalf of a principal outside of a call, as it does for dead letters.
-/// Without `webhooks`, the server sends none.
+/// `auth` is `None` if the process authenticates no callers. Without `webhooks`, the server sends none.
 ///
 /// # Errors
 /// Returns [`StartError`] if the options are invalid.
 pub fn start(
     ctx: NodeContext,
     options: Options,
-    superusers: Option<Vec<String>>,
+    auth: Option<AuthSettings>,
     webhooks: Option<WebhookPorts>,
     shutdown: Shutdown,
     registry: &mut Registry,
@@ -101,7 +100,7 @@ pub fn start(
         options.validate()?;
         let metrics = Metrics::new(registry);
         let workers = WorkerRegistry::new(options.subscriptions_max, metrics.dispatched.clone());
-        let shared = create_shared(ctx.clone(), &options, superusers, shutdown.clone(), metrics, &workers);
+        let shared = create_shared(ctx.clone(), &options, auth, shutdown.clone(), metrics, &workers);
         let webhooks = Webhooks::new(&shared.peers, &shared.access, &options, webhooks, registry)?;
         let context = WorkerContext::new(&shared, &options, webhooks.clone(), workers, registry);
         let dispatch = DispatchRouter::new(context);
@@ -142,7 +141,7 @@ pub fn start(
 fn create_shared(
     ctx: NodeContext,
     options: &Options,
-    superusers: Option<Vec<String>>,
+    auth: Option<AuthSettings>,
     shutdown: Shutdown,
     metrics: Metrics,
     workers: &Arc<WorkerRegistry>,
@@ -153,7 +152,7 @@ fn create_shared(
     let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let stores = StoreClient::new(peers.clone(), metrics.clone());
     Arc::new(Shared {
-        access: AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone()),
+        access: AccessControl::new(ctx.clone(), auth, metrics.quota_rejections.clone()),
         guard: ClientGuard::new(
             ctx.map.clone(),
             ctx.identity.datacenter.clone(),

@@ -103,6 +103,9 @@ def test_plaintext_cluster_moves_to_tls(processes):
             processes.wait_healthy(*nodes)
             load.await_progress()
 
+    def describe_worker():
+        return processes.cli("subscriptions", "describe", "jobs", "worker").stdout
+
     def plaintext_connections():
         pages = [processes.metrics(listeners["admin"]) for listeners in processes.listen.values()]
         return sum(page["trunkline_plaintext_connections"] for page in pages)
@@ -110,6 +113,7 @@ def test_plaintext_cluster_moves_to_tls(processes):
     processes.launch()
     with Load(processes, lambda: processes.principal("app") if processes.ca else PLAINTEXT) as load:
         load.await_progress()
+        processes.cli("subscribe", "jobs", "worker", "--dead-letter", "jobs.dead")
         roll("allow")
         # Clients move first, and are checked as soon as they use TLS.
         tls = Credential(processes.certs.ca, processes.certs.token("app"))
@@ -125,9 +129,13 @@ def test_plaintext_cluster_moves_to_tls(processes):
         for channel in processes.channels:
             channel.close()
         wait_until(lambda: plaintext_connections() == 0)
+        assert "no owner" not in describe_worker()
 
         roll("require")
         load.assert_nothing_lost()
+    assert "no owner" in describe_worker()
+    processes.cli("subscriptions", "update", "jobs", "worker", "--take-ownership")
+    wait_until(lambda: "no owner" not in describe_worker())
     for name in processes.listen:
         address = processes.listen[name][processes.role(name).split(",")[0]]
         assert outcome(lambda: call(PLAINTEXT, address, "NodeService/GetStatus")) == "UNAUTHENTICATED"

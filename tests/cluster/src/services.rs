@@ -31,6 +31,8 @@ pub struct Options {
     pub load_percent: u32,
     /// The principals that need no grants at the pop servers.
     pub superusers: Vec<String>,
+    /// Whether the pop servers stop the webhooks and dead-letter policies that have no owner.
+    pub requires_tls: bool,
     /// Replaces Raft, for tests that choose the leaders or commit entries themselves.
     pub memory_consensus: Option<MemoryCluster>,
     /// Whether nodes get new cluster maps only from the test, and not from the voters.
@@ -80,7 +82,10 @@ pub async fn start(
         Role::Pop => trunkline_pop::start(
             ctx,
             options.pop,
-            Some(options.superusers),
+            Some(trunkline_pop::AuthSettings {
+                superusers: options.superusers,
+                allows_plaintext: !options.requires_tls,
+            }),
             options.webhooks,
             shutdown.clone(),
             &mut metrics,

@@ -22,11 +22,10 @@ impl ServiceStarter {
         let service = match self.ctx.identity.role {
             Role::Push => trunkline_push::start(ctx, options.push.clone(), shutdown, registry).await?,
             Role::Pop => {
-                let superusers = env.security.as_ref().map(|security| security.superusers().to_vec());
+                let auth = env.security.as_ref().map(|security| security.pop_settings());
                 let webhooks =
                     env.webhooks.as_ref().map(|files| files.ports(&ctx.process, &options.pubsub.project));
-                trunkline_pop::start(ctx, options.pop.clone(), superusers, webhooks, shutdown, registry)
-                    .await?
+                trunkline_pop::start(ctx, options.pop.clone(), auth, webhooks, shutdown, registry).await?
             }
             Role::MessageStore => {
                 let (storage, options) = (self.storage()?, options.message_store.clone());

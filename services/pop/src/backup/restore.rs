@@ -438,7 +438,7 @@ impl Restorer {
 }
 
 /// Validates the `saved` owner of an option. If there is none, `caller` becomes the owner, because messages would otherwise
-/// move whatever the access policy says.
+/// wait for one.
 fn restored_owner(field: &str, saved: String, caller: &Caller) -> Result<String, PopError> {
     if saved.is_empty() {
         return Ok(owned_by(caller));

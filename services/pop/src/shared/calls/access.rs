@@ -24,6 +24,17 @@ use crate::error::{AccessError, PopError};
 use crate::limits::POP_BYTES_MAX;
 use crate::shared::stores::batches::{content_bytes, message_sizes};
 
+/// How a process authenticates its callers. A pop server needs this to act on behalf of a principal outside of a call, as it
+/// does for dead letters and webhooks.
+#[derive(Clone, Debug)]
+pub struct AuthSettings {
+    /// The principals that need no grants.
+    pub superusers: Vec<String>,
+    /// Whether callers without credentials still have full access, as during a move to TLS. Only then do the webhooks and
+    /// dead-letter policies run that have no owner.
+    pub allows_plaintext: bool,
+}
+
 /// The permission checks and quotas of one pop server.
 pub(crate) struct AccessControl {
     ctx: NodeContext,
@@ -36,14 +47,10 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        superusers: Option<Vec<String>>,
-        quota_rejections: Counter,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: NodeContext, auth: Option<AuthSettings>, quota_rejections: Counter) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
         let (stream_quotas, storage) = (quotas.for_streams(), StorageQuotas::start(&ctx));
-        let owners = OwnerChecks::new(ctx.map.clone(), superusers);
+        let owners = OwnerChecks::new(ctx.map.clone(), auth);
         Arc::new(Self { ctx, authorizer, owners, quotas, stream_quotas, storage, quota_rejections })
     }
 
@@ -392,13 +399,13 @@ pub(crate) fn copied_bytes(received: &v1::ReceivedMessage) -> u64 {
 pub(crate) struct OwnerChecks {
     map: watch::Receiver<Arc<ClusterMap>>,
     authorizer: Authorizer,
-    /// See [`crate::start`].
-    superusers: Option<Vec<String>>,
+    /// `None` if the process authenticates no callers.
+    auth: Option<AuthSettings>,
 }
 
 impl OwnerChecks {
-    fn new(map: watch::Receiver<Arc<ClusterMap>>, superusers: Option<Vec<String>>) -> Self {
-        Self { authorizer: Authorizer::new(map.clone()), map, superusers }
+    fn new(map: watch::Receiver<Arc<ClusterMap>>, auth: Option<AuthSettings>) -> Self {
+        Self { authorizer: Authorizer::new(map.clone()), map, auth }
     }
 
     /// Returns the owner and the editor as callers without identity groups. Returns none if no check applies.
@@ -412,7 +419,7 @@ impl OwnerChecks {
 
     /// `authority` is `None` if its text is malformed. It then has no permissions.
     fn callers_of(&self, authority: Option<&Authority>) -> Vec<Caller> {
-        let Some(superusers) = &self.superusers else { return Vec::new() };
+        let Some(AuthSettings { superusers, .. }) = &self.auth else { return Vec::new() };
         let Some(authority) = authority else { return vec![Caller::new(Authentication::Anonymous)] };
         let caller = |holder: &AuthorityHolder| {
             let is_superuser = superusers.iter().any(|name| name == holder.principal.as_str());
@@ -443,7 +450,8 @@ impl OwnerChecks {
         to: Option<&TopicName>,
     ) -> Result<(), AccessError> {
         if authority.is_empty() {
-            return Ok(());
+            let needs_owner = self.auth.as_ref().is_some_and(|auth| !auth.allows_plaintext);
+            return if needs_owner { Err(AccessError::NoOwner) } else { Ok(()) };
         }
         let authority = authority.parse::<Authority>().ok();
         if let Some(name) = authority.as_ref().and_then(|authority| self.find_revoked(authority)) {

@@ -243,6 +243,24 @@ async fn dead_letters_use_permissions_of_policy_owner() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_letter_policy_from_before_tls_waits_for_an_owner() {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.create("dead");
+    cluster.topics.push("t", 1).await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.require_tls().await;
+    cluster.set_policy(&policy(&[("alice", Consume, "t"), ("alice", Manage, "t"), ("alice", Push, "dead")]));
+    cluster.act_as(principal("alice"));
+    fail_twice(&cluster, "nyc").await;
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap(), []);
+    assert!(cluster.describe("nyc").await.unwrap().1.dead_letters_blocked.contains("no owner"));
+    assert_eq!(cluster.topics.bodies("dead").await.len(), 0);
+    cluster.take_ownership().await;
+    cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
+    assert_eq!(cluster.topics.bodies("dead").await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn dead_letter_policy_changes_its_owner_only_on_request() {
     let mut cluster = TestCluster::new().await;
     cluster.topics.push("t", 1).await;

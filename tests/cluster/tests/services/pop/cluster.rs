@@ -114,6 +114,22 @@ impl TestCluster {
         self.caller = self.network.network_as(&self.caller_process, authentication);
     }
 
+    /// Restarts the pop servers as in the last round of a move to TLS.
+    pub(super) async fn require_tls(&mut self) {
+        self.harness.machines.options.requires_tls = true;
+        for datacenter in ["nyc", "mci", "sea"] {
+            self.start_pop(datacenter).await;
+        }
+    }
+
+    /// Makes the caller the owner of the webhook and the dead-letter policy of t/c.
+    pub(super) async fn take_ownership(&self) {
+        let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+        let take =
+            v1::UpdateSubscriptionRequest { topic, consumer, take_ownership: true, ..Default::default() };
+        self.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &take, TIMEOUT).await.unwrap();
+    }
+
     /// Restarts the pop servers, which then release a subscription that has been idle for `seconds`.
     pub(super) async fn with_idle_timeout(mut self, seconds: u64) -> Self {
         self.harness.machines.options.pop.idle_timeout = Duration::from_secs(seconds);

@@ -286,6 +286,20 @@ async fn messages_move_only_while_the_owner_may_consume() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn webhook_from_before_tls_waits_for_an_owner() {
+    let mut cluster = subscribed(hook(), defaults()).await;
+    cluster.require_tls().await;
+    cluster.topics.push("t", 1).await;
+    let stall = later_stall(&cluster).await;
+    assert!(stall.reason() == StallReason::WebhookBlocked && stall.cause.contains("no owner"), "{stall:?}");
+    assert_eq!(cluster.endpoints.calls().len(), 0);
+    cluster.set_policy(&policy(&[("alice", Consume, "t"), ("alice", Manage, "t")]));
+    cluster.act_as(principal("alice"));
+    cluster.take_ownership().await;
+    assert_eq!(accepted(&cluster, 1).await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn revoking_the_owner_or_the_editor_stops_a_webhook() {
     for revoked in ["alice", "bob"] {
         let mut cluster = cluster().await;
