@@ -59,6 +59,11 @@ impl Location {
         Ok(Self { directory, ..Self::new(location, store) })
     }
 
+    /// Returns whether the location is a directory, and not in an object store.
+    pub fn is_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
     /// Returns an empty location in memory, for the simulator.
     pub fn in_memory() -> Self {
         Self::new("memory", Arc::new(InMemory::new()))

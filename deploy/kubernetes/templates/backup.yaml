@@ -40,6 +40,8 @@ spec:
                 - {{ printf "--alert-after=%s" $backup.alertAfter | quote }}
                 {{- if $backup.keySecretName }}
                 - --key-file=/etc/trunkline-backup/key
+                {{- else }}
+                - --no-encryption
                 {{- end }}
                 {{- range $backup.recipients }}
                 - --recipient={{ . }}

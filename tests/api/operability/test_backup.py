@@ -58,9 +58,9 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
             "quota set --prefix other. --topics 3 --retention-age 1h",
         )
         policy = run(old, "acl", "list") + run(old, "quota", "list")
-        [first] = run(old, "backup", "create", "--to", location)
+        [first] = run(old, "backup", "create", "--no-encryption", "--to", location)
         receipt = push(client, numbered(b"saved", 1)).receipt
-        [second] = run(old, "backup", "create", "--to", location)
+        [second] = run(old, "backup", "create", "--no-encryption", "--to", location)
         assert push(client, numbered(b"not saved", 2)).message_id == 6
         assert (int(first["messages"]), int(second["messages"])) == (4, 5)
         assert second["featureVersion"] == run(old, "upgrade", "status")[0]["active"]
@@ -98,7 +98,7 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
             client.Read(from_=1, topic_id=topic_id)
         assert push(client, numbered(b"saved", 1)).duplicate
         assert push(client, numbered(b"not saved", 2)).message_id == 6
-        assert "another cluster" in new.cli("backup", "create", "--to", location, check=False).stderr
+        assert "another cluster" in new.cli("backup", "create", "--no-encryption", "--to", location, check=False).stderr
         new.assert_no_panic()
 
 

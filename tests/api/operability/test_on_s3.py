@@ -43,7 +43,7 @@ def test_backup_is_restored_into_new_cluster(location, tmp_path):
 
 def test_concurrent_backups_never_share_a_number(location, dev):
     dev.client().push(b"message")
-    command = [BINARY, "backup", "create", "--to", location, "--json"]
+    command = [BINARY, "backup", "create", "--no-encryption", "--to", location, "--json"]
     runs = [subprocess.Popen(command, env=dev.cli_env(), stdout=subprocess.PIPE, text=True) for _ in range(16)]
     outputs = [process.communicate(timeout=3 * TIMEOUT)[0] for process in runs]
     succeeded = [json.loads(output) for output, process in zip(outputs, runs) if process.returncode == 0]
@@ -53,5 +53,5 @@ def test_concurrent_backups_never_share_a_number(location, dev):
 
 
 def test_wrong_secret_is_reported(location, dev):
-    failed = dev.cli("backup", "create", "--to", location, env={"AWS_SECRET_ACCESS_KEY": "wrong"}, check=False)
+    failed = dev.cli("backup", "create", "--no-encryption", "--to", location, env={"AWS_SECRET_ACCESS_KEY": "wrong"}, check=False)
     assert failed.returncode == 1 and "403" in failed.stderr, failed.stderr

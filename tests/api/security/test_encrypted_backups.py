@@ -1,6 +1,7 @@
 """Encrypted backups. The `age` program makes the keys, and checks the format."""
 
 import json
+import socket
 import subprocess
 
 import pytest
@@ -51,6 +52,14 @@ def test_encrypted_backup_needs_a_key(source, tmp_path, topic, kind):
 
     source.cli("backup", "restore", "--from", location, "--key-file", recovery, "--topic", "secret-topic", "--as", topic)
     assert payloads(source.client(topic=topic).read(1)) == [b"secret-payload"]
+
+
+def test_object_store_needs_a_decision_on_encryption(source):
+    # The command must fail before its first request. Should it not, that goes to a listener of this test.
+    with socket.create_server(("127.0.0.1", 0)) as store:
+        env = {"AWS_ENDPOINT": f"http://127.0.0.1:{store.getsockname()[1]}", "AWS_ALLOW_HTTP": "true", "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+        failed = source.cli("backup", "create", "--to", "s3://bucket/prefix", "--every", "1h", env=env, check=False)
+    assert failed.returncode == 2 and "--key-file" in failed.stderr and "--no-encryption" in failed.stderr, failed.stderr
 
 
 def test_plain_location_rejects_a_key(source, tmp_path):

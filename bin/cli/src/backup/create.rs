@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use trunkline_backup::{Backup, CreateOptions, PruneOptions};
+use trunkline_backup::{Backup, CreateOptions, Location, PruneOptions};
 use trunkline_client::api::TopicOptions;
 use trunkline_client::{Client, Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
@@ -18,11 +18,10 @@ use crate::output;
 use crate::transactions::note_oldest;
 
 pub(super) const EXAMPLES: &str = "Examples:
-  trunkline backup create --to s3://example-backups/trunkline
+  # encrypted, with a key from `age-keygen -o backup.key`
+  trunkline backup create --to s3://example-backups/prod --key-file backup.key
   # now and then daily, retaining a week of backups
   trunkline backup create --to /mnt/backups --every 24h --keep 7
-  # encrypted, with a key from `age-keygen -o backup.key`
-  trunkline backup create --to /mnt/encrypted --key-file backup.key
 
 The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).
 
@@ -44,6 +43,9 @@ pub struct Args {
     /// Also encrypt to this public key (age1…). Repeat it for others. All backups in a location need the same ones
     #[arg(long, value_name = "KEY", requires = "key_file")]
     recipient: Vec<String>,
+    /// Store the backup unencrypted. An object store needs either this or --key-file
+    #[arg(long, conflicts_with = "key_file")]
+    no_encryption: bool,
     /// Copy all messages again, for example because the previous backup is damaged
     #[arg(long)]
     full: bool,
@@ -70,6 +72,11 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
+    if args.key.key_file.is_none() && !args.no_encryption && !Location::open(&args.to)?.is_directory() {
+        let problem = "a backup in an object store needs a key; create one with `age-keygen -o backup.key` and pass \
+                       --key-file, or pass --no-encryption to store all messages unencrypted";
+        return Err(Failure::Usage(problem.to_owned()));
+    }
     let cluster = RemoteCluster::with_admin(context, &args.connection, &args.admin)?;
     // As the first process of a container, the command would ignore SIGTERM without a handler.
     let interrupted = (context.interrupted)();
@@ -132,7 +139,7 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     };
     // A closed standard output must neither prevent the prune nor hide an error.
     let printed = context.out.print(&backup, write_text).and_then(|()| context.out.flush());
-    if number == 1 && args.key.key_file.is_none() {
+    if number == 1 && args.key.key_file.is_none() && !args.no_encryption {
         context.note("this location is not encrypted; to encrypt backups, use --key-file and a new location");
     }
     for topic in &backup.skipped_topics {
