@@ -77,7 +77,7 @@ loadBalancers:
   edge: true
   # A load balancer for each node that is addressed by name, for datacenters that cannot reach each other's pods.
   nodes: false
-  # Gives the load balancers private addresses that other regions can reach. For Google Cloud:
+  # Required if there is a load balancer. Gives it a private address that other regions can reach. For Google Cloud:
   #   networking.gke.io/load-balancer-type: Internal
   #   networking.gke.io/internal-load-balancer-allow-global-access: "true"
   annotations: {}

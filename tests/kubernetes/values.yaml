@@ -14,4 +14,4 @@ separateMachines: false
 # The test's DNS answers are valid for 5 s.
 minReadySeconds: 7
 network: { namespaces: [nyc, mci, sea] }
-loadBalancers: { edge: false }
+loadBalancers: { edge: false, annotations: { example.com/internal: "true" } }

@@ -42,8 +42,8 @@ EXPIRY_ALERT_DAYS = 30
 schemas.schema_contents = functools.cache(schemas.schema_contents)
 
 
-def helm_template(release, values):
-    command = ["helm", "template", release, MANIFESTS, "--namespace=trunkline", f"--kube-version={VERSIONS[0]}", "--values=-"]
+def helm_template(release, values, flags=(r"--set-string=loadBalancers.annotations.example\.com/internal=true",)):
+    command = ["helm", "template", release, MANIFESTS, "--namespace=trunkline", f"--kube-version={VERSIONS[0]}", "--values=-", *flags]
     return subprocess.run(command, input=values, capture_output=True, text=True)
 
 
@@ -104,6 +104,17 @@ class Manifests(unittest.TestCase):
                 rendered = helm_template("nyc", values)
                 self.assertNotEqual(rendered.returncode, 0)
                 self.assertIn(expected, rendered.stderr)
+
+    def test_load_balancers_need_annotations(self):
+        for values, is_valid in (("{}", False), ("{ edge: false, nodes: true }", False), ("{ edge: false }", True)):
+            rendered = helm_template("nyc", f"loadBalancers: {values}", flags=())
+            self.assertEqual((rendered.returncode == 0, "annotations is required" in rendered.stderr), (is_valid, not is_valid), values)
+
+    def test_backup_without_a_key_turns_encryption_off(self):
+        schedule, = render("nyc", 'backup: { url: "s3://bucket/prefix", keySecretName: "" }').of_kind("CronJob")
+        arguments = schedule["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["args"]
+        self.assertEqual(arguments[-1], "--no-encryption")
+        self.assertEqual(trunkline(*arguments, "--help").stderr, "")
 
     def test_config_is_merged_and_keeps_its_types(self):
         issuers = [{"issuer": "https://id.example/?a=1&b=2", "audiences": ["a", "b"]}]

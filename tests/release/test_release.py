@@ -174,9 +174,10 @@ def test_source_distribution_installs_without_the_checkout(tmp_path):
 
 def test_chart_renders_like_its_source_and_names_the_released_images():
     helm = os.environ["HELM"]
-    run(helm, "lint", "--strict", CHART)
+    required = "--set-string=loadBalancers.annotations.internal=true"
+    run(helm, "lint", "--strict", CHART, required)
     packed, source = (
-        subprocess.check_output([helm, "template", "nyc", chart, "--namespace=trunkline"], text=True)
+        subprocess.check_output([helm, "template", "nyc", chart, "--namespace=trunkline", required], text=True)
         for chart in (CHART, ROOT / "deploy/kubernetes")
     )
     assert packed == source

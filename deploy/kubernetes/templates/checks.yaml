@@ -21,6 +21,9 @@
 {{- if and .Values.backup.recipients (not .Values.backup.keySecretName) }}
 {{- fail "backup.recipients needs backup.keySecretName, because each backup reads the previous one" }}
 {{- end }}
+{{- if and (or .Values.loadBalancers.edge .Values.loadBalancers.nodes) (not .Values.loadBalancers.annotations) }}
+{{- fail "loadBalancers.annotations is required, because most clouds give a load balancer a public address by default; set your cloud's annotation for a private one (docs/operations/kubernetes.md), or turn the load balancers off" }}
+{{- end }}
 
 {{- range $role, $key := dict "message-id" "votersPerDatacenter" "subscription-position" "votersPerDatacenter" "message-store" "replicasPerDatacenter" }}
 {{- $replicas := int (get $.Values.roles $role).replicas }}
