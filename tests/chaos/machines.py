@@ -152,6 +152,8 @@ class Machines(Processes):
         """Clients verify the servers with a separate CA, so that their connections do not depend on the rotation."""
         self.certs = Certs(self.directory / "certs", "test")
         self.certs_command("certs", "init", "--cluster", "test", *LIFETIME)
+        # The token of `certs init` lasts a day, which a jump of a node's clock can exceed.
+        (self.certs.path / "admin.token").write_text(self.certs.token("admin", ttl=1000 * 86_400))
         super().configure_tls()
         public = Authority.generate().issue(self.directory / "public", "chaos", [f"{subnet(node)}.2" for node in NODES], [SERVER])
         for node in NODES:

@@ -100,8 +100,8 @@ pub(crate) struct Location {
 
 #[derive(Debug, Args)]
 struct Hosts {
-    /// A DNS name or IP address that clients connect to; can be repeated. localhost, 127.0.0.1 and ::1 are always
-    /// included
+    /// A DNS name or IP address that clients connect to; can be repeated. Only the certificates of push, pop, message-id
+    /// and the edge proxy get it. localhost, 127.0.0.1 and ::1 are always included
     #[arg(long, value_name = "NAME_OR_IP", value_delimiter = ',')]
     host: Vec<String>,
 }
@@ -227,7 +227,7 @@ fn describe_init(path: &Path, cluster: &str) -> String {
     format!(
         "Created the keys and certificates of the cluster {cluster} in {path}:\n  \
          ca.pem       for every client (--ca)\n  \
-         admin.token  for the first administrator (--token)\n  \
+         admin.token  for the first administrator (--token); a copy of it expires after a day\n  \
          ROLE/        for the processes of one role; all/ is for a process with every role\n  \
          push-pop/    for a process with these two roles, which Kafka's clients need\n  \
          operator/    for `trunkline cluster init`\n  \
@@ -317,7 +317,6 @@ impl Contents {
     fn read(directory: &Directory) -> Result<Self> {
         let authorities = directory.trusted_authorities()?.into_iter().map(|ca| ("ca.pem".to_owned(), ca));
         let leaves = directory.certificates()?;
-        let hosts = leaves.iter().take(1).flat_map(|(_, leaf)| leaf.hosts().cloned()).collect();
         let leaves = leaves.into_iter().map(|(holder, leaf)| (format!("{holder}/tls.crt"), leaf));
         let certificates = authorities.chain(leaves).map(|(file, certificate)| Certificate {
             file,
@@ -327,7 +326,7 @@ impl Contents {
         Ok(Self {
             directory: directory.path().display().to_string(),
             cluster: directory.cluster().to_owned(),
-            hosts,
+            hosts: directory.hosts()?,
             ca_rotation: Rotation::new(directory.ca_phase()?, "certs rotate-ca"),
             token_key_rotation: Rotation::new(directory.token_key_phase()?, "token rotate-key"),
             certificates: certificates.collect(),

@@ -16,6 +16,7 @@ use trunkline_tls::NodeRole;
 use trunkline_transport::GrpcTransport;
 use trunkline_wire::internal::DesiredCluster;
 
+use crate::admin_token;
 use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
@@ -144,6 +145,16 @@ impl Trunkline {
 
     /// Runs the command, prints its error if it fails, and returns its exit code.
     pub async fn run(self) -> ExitCode {
+        let token = admin_token::argument(&self.matches);
+        tokio::select! {
+            // The token must be valid before the command reads it.
+            biased;
+            never = admin_token::keep_fresh(token.as_deref()) => match never {},
+            code = Box::pin(self.dispatch()) => code,
+        }
+    }
+
+    async fn dispatch(self) -> ExitCode {
         let Self { command, json, matches } = self;
         let mut out = printer(json);
         let outcome = match command {

@@ -191,6 +191,7 @@ impl Dev {
         options.kafka.admin = Vec::from_iter(admins).join(",");
         options.kafka.admin_ca.clone_from(&options.probe.ca);
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
+        let token = certs.is_some().then(|| layout.data.join("admin.token"));
         let cluster = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
@@ -200,6 +201,7 @@ impl Dev {
             biased;
             () = signals.stop() => Ok(()),
             () = terminal_closed(hangups, had_terminal, &logging) => Ok(()),
+            never = crate::admin_token::keep_fresh(token.as_deref()) => match never {},
             outcome = cluster.run(out) => outcome,
         };
         if outcome.is_ok() {

@@ -18,12 +18,13 @@
 //! - `gateways`: the other APIs that the client listener serves. `kafka_listener` has Kafka's ports.
 //! - `node_query` and `stateless_nodes`: how `trunkline status` reaches the nodes, also those that are not in the map.
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
-//! - `certs` and `token`: the commands that issue certificates and tokens.
+//! - `certs` and `token`: the commands that issue certificates and tokens. `admin_token` keeps the administrator's valid.
 //! - `pipe`: standard output for the commands that acknowledge what they print.
 //! - `help` and `manual`: additions to the help and to usage errors, shell completions and man pages.
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
+mod admin_token;
 mod certs;
 mod client_listener;
 pub mod cluster_init;

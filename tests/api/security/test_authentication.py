@@ -1,6 +1,7 @@
 """Tokens, client certificates, the pages of the admin listener, and the errors that the CLI prints for each mistake."""
 
 import base64
+import shutil
 import time
 
 import jwt
@@ -111,6 +112,14 @@ def test_finish_reports_that_no_rotation_is_in_progress(secured, command, tmp_pa
     idle, _, _, finished, repeated = (run(f"{command} {step}") for step in ("finish", "start", "switch", "finish", "finish"))
     assert "No rotation is in progress" in idle and f"{command} start" in idle and "stop working" not in idle
     assert "stop working" in finished and repeated == idle
+
+
+def test_cli_replaces_an_expired_admin_token_but_not_a_copy(secured, tmp_path):
+    certs = shutil.copytree(secured.certs.path, tmp_path / "certs")
+    for file, is_replaced in ((certs / "admin.token", True), (tmp_path / "admin.token", False)):
+        file.write_text(secured.certs.token("admin", ttl=-3600))
+        result = secured.cli("acl", "list", "--token", file, check=False)
+        assert (result.returncode == 0, "expired" in result.stderr) == (is_replaced, not is_replaced), result.stderr
 
 
 def test_server_certificate_is_no_credential(secured, tmp_path):

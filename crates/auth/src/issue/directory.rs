@@ -15,7 +15,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use rcgen::KeyPair;
@@ -29,7 +29,7 @@ use super::{
     Authority, CertificateSummary, IssueError, LEAF_TTL, Leaf, Result, TokenKey, Validity, generate_key,
 };
 use crate::atomic_file::{self, PUBLIC, SECRET};
-use crate::{ADMIN_PRINCIPAL, clock};
+use crate::{ADMIN_PRINCIPAL, clock, token_id};
 
 const CA: &str = "ca.pem";
 const JWKS: &str = "jwks.json";
@@ -43,6 +43,8 @@ const TOKEN_KEY: &str = "private/token.key";
 const NEXT_TOKEN_KEY: &str = "private/token.next.key";
 const EDGE: &str = "edge";
 const PUSH_POP: &str = "push-pop";
+/// The lifetime of `admin.token`. It is short, because that is a superuser's, and a renewal does not revoke it.
+const ADMIN_TOKEN_TTL: Duration = Duration::from_hours(24);
 /// The remaining lifetime below which a development cluster renews its certificates at start-up.
 const DEV_RENEWAL_MARGIN: Duration = Duration::from_hours(30 * 24);
 
@@ -117,9 +119,9 @@ impl Directory {
         directory.write(TOKEN_KEY, token_key.private_pem(), SECRET)?;
         let webhook_key = generate_key()?.serialize_pem();
         WEBHOOK_KEYS.into_iter().try_for_each(|name| directory.write(name, &webhook_key, SECRET))?;
-        directory.write(ADMIN_TOKEN, "", SECRET)?;
-        directory.issue_tokens(&token_key, ttl)?;
+        directory.issue_admin_token(&token_key)?;
         directory.issue_certificates(&authority, &hosts, ttl)?;
+        directory.issue_probe_tokens(&token_key)?;
         directory.publish(JWKS, &token_key.jwks())?;
         // This is the last file, so that an incomplete directory cannot be opened.
         directory.publish(CA, authority.pem())?;
@@ -149,6 +151,21 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Returns the directory whose `admin.token` is `file` or the target of that link, if there is one.
+    pub fn of_admin_token(file: &Path) -> Option<Self> {
+        let file = fs::canonicalize(file).ok().filter(|file| file.ends_with(ADMIN_TOKEN))?;
+        Self::open(file.parent().filter(|path| Self::exists(path))?).ok()
+    }
+
+    /// Replaces `admin.token` if less than half of its lifetime is left. A file that is not a token stays as it is.
+    pub fn refresh_admin_token(&self) -> Result<()> {
+        let Ok(id) = token_id(&self.read(ADMIN_TOKEN)?) else { return Ok(()) };
+        if UNIX_EPOCH + Duration::from_secs(id.expires_at()) > clock::now() + ADMIN_TOKEN_TTL / 2 {
+            return Ok(());
+        }
+        self.issue_admin_token(&self.token_key()?)
+    }
+
     /// Prepares `data/certs` for a development cluster, and links `data/ca.pem` and `data/admin.token` to it.
     ///
     /// Creates the directory if it is missing. Renews the certificates if they expire within 30 days or lack a host.
@@ -169,10 +186,9 @@ impl Directory {
             )));
         }
         let (hosts, deadline) = (with_loopback(hosts)?, clock::now() + DEV_RENEWAL_MARGIN);
-        let is_current = |(_, leaf): &(&str, CertificateSummary)| {
-            leaf.not_after > deadline && hosts.iter().all(|host| leaf.names.contains(host))
-        };
-        if !directory.certificates().is_ok_and(|all| all.iter().all(is_current)) {
+        let is_valid =
+            directory.certificates().is_ok_and(|all| all.iter().all(|(_, leaf)| leaf.not_after > deadline));
+        if !is_valid || !directory.hosts().is_ok_and(|known| hosts.iter().all(|host| known.contains(host))) {
             directory.renew(&hosts, LEAF_TTL)?;
         }
         // Links stay current when the CA or the token key is rotated.
@@ -267,7 +283,7 @@ impl Directory {
         let hosts = with_loopback(&[&self.hosts()?, hosts].concat())?;
         self.add_push_pop()?;
         self.issue_certificates(&authority, &hosts, ttl)?;
-        self.issue_tokens(&token_key, ttl)
+        self.issue_tokens(&token_key)
     }
 
     /// Gives `push-pop/` those files of `pop/` that it lacks, except the certificate and its key.
@@ -312,6 +328,7 @@ impl Directory {
                 let key = self.read_key(NEXT_CA_KEY)?;
                 let certificate = self.certificate_of(&key)?.ok_or_else(|| interrupted("certs rotate-ca"))?;
                 self.issue_certificates(&Authority::new(certificate, key)?, &self.hosts()?, ttl)?;
+                self.issue_probe_tokens(&self.token_key()?)?;
                 self.promote(NEXT_CA_KEY, CA_KEY)
             }
             (Step::Switch, _) => Ok(()),
@@ -340,7 +357,7 @@ impl Directory {
                 if !trusted.contains(key.public()) {
                     return Err(interrupted("token rotate-key"));
                 }
-                self.issue_tokens(&key, LEAF_TTL)?;
+                self.issue_tokens(&key)?;
                 self.promote(NEXT_TOKEN_KEY, TOKEN_KEY)
             }
             (Step::Switch, _) => Ok(()),
@@ -375,7 +392,9 @@ impl Directory {
 
     fn issue_certificates(&self, authority: &Authority, hosts: &[String], ttl: Duration) -> Result<()> {
         for (holder, roles) in holders() {
-            let node = Leaf::Node { cluster: &self.cluster, roles: &roles, hosts };
+            // The key of any other role must not be able to pose as the cluster to clients.
+            let own_hosts = if roles.iter().copied().any(serves_clients) { hosts } else { &[] };
+            let node = Leaf::Node { cluster: &self.cluster, roles: &roles, hosts: own_hosts };
             let leaf = if holder == EDGE { Leaf::Server { hosts } } else { node };
             let issued = authority.issue(&leaf, Validity::starting_now(ttl))?;
             self.write(&format!("{holder}/tls.key"), &issued.key, SECRET)?;
@@ -384,15 +403,26 @@ impl Directory {
         Ok(())
     }
 
-    /// Writes the probes' tokens, and the administrator's token unless the operator has removed it. They are valid
-    /// for `ttl`, and at least for [`LEAF_TTL`].
-    fn issue_tokens(&self, key: &TokenKey, ttl: Duration) -> Result<()> {
-        let admin = self.path.join(ADMIN_TOKEN).exists().then_some((ADMIN_TOKEN, ADMIN_PRINCIPAL));
-        for (name, subject) in PROBE_TOKENS.map(|name| (name, PROBE_PRINCIPAL)).into_iter().chain(admin) {
-            let token = key.token(&self.cluster, subject, Validity::starting_now(ttl.max(LEAF_TTL)))?;
-            self.write(name, &(token + "\n"), SECRET)?;
+    /// Writes the probes' tokens, and the administrator's token unless the operator has removed it.
+    fn issue_tokens(&self, key: &TokenKey) -> Result<()> {
+        self.issue_probe_tokens(key)?;
+        if self.path.join(ADMIN_TOKEN).exists() { self.issue_admin_token(key) } else { Ok(()) }
+    }
+
+    /// Writes the probes' tokens, which expire together with their certificate.
+    fn issue_probe_tokens(&self, key: &TokenKey) -> Result<()> {
+        let not_after = self.read_certificates("probe/tls.crt")?[0].not_after;
+        let validity = Validity { not_after, ..Validity::starting_now(Duration::ZERO) };
+        for name in PROBE_TOKENS {
+            self.write(name, &(key.token(&self.cluster, PROBE_PRINCIPAL, validity)? + "\n"), SECRET)?;
         }
         Ok(())
+    }
+
+    fn issue_admin_token(&self, key: &TokenKey) -> Result<()> {
+        // `starting_now` rounds up by a second.
+        let validity = Validity::starting_now(ADMIN_TOKEN_TTL.saturating_sub(Duration::from_secs(1)));
+        self.write(ADMIN_TOKEN, &(key.token(&self.cluster, ADMIN_PRINCIPAL, validity)? + "\n"), SECRET)
     }
 
     /// Writes a public file to every subdirectory, and last to the top, from which the phase is read.
@@ -401,8 +431,8 @@ impl Directory {
         self.write(name, content, PUBLIC)
     }
 
-    /// Returns the hosts of the current certificates.
-    fn hosts(&self) -> Result<Vec<String>> {
+    /// Returns the names that clients connect to.
+    pub fn hosts(&self) -> Result<Vec<String>> {
         Ok(self.read_certificates(&format!("{EDGE}/tls.crt"))?[0].hosts().cloned().collect())
     }
 
@@ -449,6 +479,11 @@ fn holders() -> impl Iterator<Item = (&'static str, Vec<NodeRole>)> {
         ("operator", vec![NodeRole::Operator]),
         (EDGE, Vec::new()),
     ])
+}
+
+/// Returns whether clients or administrators connect to the nodes of `role` by the cluster's host names.
+fn serves_clients(role: NodeRole) -> bool {
+    [Role::Push, Role::Pop, Role::MessageId].map(NodeRole::from).contains(&role)
 }
 
 fn write(path: &Path, content: &str, mode: u32) -> Result<()> {

@@ -85,12 +85,56 @@ fn secrets_are_private_and_modes_survive_renewal() {
     assert_ne!(directory.read("push/tls.key").unwrap(), key);
     assert_eq!(mode(&directory, "push/tls.key"), 0o640);
     assert!(!directory.path.join(ADMIN_TOKEN).exists());
-    for (_, certificate) in directory.certificates().unwrap() {
+}
+
+#[test]
+fn only_roles_that_serve_clients_get_the_hosts() {
+    let (_root, directory) = init();
+    directory.renew(&["*.example.org".into()], LEAF_TTL).unwrap();
+    let all = ["localhost", "127.0.0.1", "::1", "pubsub.example.com", "10.0.0.1", "*.example.org"];
+    for (holder, certificate) in directory.certificates().unwrap() {
+        let is_internal = ["message-store", "subscription-position", "probe", "operator"].contains(&holder);
         let hosts: Vec<&String> = certificate.hosts().collect();
-        assert_eq!(
-            hosts,
-            ["localhost", "127.0.0.1", "::1", "pubsub.example.com", "10.0.0.1", "*.example.org"]
-        );
+        assert_eq!(hosts, if is_internal { &all[..3] } else { &all[..] }, "{holder}");
+    }
+}
+
+/// Returns the hours for which the token in the file `name` is still valid, rounded to the nearest.
+fn hours_left(directory: &Directory, name: &str) -> u64 {
+    let expires_at = token_id(&directory.read(name).unwrap()).unwrap().expires_at();
+    (expires_at + 1_800).saturating_sub(clock::unix_seconds(clock::now())) / 3_600
+}
+
+#[test]
+fn admin_token_lasts_a_day_and_probe_tokens_as_long_as_their_certificate() {
+    let (_root, directory) = init();
+    let left = || [ADMIN_TOKEN, "probe/token", "all/token"].map(|name| hours_left(&directory, name));
+    assert_eq!(left(), [24, 365 * 24, 365 * 24]);
+    directory.renew(&[], Duration::from_hours(100)).unwrap();
+    assert_eq!(left(), [24, 100, 100]);
+    for step in [Step::Start, Step::Switch] {
+        directory.rotate_ca(step, Duration::from_hours(200)).unwrap();
+    }
+    assert_eq!(left(), [24, 200, 200]);
+    for step in [Step::Start, Step::Switch] {
+        directory.rotate_token_key(step).unwrap();
+    }
+    assert_eq!(left(), [24, 200, 200]);
+}
+
+#[test]
+fn admin_token_is_refreshed_only_next_to_its_key_and_near_its_end() {
+    let (root, directory) = init();
+    let (file, copy) = (directory.path.join(ADMIN_TOKEN), root.path().join(ADMIN_TOKEN));
+    fs::copy(&file, &copy).unwrap();
+    for other in [copy, directory.path.join(JWKS)] {
+        assert!(Directory::of_admin_token(&other).is_none());
+    }
+    for (hours, expected) in [(13, 13), (11, 24), (0, 24)] {
+        let old = directory.create_token(&"admin".parse().unwrap(), Duration::from_hours(hours)).unwrap();
+        fs::write(&file, old).unwrap();
+        Directory::of_admin_token(&file).unwrap().refresh_admin_token().unwrap();
+        assert_eq!(hours_left(&directory, ADMIN_TOKEN), expected);
     }
 }
 
