@@ -143,7 +143,8 @@ impl TopicService for TopicHandlers {
             let now = UNIX_EPOCH + Duration::from_millis(self.0.node.process.wall_clock_ms());
             return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
         }
-        let mut page = merge(parts, size);
+        let cut_off = self.0.topics.client().is_cut_off_from_any();
+        let mut page = ListTopicsResponse { cut_off, ..merge(parts, size) };
         // As in `GetTopic`, a search that finds nothing proves no absence here.
         if page.topics.is_empty()
             && after.is_empty()

@@ -200,6 +200,11 @@ impl Watcher {
         self.cut_off.borrow().contains(&group)
     }
 
+    /// Returns whether [`Watcher::is_cut_off`] is true for any group.
+    pub fn is_cut_off_from_any(&self) -> bool {
+        !self.cut_off.borrow().is_empty()
+    }
+
     /// Waits until [`Watcher::is_cut_off`] is true. Cancel safe.
     pub async fn wait_until_cut_off(&self, group: GroupId) {
         // This cannot fail, because `self` holds a sender.

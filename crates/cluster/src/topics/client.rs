@@ -137,6 +137,11 @@ impl TopicClient {
         self.changes.is_cut_off(self.group(name))
     }
 
+    /// Returns whether [`Self::is_cut_off`] is true for any topic.
+    pub fn is_cut_off_from_any(&self) -> bool {
+        self.changes.is_cut_off_from_any()
+    }
+
     /// Returns whether this server receives the changes of the topic from a voter that is up to date. Makes no call.
     pub fn is_current(&self, name: &TopicName) -> bool {
         self.changes.is_current(self.group(name))
