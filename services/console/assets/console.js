@@ -1,14 +1,22 @@
 // Live updates. The script fetches the current page again, and patches the elements that have `data-live`.
+// A page can name another address to fetch in `data-source`.
 // Forms are outside of those elements, and an element is left alone while the user selects text or has the focus in it.
 "use strict";
 
 const INTERVAL_MS = 3000;
 const TIMEOUT_MS = 30000;
 const indicator = document.getElementById("live");
+const source = document.querySelector("[data-source]")?.dataset.source ?? location.href;
+const cutOff = document.getElementById("cut-off");
 
 function show(state, text) {
   indicator.dataset.state = state;
   indicator.textContent = text;
+}
+
+function showLive(isPaused) {
+  if (cutOff.hasChildNodes()) show("stale", "Cut off: may be out of date");
+  else show(isPaused ? "paused" : "live", isPaused ? "Paused while you select" : "Live");
 }
 
 function isInUse(region) {
@@ -29,21 +37,22 @@ function patch(old, fresh) {
 }
 
 async function update() {
-  const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const response = await fetch(source, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (response.status === 401) return show("stale", "Signed out: reload the page");
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  patch(cutOff, page.getElementById("cut-off") ?? cutOff);
   let isPaused = false;
   for (const region of document.querySelectorAll("[data-live]")) {
     const fresh = page.getElementById(region.id);
-    if (!fresh) return show("stale", `Not updating: ${page.querySelector(".notice strong")?.textContent ?? "reload the page"}`);
+    if (!fresh) return show("stale", `Not updating: ${page.querySelector("main > :not(#cut-off) .notice strong")?.textContent ?? "reload the page"}`);
     if (isInUse(region)) isPaused = true;
     else patch(region, fresh);
   }
-  show(isPaused ? "paused" : "live", isPaused ? "Paused while you select" : "Live");
+  showLive(isPaused);
 }
 
 async function run() {
-  show("live", "Live");
+  showLive(false);
   for (let pauseMs = INTERVAL_MS; ; ) {
     await new Promise((resolve) => setTimeout(resolve, pauseMs));
     const start = performance.now();

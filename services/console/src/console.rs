@@ -111,15 +111,21 @@ impl Console {
             return finish(route(self.public, Request::from_parts(head, body)).await, None, None).await;
         }
         let (cookies, session) = browser.resume(&head).await;
-        let session = match session {
+        let mut session = match session {
             Ok(session) => session,
             Err(page) => return finish((cookies, page).into_response(), None, None).await,
         };
         let principal = session.principal().map(str::to_owned);
         let permit = self.requests.try_reserve(session.budget_owner(), 1);
         let response = if permit.is_some() {
+            session.detect_cut_off().await;
+            let is_cut_off = session.is_cut_off();
             head.extensions.insert(session);
-            route(self.pages, Request::from_parts(head, body)).await
+            let mut response = route(self.pages, Request::from_parts(head, body)).await;
+            if let Some(page) = response.extensions_mut().get_mut::<Page>() {
+                page.set_cut_off(is_cut_off);
+            }
+            response
         } else {
             let message = "the console is serving too many other requests; try again";
             Page::from(Status::resource_exhausted(message)).into_response()

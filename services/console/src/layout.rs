@@ -43,11 +43,12 @@ pub(crate) struct Page {
     body: Markup,
     /// The address that the browser opens next, by itself.
     forward: Option<String>,
+    is_cut_off: bool,
 }
 
 impl Page {
     pub(crate) fn new(section: Section, title: impl Into<String>, body: Markup) -> Self {
-        Self { status: StatusCode::OK, section, title: title.into(), body, forward: None }
+        Self { status: StatusCode::OK, section, title: title.into(), body, forward: None, is_cut_off: false }
     }
 
     /// Returns a step of a sign-in that sends the browser on to `url`. Unlike a redirect, it starts a new navigation.
@@ -58,6 +59,11 @@ impl Page {
 
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
+    }
+
+    /// Sets whether the page's data comes from a datacenter that is cut off, and therefore gets a warning.
+    pub(crate) fn set_cut_off(&mut self, is_cut_off: bool) {
+        self.is_cut_off = is_cut_off;
     }
 
     pub(crate) fn error(status: StatusCode, message: &str) -> Self {
@@ -137,7 +143,10 @@ pub(crate) fn frame(page: &Page, principal: Option<&str>) -> Markup {
                         }
                     }
                 } }
-                main { (page.body) }
+                main {
+                    div.stack id="cut-off" { @if page.is_cut_off { (cut_off_notice()) } }
+                    (page.body)
+                }
             }
         }
     }
@@ -177,16 +186,15 @@ pub(crate) fn notice(tone: Tone, label: &str, title: &str, text: &str, link: Opt
     html! {
         div.notice.(tone) {
             (badge(tone, label))
-            div { strong { (title) } @if !text.is_empty() { p { (with_code(text)) } } }
+            div { strong { (with_code(title)) } @if !text.is_empty() { p { (with_code(text)) } } }
             @if let Some((url, name)) = link { a href=(url) { (name) " →" } }
         }
     }
 }
 
-/// The warning on a page whose data comes from a datacenter that is cut off. It is empty otherwise.
-pub(crate) fn cut_off_notice(is_cut_off: bool) -> Markup {
-    let text = "It receives no new messages, so this page may be out of date. Open the console of another datacenter.";
-    html! { @if is_cut_off { (notice(Tone::Warning, "Warning", "This datacenter is cut off from the others", text, None)) } }
+fn cut_off_notice() -> Markup {
+    let text = "It receives no new messages or changes, so this page may be out of date. Open the console of another datacenter.";
+    notice(Tone::Warning, "Warning", "This datacenter is cut off from the others", text, None)
 }
 
 /// Reports that one part of a page, described by `title`, could not be loaded or done.

@@ -8,6 +8,7 @@
 //!   client, and `session` makes the calls of a signed-in user.
 //! - `pages` has one module per page. Pages are rendered on the server with maud, which escapes all text.
 //! - `layout` has the frame and the shared parts of the pages, and `format` the display of numbers and times.
+//! - `form` parses the fields of forms, and marks the one that an error names.
 //! - `chart` draws the last hour, and `option_form` shows and edits the options of topics and subscriptions.
 //! - `assets/console.js` keeps a page current: it fetches the page again, and patches the elements with `data-live`.
 
@@ -15,6 +16,7 @@ mod backend;
 mod chart;
 mod console;
 mod cookies;
+mod form;
 mod format;
 mod layout;
 mod option_form;

@@ -21,6 +21,7 @@ use trunkline_wire::convert::duration;
 use trunkline_wire::reflection::{comment, reflect, short_name};
 use trunkline_wire::update_mask::{Options, differences};
 
+use crate::form::{self, Mark};
 use crate::format;
 use crate::layout::with_code;
 
@@ -104,19 +105,21 @@ impl<T: Options> OptionForm<T> {
         values
     }
 
-    /// Returns the inputs of a form. Unless it `is_new`, it leaves out the options that cannot be changed.
-    pub(crate) fn inputs(&self, values: &Values, is_new: bool) -> Markup {
+    /// Returns the inputs of a form. Unless it `is_new`, it leaves out the options that cannot be changed. It marks the
+    /// field to which `error` belongs.
+    pub(crate) fn inputs(&self, values: &Values, is_new: bool, error: Option<&Status>) -> Markup {
         let is_offered = |name: &str| is_new || !IMMUTABLE.contains(&name);
         html! {
             @for (option, fields) in self.options.iter().filter(|(option, _)| is_offered(option.name())) {
-                @if let [Field { parent: Some(_), name, .. }, ..] = fields.as_slice() {
+                @if let [Field { parent: Some(_), .. }, ..] = fields.as_slice() {
                     fieldset {
                         legend { (label(option.name())) }
-                        small { (with_code(&help(option))) " To turn it off, clear “" (label(name)) "”." }
-                        @for field in fields { (field.input(values)) }
+                        @let switches = Vec::from_iter(fields.iter().filter(|field| field.is_switch()).map(|field| label(&field.name)));
+                        small { (with_code(&help(option))) " To turn it off, clear “" (switches.join("” and “")) "”." }
+                        @for field in fields { (field.input(values, error)) }
                     }
                 } @else {
-                    @for field in fields { (field.input(values)) }
+                    @for field in fields { (field.input(values, error)) }
                 }
             }
         }
@@ -135,25 +138,48 @@ impl<T: Options> OptionForm<T> {
     ) -> Result<(T, Vec<String>), Status> {
         let mut options = reflect(current);
         for (option, fields) in &self.options {
-            for (index, field) in fields.iter().enumerate() {
-                let old = normalized(values.get(&field.shown_name()).map_or("", String::as_str));
-                let Some(new) =
-                    values.get(&field.name).map(|text| normalized(text)).filter(|new| *new != old)
-                else {
-                    continue;
-                };
-                if index == 0 && new.is_empty() && !option.is_map() {
-                    options.clear_field(option);
-                    break;
-                }
-                let invalid =
-                    |problem| Status::invalid_argument(format!("{}: {problem}", label(&field.name)));
+            if is_turned_off(fields, values) {
+                options.clear_field(option);
+                continue;
+            }
+            for field in fields {
+                let Some((old, new)) = field.change(values) else { continue };
+                let invalid = |problem| form::invalid(&label(&field.name), problem);
                 field.set(&mut options, &old, &new, now_ms).map_err(invalid)?;
             }
         }
         let options: T = options.transcode_to().expect("the types have the same descriptor");
         let paths = differences(current, &options);
         Ok((options, paths))
+    }
+
+    /// Returns a line for each field in which `new` differs from `old`, with both values.
+    pub(crate) fn describe_changes(&self, old: &T, new: &T) -> Vec<String> {
+        let (old, new) = (reflect(old), reflect(new));
+        let shown =
+            |text: String| if text.is_empty() { "the default".to_owned() } else { text.replace('\n', ", ") };
+        let changed = self.fields().filter(|field| field.text(&old) != field.text(&new));
+        let line = |field: &Field| {
+            format!("{}: from {} to {}", label(&field.name), shown(field.text(&old)), shown(field.text(&new)))
+        };
+        changed.map(line).collect()
+    }
+
+    /// Returns a server's `error` with the labels and the choices of this form. See [`form::relabel`].
+    pub(crate) fn relabel(&self, error: &Status) -> Status {
+        form::relabel(error, |word| {
+            let path = word.strip_prefix("options.").unwrap_or(word);
+            // A path can continue into a field's value, as `start.time` does.
+            let is_within =
+                |name: &str| path == name || (path != word && path.starts_with(&format!("{name}.")));
+            let fields = self.fields().map(|field| field.name.as_str());
+            let others = self.options.iter().map(|(option, _)| option.name()).chain(["topic", "consumer"]);
+            if let Some(name) = fields.chain(others).find(|name| is_within(name)) {
+                return Some(label(name));
+            }
+            let enums = self.fields().filter_map(|field| field.descriptor.kind().as_enum().map(choices));
+            enums.flatten().map(|(_, text)| text).find(|text| text.to_uppercase().replace('-', "_") == word)
+        })
     }
 }
 
@@ -205,6 +231,18 @@ impl Field {
         }
     }
 
+    /// Returns whether the field can turn its policy on by itself.
+    fn is_switch(&self) -> bool {
+        self.parent.is_some() && (self.descriptor.number() == 1 || self.name == "dead_letter.discard")
+    }
+
+    /// Returns the text that was shown and the one that the user has left, if they differ.
+    fn change(&self, values: &Values) -> Option<(String, String)> {
+        let old = normalized(values.get(&self.shown_name()).map_or("", String::as_str));
+        let new = normalized(values.get(&self.name)?);
+        (new != old).then_some((old, new))
+    }
+
     fn is_size(&self) -> bool {
         self.name.contains("bytes")
     }
@@ -219,7 +257,7 @@ impl Field {
     }
 
     fn parse_entry(&self, line: &str) -> Option<(MapKey, Value)> {
-        let (name, value) = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()))?;
+        let (name, value) = form::pair(line)?;
         Some(if self.is_by_partition() {
             (MapKey::U32(name.parse().ok()?), Value::U64(value.parse().ok()?))
         } else {
@@ -227,9 +265,10 @@ impl Field {
         })
     }
 
-    fn input(&self, values: &Values) -> Markup {
+    fn input(&self, values: &Values, error: Option<&Status>) -> Markup {
         let text = |name: &str| values.get(name).map_or("", String::as_str);
         let (name, value) = (&self.name, text(&self.name));
+        let mark = Mark::new(&label(name), error);
         let (unset, mut offered) = match self.descriptor.kind() {
             Kind::Bool => ("no", vec!["yes".to_owned()]),
             Kind::Enum(values) => ("default", choices(&values).into_iter().map(|(_, text)| text).collect()),
@@ -243,15 +282,16 @@ impl Field {
             label {
                 (label(name))
                 @if self.descriptor.is_map() {
-                    textarea name=(name) rows="3" placeholder={ "One " (self.entry_form()) " per line" } { (value) }
+                    textarea name=(name) rows="3" aria-invalid=[mark.invalid()] placeholder={ "One " (self.entry_form()) " per line" } { (value) }
                 } @else if unset.is_empty() {
-                    input name=(name) value=(value) autocomplete="off";
+                    input name=(name) value=(value) autocomplete="off" aria-invalid=[mark.invalid()];
                 } @else {
-                    select name=(name) {
+                    select name=(name) aria-invalid=[mark.invalid()] {
                         option value="" { (unset) }
                         @for choice in &offered { option value=(choice) selected[choice == value] { (choice) } }
                     }
                 }
+                (mark)
                 small { (with_code(&help(&self.descriptor))) }
             }
             input type="hidden" name=(self.shown_name()) value=(text(&self.shown_name()));
@@ -300,22 +340,31 @@ impl Field {
             }
             Kind::Message(kind) if kind.full_name() == DURATION => {
                 let time = match (text.parse::<u64>(), text.parse::<StartAt>()) {
-                    (Ok(seconds), _) => Some(Duration::from_secs(seconds)),
+                    (Ok(0), _) => Some(Duration::ZERO),
                     (_, Ok(StartAt::Ago(time))) => Some(time),
                     _ => None,
                 };
                 let time = time.and_then(|time| prost_types::Duration::try_from(time).ok());
-                (time.map(|time| Value::Message(reflect(&time))), "a time such as 30 s, 5 min or 7 days")
+                (
+                    time.map(|time| Value::Message(reflect(&time))),
+                    "a time with a unit, such as 30 s, 5 min or 7 days",
+                )
             }
             Kind::Message(kind) if kind.full_name() == START_POSITION => {
-                let start =
-                    text.trim_end_matches(" ago").parse::<StartAt>().map_err(|error| error.to_string())?;
-                return Ok(Value::Message(reflect(&start.start(now_ms))));
+                return Ok(Value::Message(reflect(&form::start(text)?.start(now_ms))));
             }
             _ => return Ok(Value::String(text.to_owned())),
         };
         value.ok_or_else(|| format!("expected {expected}"))
     }
+}
+
+/// Returns whether the user has turned off the policy with these `fields`: by clearing its last switch, and setting nothing.
+fn is_turned_off(fields: &[Field], values: &Values) -> bool {
+    let is_set = |field: &Field| values.get(&field.name).is_some_and(|text| !text.trim().is_empty());
+    let is_changed = |field: &Field| field.change(values).is_some();
+    fields.iter().any(|field| field.is_switch() && is_changed(field))
+        && !fields.iter().any(|field| is_set(field) && (field.is_switch() || is_changed(field)))
 }
 
 fn fact(name: &str, descriptor: &FieldDescriptor, text: &str) -> Markup {
@@ -444,8 +493,45 @@ mod tests {
 
     #[test]
     fn invalid_text_names_its_field() {
+        for (name, text, expected) in [
+            ("default_ttl", "soon", "Default TTL: expected a time"),
+            ("retention_age", "30", "Retention age: expected a time with a unit"),
+            ("labels", " = x", "Labels: each line must be"),
+        ] {
+            let error = TOPIC.apply(&TopicOptions::default(), &labels(&[(name, text)]), 0).unwrap_err();
+            assert!(error.message().starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn policy_is_removed_only_if_none_of_its_fields_is_set() {
+        let policy = |topic: &str, attempts, discard| {
+            Some(DeadLetterPolicy { topic: topic.to_owned(), attempts, discard, ttl_expired: false })
+        };
+        let (topic, attempts, discard) = ("dead_letter.topic", "dead_letter.attempts", "dead_letter.discard");
+        for (old, changes, expected) in [
+            (policy("dead", 5, false), vec![(topic, "")], None),
+            (policy("dead", 5, false), vec![(topic, ""), (discard, "yes")], policy("", 5, true)),
+            (policy("", 5, true), vec![(topic, "dead"), (discard, "")], policy("dead", 5, false)),
+            (policy("", 5, true), vec![(attempts, "")], policy("", 0, true)),
+            (policy("", 5, true), vec![(discard, "")], None),
+        ] {
+            let current = SubscriptionOptions { dead_letter: old, ..Default::default() };
+            let mut values = SUBSCRIPTION.values(&current);
+            values.extend(labels(&changes));
+            assert_eq!(
+                SUBSCRIPTION.apply(&current, &values, 0).unwrap().0.dead_letter,
+                expected,
+                "{changes:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn error_of_a_server_gets_the_words_of_the_form() {
         let error =
-            TOPIC.apply(&TopicOptions::default(), &labels(&[("default_ttl", "soon")]), 0).unwrap_err();
-        assert!(error.message().starts_with("Default TTL: expected a time"), "{error}");
+            Status::invalid_argument("options.cleanup_policy is COMPACT, which forbids retention_age; so");
+        let expected = "Cleanup policy: is “compact”, which forbids “Retention age”; so";
+        assert_eq!(TOPIC.relabel(&error).message(), expected);
     }
 }

@@ -5,9 +5,13 @@ mod access;
 mod consumer_groups;
 mod dead_letters;
 mod delayed;
+mod deletion;
 mod message;
 mod overview;
 mod push;
+mod redrive;
+mod reset;
+mod search;
 mod seek;
 mod settings;
 mod slos;
@@ -29,7 +33,7 @@ pub(crate) fn router() -> Router {
         .route("/topic", get(topic::show))
         .route("/topic/new", get(settings::new_topic).post(settings::create_topic))
         .route("/topic/edit", get(settings::edit_topic).post(settings::update_topic))
-        .route("/topic/delete", get(settings::confirm_topic_deletion).post(settings::delete_topic))
+        .route("/topic/delete", get(deletion::confirm_topic).post(deletion::delete_topic))
         .route("/topic/abort", get(abort::confirm).post(abort::submit))
         .route("/topic/delayed", get(delayed::list))
         .route("/topic/key", get(message::find_key))
@@ -42,17 +46,20 @@ pub(crate) fn router() -> Router {
         .route("/subscription/edit", get(settings::edit_subscription).post(settings::update_subscription))
         .route(
             "/subscription/delete",
-            get(settings::confirm_subscription_deletion).post(settings::delete_subscription),
+            get(deletion::confirm_subscription).post(deletion::delete_subscription),
         )
         .route("/subscription/dead-letters", get(dead_letters::show))
         .route("/seek", get(seek::confirm).post(seek::submit))
         .route("/consumer-groups", get(consumer_groups::list))
         .route("/consumer-group", get(consumer_groups::show))
-        .route("/consumer-group/review-reset", post(consumer_groups::review_reset))
-        .route("/consumer-group/reset", post(consumer_groups::reset))
-        .route("/consumer-group/delete", get(consumer_groups::confirm_deletion).post(consumer_groups::delete))
+        .route("/consumer-group/review-reset", post(reset::review))
+        .route("/consumer-group/reset", post(reset::submit))
+        .route(
+            "/consumer-group/delete",
+            get(deletion::confirm_consumer_group).post(deletion::delete_consumer_group),
+        )
         .route("/dead-letters", get(dead_letters::list))
-        .route("/redrive", post(dead_letters::redrive))
+        .route("/redrive", post(redrive::submit))
         .route("/access", get(access::show))
         .route("/slos", get(slos::show))
         .route("/start-probes", post(slos::start_probes))

@@ -7,8 +7,10 @@ use axum::Extension;
 use axum::extract::FromRequestParts;
 use axum::extract::rejection::ExtensionRejection;
 use axum::http::request::Parts;
+use tokio::time::timeout;
 use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status};
+use trunkline_client::api::ListTopicsRequest;
 use trunkline_client::{Client, Endpoints};
 use trunkline_rpc::{Budget, Process, Reservation};
 use trunkline_types::hash64;
@@ -18,6 +20,8 @@ use crate::sso::SingleSignOn;
 
 /// The time limit of a call to the public API, including its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a request waits to learn whether its datacenter is cut off.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that all sessions of a console share.
 #[derive(Debug)]
@@ -37,6 +41,7 @@ pub(crate) struct Session {
     shared: Arc<Shared>,
     token: Option<String>,
     principal: Option<String>,
+    is_cut_off: bool,
 }
 
 impl FromRequestParts<()> for Session {
@@ -55,7 +60,20 @@ impl Session {
         token: Option<String>,
         principal: Option<String>,
     ) -> Self {
-        Self { backend, shared, token, principal }
+        Self { backend, shared, token, principal, is_cut_off: false }
+    }
+
+    /// Finds out whether the datacenter that serves this user's calls is cut off. The page reports any failure by itself.
+    pub(crate) async fn detect_cut_off(&mut self) {
+        let Ok(client) = self.client() else { return };
+        let request = ListTopicsRequest { page_size: 1, ..ListTopicsRequest::default() };
+        let listed = timeout(CUT_OFF_TIMEOUT, client.list_topics(&request)).await;
+        self.is_cut_off = matches!(listed, Ok(Ok(page)) if page.cut_off);
+    }
+
+    /// Returns the result of [`Self::detect_cut_off`].
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off
     }
 
     /// Returns the user's name, or `None` if the cluster has no authentication.

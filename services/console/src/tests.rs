@@ -153,7 +153,15 @@ async fn bad_requests_get_an_error_page() {
     let change = |path: &str| post(path).header("sec-fetch-site", "same-origin");
     let form = || change("/push");
     for (request, body, status, text) in [
-        (form(), format!("payload={}", "x".repeat(300_000)), 413, "too large"),
+        (
+            form(),
+            format!("payload={}", "x".repeat(300_000)),
+            413,
+            r#"xx</textarea><small class="problem">too large"#,
+        ),
+        (form(), format!("topic=kept&payload={}", "x".repeat(3_000_000)), 413, r#"value="kept""#),
+        (change("/topic/new"), format!("labels={}", "x".repeat(300_000)), 413, "too large"),
+        (change("/consumer-group/review-reset?name=g"), "topic=t&to=x".to_owned(), 400, "aria-invalid"),
         (form(), "topic=t&payload=kept&attributes=a".to_owned(), 400, "kept</textarea>"),
         (get("/message?topic=t&id=x"), String::new(), 400, "id: invalid digit"),
         (change("/topic/new"), "topic=kept&retention_age=soon".to_owned(), 400, "Retention age: expected"),

@@ -432,7 +432,7 @@ def test_work_outlasts_a_cut_off_datacenter_and_a_poisoned_job_is_redriven(dev):
             assert values(broker.read("failed-jobs", 1)) == [b"13"]
             page = console.wait_for("has rejected the record", "/subscription/dead-letters", topic="jobs", consumer="share.jobs")
             worker.poison = None
-            assert "Redrove 1 dead letter" in console.submit("/redrive", **page.hidden_fields()).text
+            assert "Redrove 1 dead letter" in console.redrive_all(page).text
             wait_until_done(broker, "jobs", 21)
             assert (worker.records[-1].value, worker.records[-1].headers) == (b"13", ())
             dev.cli("heal", "sea")

@@ -45,6 +45,10 @@ class Page:
             fields.append((name, "".join(re.findall(r'value="([^"]*)" selected', options))))
         return {name: html.unescape(value) for name, value in fields}
 
+    def marked(self):
+        """The names of the fields that an error has marked."""
+        return re.findall(r'name="([^"]*)"[^>]* aria-invalid="true"', self.source)
+
     def message_ids(self):
         return [int(number) for number in re.findall(r'href="/message\?[^"]*id=(\d+)"', self.source)]
 
@@ -89,6 +93,10 @@ class Console:
         assert response.status == 303, response.text
         return self.get(response.headers["Location"])
 
+    def redrive_all(self, page):
+        """Presses that button on a page of dead letters, and confirms."""
+        return self.submit("/redrive", **self.post("/redrive", **page.hidden_fields()).hidden_fields())
+
     def wait_for(self, text, path="/", **query):
         pages = [None]
 
@@ -132,7 +140,8 @@ def test_consumer_group_is_reset_and_deleted(shared, console, nyc, topic):
     deletion = console.get("/consumer-group/delete", name=name)
     assert all("<script>alert" not in one.source for one in (page, listing, review, deletion))
     typed = html.unescape(re.search("<code>(.*?)</code>", deletion.source)[1])
-    assert "is deleted" in console.submit(f"/consumer-group/delete?{query}", name=typed).text
+    assert f"its offsets in: {topic}." in deletion.text
+    assert "is deleted" in console.submit(f"/consumer-group/delete?{query}", **deletion.hidden_fields(), name=typed).text
     assert console.get("/consumer-group", name=name).status == 404
 
 
@@ -270,13 +279,15 @@ def test_topic_is_created_edited_and_deleted(console, nyc, topic):
     form = console.get("/topic/edit", topic=topic).form()
     console.submit("/topic/edit", **form)
     rejected = console.post("/topic/edit", **form | {"default_ttl": "10000 days"})
-    assert rejected.status == 400 and "options.default_ttl" in rejected.text and rejected.form()["default_ttl"] == "10000 days"
+    assert rejected.status == 400 and rejected.form()["default_ttl"] == "10000 days"
+    assert "Default TTL: is " in rejected.text and rejected.marked() == ["default_ttl"]
     warning = console.post("/topic/edit", **form | {"retention_age": "7 days"})
     assert "can lose messages" in warning.text and nyc.GetTopic().topic.options == options
     assert "Retention age 7 days" in console.submit("/topic/edit", **warning.form()).text
 
     form = console.get(created.link("Delete")).form()
-    assert console.post("/topic/delete", **form, name="another").status == 400
+    mistyped = console.post("/topic/delete", **form, name="another")
+    assert (mistyped.status, mistyped.marked()) == (400, ["name"])
     console.submit("/topic/delete", **form, name=topic)
     with fails("NOT_FOUND"):
         nyc.GetTopic()
@@ -325,6 +336,7 @@ def test_push_and_seek(console, nyc, topic):
     console.wait_for("will receive 2 messages (IDs 2 to 3) again", "/seek", topic=topic, consumer="c", to=2)
     beyond = console.get("/seek", topic=topic, consumer="c", to=99)
     assert beyond.status == 400 and "at most 5 is allowed" in beyond.text, beyond.text
+    assert beyond.marked() == ["to"] and beyond.form()["to"] == "99"
 
 
 def test_partitions_are_added_browsed_and_moved(console, nyc, topic):
@@ -375,14 +387,117 @@ def test_dead_letters_are_listed_and_redriven(console, nyc, topic):
     first = re.search(r'name="id" value="(\d+)"', page.source)[1]
     assert "Redrove 1 dead letter" in console.submit("/redrive", id=first, **page.hidden_fields()).text
     one = payloads(nyc.pop())
-    assert "Redrove 1 dead letter" in console.submit("/redrive", **page.hidden_fields()).text
+    wait_until(lambda: "This redrives 1 dead letter" in console.post("/redrive", **page.hidden_fields()).text)
+    assert "Redrove 1 dead letter" in console.redrive_all(page).text
     assert sorted(one + payloads(nyc.pop())) == [b"bad-1", b"bad-2"]
     console.wait_for("No dead letters are waiting", "/subscription/dead-letters", topic=topic, consumer="c")
 
     attributes = {"trunkline-dead-letter-topic": topic, "trunkline-dead-letter-consumer": "c"}
     nyc.using(topic=f"{topic}.dead").push({"payload": b"forged", "attributes": attributes})
     page = console.wait_for("Unverified", "/subscription/dead-letters", topic=topic, consumer="c")
-    assert "Left out 1 unverified dead letter" in console.submit("/redrive", **page.hidden_fields()).text
+    assert "Left out 1 unverified dead letter" in console.redrive_all(page).text
+
+
+def test_redrive_covers_only_the_dead_letters_that_it_has_counted(console, nyc, topic):
+    def fail(count, position):
+        def reject():
+            if deliveries := nyc.poll():
+                nyc.Nack(tokens=tokens(deliveries), error="Traceback:\n  line 7")
+            return nyc.position() == position
+
+        nyc.push(*[b"bad"] * count)
+        wait_until(reject)
+        wait_until(lambda: f"This redrives {position} dead" in console.post("/redrive", topic=topic, consumer="c").text)
+
+    nyc.subscribe(dead_letter={"topic": f"{topic}.dead", "attempts": 1})
+    fail(60, 60)
+    page = console.get("/subscription/dead-letters", topic=topic, consumer="c")
+    assert "50 dead letters on this page" in page.text and '<pre class="traceback">Traceback:\n  line 7' in page.source
+    confirmation = console.post("/redrive", **page.hidden_fields())
+    fail(1, 61)
+    done = console.submit("/redrive", **confirmation.hidden_fields())
+    assert "Redrove 60 dead letters" in done.text
+
+
+def test_confirmation_covers_only_the_change_that_it_has_shown(console, nyc, topic):
+    nyc.CreateTopic()
+    first = console.post("/topic/edit", **console.get("/topic/edit", topic=topic).form() | {"partitions": "2"})
+    assert "adds partitions" in first.text
+    second = console.post("/topic/edit", **first.form() | {"partitions": "", "retention_age": "30 min"})
+    assert "can lose messages" in second.text and "Retention age: from the default to 30 min" in second.text, second.text
+    assert not nyc.GetTopic().topic.options.HasField("retention_age")
+    console.submit("/topic/edit", **second.form())
+    console.submit("/topic/edit", **console.get("/topic/edit", topic=topic).form() | {"retain_forever": "yes"})
+    options = nyc.GetTopic().topic.options
+    assert options.retain_forever and not options.HasField("retention_age")
+
+
+def test_policy_is_replaced_and_durations_need_a_unit(console, nyc, topic):
+    nyc.subscribe(dead_letter={"topic": f"{topic}.dead"}, retry={"min": seconds(1), "max": seconds(2)})
+    form = console.get("/subscription/edit", topic=topic, consumer="c").form()
+    rejected = console.post("/subscription/edit", **form | {"delete_after_idle": "7"})
+    assert (rejected.status, rejected.marked()) == (400, ["delete_after_idle"]) and "with a unit" in rejected.text
+    console.submit("/subscription/edit", **form | {"dead_letter.topic": "", "dead_letter.discard": "yes", "retry.min": "", "retry.max": "9 s"})
+    options = nyc.GetSubscription().subscription.options
+    assert (options.dead_letter.topic, options.dead_letter.discard, options.retry.min.seconds, options.retry.max.seconds) == ("", True, 0, 9)
+
+
+def test_creation_of_a_topic_is_reported_truthfully(console, topic):
+    assert f"has created the topic {topic}" in console.submit("/push", topic=topic, payload="x").text
+    assert "has created" not in console.submit("/push", topic=topic, payload="x").text
+    again = console.post("/topic/new", topic=topic)
+    assert (again.status, again.marked()) == (409, ["topic"]) and "already exists" in again.text
+    rejected = console.post("/topic/new", topic=f"{topic}.2", cleanup_policy="compact", retention_age="1h")
+    assert rejected.marked() == ["cleanup_policy"] and "--retain" not in rejected.text, rejected.text
+
+
+def test_deletion_names_those_who_need_the_topic(shared, console, nyc, topic):
+    nyc.push(b"x")
+    stale = console.get("/topic/delete", topic=topic)
+    nyc.using(topic=f"{topic}.jobs").subscribe(dead_letter={"topic": topic})
+    shared.cli("consumer-groups", "reset", f"{topic}-group", topic, "--offset", "0", "--yes")
+    console.wait_for(f"dead letters: c of {topic}.jobs. These consumer groups lose their offsets in it: {topic}-group.", "/topic/delete", topic=topic)
+    again = console.post("/topic/delete", **stale.hidden_fields(), name=topic)
+    assert again.status == 400 and "have changed" in again.text and nyc.GetTopic()
+    console.submit("/topic/delete", **again.form())
+
+
+def test_search_covers_every_partition(console, nyc, topic):
+    def shown(page):
+        return [int(number) for number in re.findall(r"body-(\d+)", page.text)]
+
+    key = key_in(3, 4)
+    nyc.subscribe()
+    nyc.push({"payload": b"body-0", "key": key, "attributes": {"region": "eu"}})
+    nyc.update_topic(partitions=4)
+    wait_until(lambda: len(nyc.GetTopic().partitions) == 4)
+    for number in range(1, 10):
+        assert console.post("/push", topic=topic, payload=f"body-{number}", partition=number % 4).status == 303
+    console.wait_for("body-9", "/topic", topic=topic)
+    for search, expected in [
+        ({"key": key}, [0]),
+        ({"text": "body-7"}, [7]),
+        ({"attribute": "region = eu"}, [0]),
+        ({"from": "1:2"}, [9, 5]),
+        ({"from": "1h ago"}, list(range(9, -1, -1))),
+    ]:
+        assert shown(console.get("/topic", topic=topic, **search)) == expected, search
+    pages = [console.get("/topic", topic=topic, last=4)]
+    while "Older" in pages[-1].text:
+        pages.append(console.get(pages[-1].link("Older")))
+    assert list(map(shown, pages)) == [[9, 8, 7, 6], [5, 4, 3, 2], [1, 0]]
+    assert shown(console.get(pages[-1].link("← Newer"))) == [5, 4, 3, 2]
+    assert "is in this range" in console.get("/topic", topic=topic, until="1h ago").text
+
+    seek = console.wait_for("message 1:3, only in partition 1", "/seek", topic=topic, consumer="c", to="1:3")
+    assert "moved to message 1:3" in console.submit("/seek", **seek.hidden_fields()).text
+
+    review, reset = (f"/consumer-group/{action}?name={topic}" for action in ("review-reset", "reset"))
+    assert console.post(review, topic=topic, partition="some", to="latest").marked() == ["partition"]
+    confirmation = console.post(review, topic=topic, partition="all", to="latest")
+    console.submit("/push", topic=topic, payload="after the review", partition=0)
+    offsets = console.submit(reset, **confirmation.hidden_fields()).text
+    assert re.findall(rf"{topic} (\d \d) ", offsets) == ["0 3", "1 3", "2 2", "3 2"], offsets
 
 
 def test_sign_in_and_out(secured):
@@ -415,6 +530,10 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
         assert other.topic not in user.wait_for(own.topic, path).text
     overview = user.get("/")
     assert "does not have the monitor permission" in overview.text and "nyc-store-1" not in overview.text
+    source = re.search(r'id="problems" data-live data-source="([^"]*)"', overview.source)[1]
+    assert own.topic in user.get(source).text
+    secured.change_policy(f"acl grant {topic}-pusher push --prefix {topic}")
+    Console(secured.admins["nyc"], secured.principal(f"{topic}-pusher")).wait_for("You may not see", "/subscriptions")
     assert "secret" in user.get("/message", topic=own.topic, id=1).text
     for denied in (
         user.get("/slos"),
@@ -479,13 +598,17 @@ def test_5000_topics(dev):
 def test_overview_names_a_datacenter_that_is_cut_off(dev):
     nyc, sea = Console(dev.admins["nyc"]), Console(dev.admins["sea"])
     nyc.wait_for("sea Healthy")
-    dev.client("sea").subscribe()
+    dev.client("sea").subscribe(dead_letter={"topic": "dead"})
+    sea.wait_for("dead None", "/dead-letters")
     assert "cut off" not in sea.get("/topic", topic="t").text
     dev.cli("cut", "sea")
     assert "sea Unreachable" in nyc.wait_for("atacenter sea is unreachable").text
     sea.wait_for("atacenter sea is cut off")
     sea.wait_for("This datacenter is cut off", "/topic", topic="t")
     sea.wait_for("This datacenter is cut off", "/subscription", topic="t", consumer="c")
+    for path in ("/topics", "/subscriptions", "/consumer-groups", "/topic/delete?topic=t", "/dead-letters"):
+        page = sea.wait_for("This datacenter is cut off", path)
+    assert "dead None" not in page.text and "cut off" not in nyc.get("/topics").text
     dev.cli("heal", "sea")
     nyc.wait_for("sea Healthy")
 
@@ -516,8 +639,9 @@ def test_overview_names_a_stuck_consumer_and_a_poison_message(dev):
         assert "frozen-worker" in console.get(details).text
         wait_until(lambda: overview_has("Subscription c of emails: poison message"))
         stays(lambda: not overview_has("has no problems"), 0.2)
-        overview = console.get("/").text
-        assert overview.count("no consumer") == 1 and "110 subscriptions have no consumer" in overview, overview
+        problems, table = console.get("/").text.split("All subscriptions")
+        assert problems.count("no consumer") == 1 and "110 subscriptions have no consumer" in problems, problems
+        assert table.count("Stalled: no consumer") == 3 and "Not shown: 107 further" in table, table
         lines = [json.loads(line) for line in dev.cli("status", "--json", check=False).stdout.splitlines()]
         reasons = [line["reason"] for line in lines if line["kind"] == "subscription_problem"]
         assert reasons == ["poison_message", "stuck_consumer", "no_consumer"]

@@ -155,6 +155,22 @@ def test_sign_in_push_and_live_updates(secured, browser, topic):
     browser.wait_for("Signed out")
 
 
+def test_overview_of_a_tenant_updates_behind_the_edge(secured, browser, topic):
+    def denials():
+        lines = (secured.directory / "data/audit.log").read_text().splitlines()
+        return sum(f'"principal":"{topic}"' in line and "PermissionDenied" in line for line in lines)
+
+    secured.change_policy(f"acl grant {topic} consume --prefix {topic}")
+    browser.open(f"https://{secured.edge_admin}/", "Paste the contents")
+    browser.type("token", secured.principal(topic).token)
+    browser.click("Sign in", "does not have the monitor permission")
+    wait_until(lambda: denials() == 1)
+    secured.client(topic=topic).using(consumer="latecomer").subscribe()
+    browser.wait_for("latecomer")
+    assert denials() == 1
+    browser.check_layout("overview-tenant")
+
+
 def test_another_site_cannot_submit_a_form(shared, nyc, browser, topic):
     form = f'<form method=post action="http://{shared.admins["nyc"]}/push"><input name=topic value={topic}><button>Win</button>'
     browser.open(f"data:text/html,{form}", "Win")
@@ -228,7 +244,9 @@ def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
         browser.click("Dead letters", "3 dead letters")
         browser.click("ledger", "broken-2")
         browser.check_layout("dead-letters")
-        browser.click("Redrive all", "Redrove 3 dead letters")
+        browser.click("Redrive all", "This redrives 3 dead letters")
+        browser.check_layout("redrive")
+        browser.click("Redrive", "Redrove 3 dead letters")
 
         browser.click("Overview", "Raft groups")
         cluster.cli("cut", "sea")
@@ -236,6 +254,8 @@ def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
         browser.check_layout("overview-outage", "dark")
         browser.click("SLOs", "99% within 1 s")
         browser.check_layout("slos")
+        browser.open(f"http://{cluster.admins['sea']}/topics", "Cut off: may be out of date")
+        browser.check_layout("topics-cut-off")
 
 
 def test_every_page_fits_with_long_names(secured, browser, topic):
@@ -246,7 +266,7 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
     message = {"payload": payload.encode(), "key": "key" * 30, "attributes": {"name" * 20: "value" * 30}}
     client.subscribe(dead_letter={"topic": f"{topic}.dead", "attempts": 1}, labels={"label" * 10: "value" * 20})
     client.push(message, message, message | {"delay": seconds(3600)})
-    client.Nack(tokens=tokens(client.pop()))
+    client.Nack(tokens=tokens(client.pop()), error=f'Traceback (most recent call last):\n  File "{"/path" * 40}", line 7\nKeyError')
 
     def is_dead_lettered():
         client.poll()

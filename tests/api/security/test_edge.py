@@ -7,6 +7,7 @@ import pytest
 from client import TIMEOUT, api_errors, fails, ids, messages, outcome, payloads, tokens, wait_until
 from cluster import presented_certificate, program
 from credentials import HOUR, PLAINTEXT, Credential
+from operability.test_console import Console
 
 
 def test_grpcurl_works_through_the_edge(secured, tenant):
@@ -87,6 +88,20 @@ def test_cli_works_through_the_edge(secured, topic):
     assert topic in secured.cli("acl", "list", topic).stdout
     secured.cli("push", topic, "hello", "--ack", "ordered", env=addresses)
     assert payloads(secured.client(topic=topic).read(1)) == [b"hello"]
+
+
+def test_console_works_behind_the_edge(processes):
+    """As in Compose and Kubernetes, the browser reaches a message-id node through the proxy, and so does that node's console."""
+    processes.launch(["nyc"], secure=True).start_edge()
+    processes.flags["nyc-id"].append(f"--set=console.endpoints=nyc={processes.edge}")
+    processes.restart("nyc-id")
+    processes.wait_healthy("nyc-id")
+    wait_until(lambda: "nyc-id" in processes.cli("status", "--admin", processes.edge_admin, check=False).stdout)
+    console = Console(processes.edge_admin, processes.admin())
+    console.wait_for("nyc-store1")
+    assert "Pushed message 1" in console.submit("/push", topic="orders", payload="through the edge").text
+    console.wait_for("through the edge", "/topic", topic="orders")
+    assert console.post("/push", {"Origin": f"https://{processes.admins['nyc']}"}, topic="orders").status == 403
 
 
 def test_forwarded_address_is_ignored_by_default(secured, topic):

@@ -85,6 +85,13 @@ def test_each_step_can_reach_another_node(cluster, provider, browser):
     assert refresh.split(";")[0] not in logs and parse_qs(urlsplit(callback).query)["code"][0] not in logs
 
 
+def test_sign_in_returns_to_the_edge_proxy(cluster, browser):
+    browser.address = cluster.start_edge().edge_admin
+    browser.origin = f"https://{browser.address}"
+    assert forwarded_to(browser.sign_in("/topics")) == "/topics"
+    assert "corp:alice" in browser.wait_for("tickets", "/topics").text
+
+
 def test_another_site_can_neither_sign_in_nor_redirect(cluster, provider, browser):
     assert browser.post("/session/sso", {"Origin": "https://attacker.example"}).status == 403 and not browser.cookies
     attacker = Browser(cluster, provider)

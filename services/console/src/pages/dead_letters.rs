@@ -1,24 +1,20 @@
-//! The subscriptions that have a dead-letter policy, their dead letters, and the redrive.
+//! The subscriptions that have a dead-letter policy, and their dead letters.
 //!
 //! These pages are not live, because they read whole messages, and because a row must not change under its button.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use axum::Form;
 use axum::extract::Query;
-use axum::response::Redirect;
 use futures::StreamExt as _;
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
 use trunkline_client::Client;
-use trunkline_client::api::{
-    DeadLetter, ListDeadLettersRequest, ListSubscriptionsRequest, RedriveDeadLettersRequest,
-};
+use trunkline_client::api::{DeadLetter, ListDeadLettersRequest, ListSubscriptionsRequest};
 
 use super::topics;
-use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, paged, table};
+use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, paged, table, with_code};
 use crate::session::Session;
 use crate::{format, payload, urls};
 
@@ -50,12 +46,20 @@ pub(super) async fn list(session: Session, Query(Offset { offset }): Query<Offse
     let policies = policies(&client).await?;
     let url = |offset| format!("/dead-letters?offset={offset}");
     let (shown, footer) = paged(&policies, offset, SUBSCRIPTIONS_PER_PAGE, url);
-    let rows: Vec<_> = shown.iter().map(|policy| policy_cells(&client, policy)).collect();
+    let rows: Vec<_> =
+        shown.iter().map(|policy| policy_cells(&client, policy, session.is_cut_off())).collect();
     let rows: Vec<Markup> = futures::stream::iter(rows).buffered(CONCURRENT_LISTINGS).collect().await;
     let body = html! {
         (heading("Dead letters", "Messages that have used up their delivery attempts or their TTL, by subscription", ""))
+        @if policies.len() == POLICIES_MAX {
+            @let title = format!("Only {} subscriptions are listed", format::count(POLICIES_MAX as u64));
+            (notice(Tone::Warning, "Incomplete", &title, "These have the largest dead-letter topics.", None))
+        }
         section.card {
-            @if rows.is_empty() {
+            @if rows.is_empty() && session.principal().is_some() {
+                @let text = "You may not see the subscriptions of a topic unless you have the consume or manage permission on it, or monitor.";
+                (empty("No subscription that you may see has a dead-letter topic", text))
+            } @else if rows.is_empty() {
                 (empty(
                     "No subscription has a dead-letter topic",
                     "Without one, a failing message is delivered again and again. See `trunkline subscribe --help`.",
@@ -94,7 +98,7 @@ async fn policies(client: &Client) -> Result<Vec<Policy>, Status> {
     }
 }
 
-async fn policy_cells(client: &Client, policy: &Policy) -> Markup {
+async fn policy_cells(client: &Client, policy: &Policy, is_cut_off: bool) -> Markup {
     let Policy { topic, consumer, dead_letter_topic, retained } = policy;
     let selection = Selection { topic: topic.clone(), consumer: consumer.clone(), ..Selection::default() };
     let listing = if *retained == Some(0) { Ok(Listing::default()) } else { read(client, &selection).await };
@@ -104,11 +108,13 @@ async fn policy_cells(client: &Client, policy: &Policy) -> Markup {
         td.name { (dead_letter_topic) }
         td {
             @match listing {
-                Err(error) => { span.muted { (error.message()) } }
-                Ok(Listing { rows, next, .. }) if rows.is_empty() && next.is_empty() => { (badge(Tone::Good, "None")) }
-                Ok(Listing { rows, next, .. }) => {
-                    @let count = format::plural(rows.len() as u64, "dead letter");
-                    @let text = if next.is_empty() { count } else { format!("At least {count}") };
+                Err(error) => { span.muted { (with_code(error.message())) } }
+                Ok(Listing { count: 0, next, .. }) if next.is_empty() => {
+                    @if is_cut_off { (badge(Tone::Neutral, "Unknown")) } @else { (badge(Tone::Good, "None")) }
+                }
+                Ok(Listing { count, next, .. }) => {
+                    @let count = format::plural(count, "dead letter");
+                    @let text = if next.is_empty() && !is_cut_off { count } else { format!("At least {count}") };
                     a href=(urls::dead_letters(topic, consumer)) { (badge(Tone::Warning, &text)) }
                 }
             }
@@ -132,7 +138,9 @@ pub(super) struct Selection {
 /// The table rows of dead letters that have not been redriven, oldest first.
 #[derive(Default)]
 struct Listing {
+    /// A dead letter has a second row if it has an error text.
     rows: Vec<Markup>,
+    count: u64,
     /// The token of the next page. Empty on the last page.
     next: String,
     dead_letter_topic: String,
@@ -151,9 +159,13 @@ async fn read(client: &Client, selection: &Selection) -> Result<Listing, Status>
         let page = client.list_dead_letters(&request).await?;
         for letter in page.dead_letters.iter().filter(|letter| !letter.redriven) {
             listing.rows.push(letter_cells(&page.dead_letter_topic, letter));
+            if !letter.error.is_empty() {
+                listing.rows.push(html! { td colspan="7" { pre.traceback { (letter.error) } } });
+            }
+            listing.count += 1;
         }
         (listing.next, listing.dead_letter_topic) = (page.next_page_token, page.dead_letter_topic);
-        if listing.next.is_empty() || listing.rows.len() >= LETTERS_PER_PAGE as usize {
+        if listing.next.is_empty() || listing.count >= u64::from(LETTERS_PER_PAGE) {
             break;
         }
     }
@@ -172,10 +184,7 @@ fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
     html! {
         td.nowrap { a href=(urls::message(dead_letter_topic, received.partitioned_id())) { (original) } }
         td.nowrap.muted { (format::time(received.push_time)) }
-        td {
-            span.nowrap { (cause) ", " (format::plural(letter.attempts.into(), "attempt")) }
-            @if !letter.error.is_empty() { div.name.muted { (letter.error) } }
-        }
+        td.nowrap { (cause) ", " (format::plural(letter.attempts.into(), "attempt")) }
         (payload::cells(received))
         td.number {
             @if letter.unverified {
@@ -188,7 +197,7 @@ fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
 }
 
 pub(super) async fn show(session: Session, Query(selection): Query<Selection>) -> Result<Page, Page> {
-    let Listing { rows, next, dead_letter_topic } = read(&session.client()?, &selection).await?;
+    let Listing { rows, count, next, dead_letter_topic } = read(&session.client()?, &selection).await?;
     let Selection { topic, consumer, redriven, unverified, .. } = &selection;
     let subtitle = html! {
         "Subscription " a href=(urls::subscription(topic, consumer)) { (consumer) } " of " (topic)
@@ -215,49 +224,20 @@ pub(super) async fn show(session: Session, Query(selection): Query<Selection>) -
             input type="hidden" name="consumer" value=(consumer);
             input type="hidden" name="dead_letter_topic" value=(dead_letter_topic);
             @if rows.is_empty() && next.is_empty() {
-                (empty("No dead letters are waiting", "Those that have been redriven are not listed."))
+                @let title = if session.is_cut_off() { "This datacenter knows of no dead letters" } else { "No dead letters are waiting" };
+                (empty(title, "Those that have been redriven are not listed."))
             } @else {
                 header {
                     span.muted { "A redrive delivers the message again, only to this subscription. Fix its consumer first." }
                     button.primary { "Redrive all" }
                 }
                 (table(&["Message", "Failed (UTC)", "Cause", "Key", ">Size", "Payload", ""], rows))
-                @if !next.is_empty() { footer { span.pager { a href=(next_url) { "Next →" } } } }
+                footer {
+                    span { (format::plural(count, "dead letter")) " on this page" }
+                    @if !next.is_empty() { span.pager { a href=(next_url) { "Next →" } } }
+                }
             }
         }
     };
     Ok(Page::new(Section::DeadLetters, format!("Dead letters of {consumer}"), body))
-}
-
-#[derive(Deserialize)]
-pub(super) struct Redrive {
-    topic: String,
-    consumer: String,
-    /// The topic that `id` refers to, in case the subscription's policy has changed since the page was shown.
-    #[serde(default)]
-    dead_letter_topic: String,
-    /// `None` selects all dead letters.
-    id: Option<u64>,
-}
-
-pub(super) async fn redrive(
-    session: Session,
-    Form(Redrive { topic, consumer, dead_letter_topic, id }): Form<Redrive>,
-) -> Result<Redirect, Page> {
-    let url = urls::dead_letters(&topic, &consumer);
-    let ids = id.into_iter().collect();
-    let request = RedriveDeadLettersRequest { topic, consumer, dead_letter_topic, ids, force: false };
-    let client = session.waiting_client()?;
-    let response = match id {
-        Some(_) => client.redrive_dead_letters(&request).await?,
-        None => client.redrive_all_dead_letters(&request).await?,
-    };
-    if id.is_some() && !response.not_found.is_empty() {
-        return Err(Status::not_found("this dead letter does not exist, or has expired").into());
-    }
-    let mut url = format!("{url}&redriven={}", response.redriven.len());
-    if !response.unverified.is_empty() {
-        url += &format!("&unverified={}", response.unverified.len());
-    }
-    Ok(Redirect::to(&url))
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use axum::extract::Query;
 use maud::{Markup, html};
+use serde::Deserialize;
 use trunkline_api::Status;
-use trunkline_api::condition::Condition;
 use trunkline_client::api::{HistorySample, ListSubscriptionsResponse};
 use trunkline_health::{
     LAG_MS, LastBackup, RankedProblem, Subject, copied_percent, disk_left, disk_severity, is_damaged,
@@ -24,15 +25,28 @@ use crate::urls;
 
 /// The number of subscriptions in the overview's table.
 const SUBSCRIPTIONS_MAX: usize = 5;
+const NO_DATACENTERS: &str = "The datacenters cannot be shown";
 
-pub(super) async fn show(session: Session) -> Page {
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Scope {
+    /// Leaves out the status of the cluster. The updates of a user who may not see it have this, because the audit log would
+    /// record each denial.
+    without_cluster: bool,
+}
+
+pub(super) async fn show(session: Session, Query(scope): Query<Scope>) -> Page {
     let filter = Filter::default();
-    let (status, listing, history) = tokio::join!(
-        session.admin(admin_service::STATUS, StatusRequest {}),
-        subscriptions::ranked(&session, &filter),
-        history(&session)
-    );
-    let is_live = !status.as_ref().is_err_and(is_denied) && !listing.as_ref().is_err_and(is_denied);
+    let status = async {
+        if scope.without_cluster {
+            return Err(Status::permission_denied("this address leaves them out"));
+        }
+        session.admin(admin_service::STATUS, StatusRequest {}).await
+    };
+    let (status, listing, history) =
+        tokio::join!(status, subscriptions::ranked(&session, &filter), history(&session));
+    let is_live = !listing.as_ref().is_err_and(is_denied);
+    let denial = status.as_ref().err().filter(|error| is_denied(error));
     let subtitle = match &status {
         Ok(StatusResponse { datacenter, upgrade: Some(upgrade), .. }) => {
             format!("The cluster as seen from {datacenter}, at feature version {}", upgrade.active)
@@ -42,7 +56,10 @@ pub(super) async fn show(session: Session) -> Page {
     };
     let body = html! {
         (heading("Overview", subtitle, ""))
-        div.notices id="problems" data-live[is_live] { (problems(&status, &listing)) }
+        div.notices id="problems" data-live[is_live] data-source=[denial.map(|_| "/?without_cluster=true")] {
+            (problems(&status, &listing))
+        }
+        @if let Some(error) = denial { (failure(NO_DATACENTERS, error)) }
         div.stack id="cluster" data-live[is_live] {
             @if listing.is_ok() || history.is_ok() { (chart::card("All topics in the last hour", &history, &Measure::ALL)) }
             @if let Ok(status) = &status {
@@ -77,7 +94,7 @@ fn problems(
             (notice(Tone::Good, "Healthy", "The cluster has no problems, and no active subscription is stalled", "", None))
         }
         @for ranked in &problems { (problem(ranked)) }
-        @if let Err(error) = status { (failure("The datacenters cannot be shown", error)) }
+        @if let Some(error) = status.as_ref().err().filter(|error| !is_denied(error)) { (failure(NO_DATACENTERS, error)) }
         @if let Err(error) = listing { (failure("The subscriptions cannot be shown", error)) }
     }
 }
@@ -93,18 +110,16 @@ fn problem(RankedProblem { problem, subject }: &RankedProblem) -> Markup {
     notice(tone, label, &format::sentence(&problem.summary), &problem.next_step, link)
 }
 
-/// Lists the subscriptions that most need attention, except those without a consumer, which are one problem.
+/// Lists the subscriptions that most need attention.
 fn first_subscriptions(listing: &ListSubscriptionsResponse) -> Markup {
-    let rows = listing.subscriptions.iter().zip(&listing.statuses);
-    let rows: Vec<_> = rows
-        .filter(|(_, status)| status.condition() != Condition::NoConsumer)
-        .take(SUBSCRIPTIONS_MAX)
-        .collect();
+    let rows = Vec::from_iter(listing.subscriptions.iter().zip(&listing.statuses).take(SUBSCRIPTIONS_MAX));
+    let omitted = listing.total_size.saturating_sub(rows.len() as u64);
     html! {
         @if !rows.is_empty() {
             section.card {
                 header { h2 { "Subscriptions" } a href="/subscriptions" { "All subscriptions →" } }
                 (subscriptions::rows(&rows))
+                @if omitted > 0 { footer { "Sorted by severity. Not shown: " (format::plural(omitted, "further subscription")) "." } }
             }
         }
     }

@@ -3,59 +3,97 @@
 use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use maud::html;
+use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
-use trunkline_api::cause::Cause;
 use trunkline_api::convert::timestamp;
 use trunkline_client::{Client, StartAt};
-use trunkline_types::Partition;
+use trunkline_types::{Partition, PartitionCount};
 
-use super::topic::{partition, position};
-use crate::layout::{Page, Section, Tone, heading, notice};
+use crate::form::{self, Input, POSITION_EXAMPLES};
+use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
 use crate::session::Session;
 use crate::{format, urls};
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Seek {
     topic: String,
     consumer: String,
     /// Empty for all partitions.
-    #[serde(default)]
     partition: String,
     to: String,
+}
+
+impl Seek {
+    pub(super) fn new(topic: &str, consumer: &str) -> Self {
+        Self { topic: topic.to_owned(), consumer: consumer.to_owned(), ..Self::default() }
+    }
+
+    fn target(&self) -> Result<(Option<Partition>, StartAt), Status> {
+        form::position("Position", &self.to, form::partition(&self.partition)?)
+    }
+
+    /// Returns the form, for a topic with `partition_count` partitions. `error` is the reason why it was rejected.
+    pub(super) fn card(&self, partition_count: u32, error: Option<&Status>) -> Markup {
+        html! {
+            section.card {
+                header { h2 { "Seek" } }
+                form.fields action="/seek" {
+                    input type="hidden" name="topic" value=(self.topic);
+                    input type="hidden" name="consumer" value=(self.consumer);
+                    (Input { placeholder: POSITION_EXAMPLES, ..Input::required("Position", "to", &self.to) }.render(error))
+                    @if partition_count > 1 { (form::partition_choice(partition_count, &self.partition, error)) }
+                    p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
+                    div { button { "Review seek" } }
+                }
+            }
+        }
+    }
+
+    /// Returns the form again, with the error.
+    async fn rejected(&self, client: &Client, error: &Status) -> Page {
+        let (Self { topic, consumer, .. }, error) = (self, form::relabel_position(error));
+        let count = client.partition_count(topic).await.map_or(1, PartitionCount::get);
+        let subtitle = html! { "Subscription " a href=(urls::subscription(topic, consumer)) { (consumer) } " of " (topic) };
+        let body = html! {
+            div.narrow.stack {
+                (heading("Seek", subtitle, ""))
+                (failure("The seek has failed", &error))
+                (self.card(count, Some(&error)))
+            }
+        };
+        Page::new(Section::Subscriptions, "Seek", body).with_status(http_status(&error))
+    }
 }
 
 /// The content of the confirmation.
 struct Preview {
     skips: bool,
     summary: String,
+    /// The value of the field `partition`.
+    partition: String,
     /// The position in the form of the field `to`. It is fixed, so that messages which arrive in the meantime are not skipped.
     to: String,
     /// The same position for people.
     place: String,
 }
 
-async fn preview(
-    client: &Client,
-    Seek { topic, consumer, .. }: &Seek,
-    partition: Option<Partition>,
-    to: StartAt,
-    now_ms: u64,
-) -> Result<Preview, Status> {
-    let client = client.in_partition(partition);
-    match client.preview_seek(topic, consumer, to.start(now_ms)).await {
-        Err(error) if partition.is_none() && matches!(Cause::of(&error), Cause::WrongPartition(_)) => {}
-        result => {
-            let one = result?;
-            let place = format!("message {}", format::id(partition.map_or(0, Partition::get), one.to));
-            return Ok(Preview {
-                skips: one.to > one.from,
-                summary: one.to_string(),
-                to: one.to.to_string(),
-                place,
-            });
-        }
+async fn preview(client: &Client, seek: &Seek, now_ms: u64) -> Result<Preview, Status> {
+    let (Seek { topic, consumer, .. }, (selected, to)) = (seek, seek.target()?);
+    let is_partitioned = client.current_topic(topic).await?.partitions.len() > 1;
+    // The pages show the IDs of partition 0 without its number.
+    if selected.is_some() || !is_partitioned || matches!(to, StartAt::MessageId(_)) {
+        let partition = selected.unwrap_or_default();
+        let one = client.in_partition(partition).preview_seek(topic, consumer, to.start(now_ms)).await?;
+        let scope = if is_partitioned { format!(", only in partition {partition}") } else { String::new() };
+        return Ok(Preview {
+            skips: one.to > one.from,
+            summary: one.to_string(),
+            partition: if is_partitioned { partition.to_string() } else { String::new() },
+            to: one.to.to_string(),
+            place: format!("message {}{scope}", format::id(partition.get(), one.to)),
+        });
     }
     // One seek can move all partitions to a time, but not to their own IDs.
     let to = if to == StartAt::Latest { StartAt::Time(now_ms) } else { to };
@@ -64,13 +102,16 @@ async fn preview(
         Some(time) => (time.to_string(), format!("{} UTC in each partition", format::time(Some(time)))),
         None => ("earliest".to_owned(), "the oldest message of each partition".to_owned()),
     };
-    Ok(Preview { skips: all.skipped > 0, summary: all.to_string(), to, place })
+    Ok(Preview { skips: all.skipped > 0, summary: all.to_string(), partition: String::new(), to, place })
 }
 
 pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Result<Page, Page> {
-    let (selected, to) = (partition(&seek.partition)?, position("Position", &seek.to)?);
-    let Preview { skips, summary, to, place } =
-        preview(&session.client()?, &seek, selected, to, session.now_ms()).await?;
+    let client = session.client()?;
+    let Preview { skips, summary, partition, to, place } =
+        match preview(&client, &seek, session.now_ms()).await {
+            Ok(preview) => preview,
+            Err(error) => return Err(seek.rejected(&client, &error).await),
+        };
     let (label, effect) = match skips {
         true => ("Skip", "It will not deliver these messages, unless you seek back before they expire."),
         false => {
@@ -85,7 +126,7 @@ pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Resul
             form.card.fields method="post" action="/seek" {
                 input type="hidden" name="topic" value=(topic);
                 input type="hidden" name="consumer" value=(consumer);
-                input type="hidden" name="partition" value=(seek.partition);
+                input type="hidden" name="partition" value=(partition);
                 input type="hidden" name="to" value=(to);
                 p {
                     "Delivery continues at " (place) ". Clients can no longer acknowledge the messages "
@@ -99,9 +140,16 @@ pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Resul
 }
 
 pub(super) async fn submit(session: Session, Form(seek): Form<Seek>) -> Result<Redirect, Page> {
-    let (selected, to) = (partition(&seek.partition)?, position("Position", &seek.to)?);
-    let client = session.client()?.in_partition(selected);
-    client.seek(&seek.topic, &seek.consumer, to.start(session.now_ms())).await?;
+    let client = session.client()?;
+    match move_subscription(&client, &seek, session.now_ms()).await {
+        Ok(redirect) => Ok(redirect),
+        Err(error) => Err(seek.rejected(&client, &error).await),
+    }
+}
+
+async fn move_subscription(client: &Client, seek: &Seek, now_ms: u64) -> Result<Redirect, Status> {
+    let (selected, to) = seek.target()?;
+    client.in_partition(selected).seek(&seek.topic, &seek.consumer, to.start(now_ms)).await?;
     let moved = if let StartAt::MessageId(id) = to { id } else { 0 };
     let url = urls::subscription(&seek.topic, &seek.consumer);
     Ok(Redirect::to(&format!("{url}&partition={}&moved={moved}", selected.unwrap_or_default())))

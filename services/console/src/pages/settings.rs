@@ -1,4 +1,4 @@
-//! The forms that create, edit and delete topics and subscriptions.
+//! The forms that create and edit topics and subscriptions.
 
 use std::time::Duration;
 
@@ -7,34 +7,57 @@ use axum::extract::Query;
 use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Message as _, Status};
+use trunkline_client::Client;
 use trunkline_client::api::{
     ListSubscriptionsRequest, SubscriptionOptions, TopicOptions, UpdateSubscriptionRequest,
 };
 use trunkline_client::prost_types::FieldMask;
-use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, at_most, growth_warning, retained_messages};
+use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, growth_warning};
+use trunkline_types::hash64;
 use trunkline_wire::convert::duration::to_std;
+use trunkline_wire::update_mask::differences;
 
+use crate::form::Input;
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
 use crate::option_form::{SUBSCRIPTION, TOPIC, Values};
 use crate::session::Session;
-use crate::{format, urls};
+use crate::urls;
 
-/// The field with which a form shows that the user has seen the warnings about a change.
+/// The field that has the [`Warnings::fingerprint`] of the change that the user has seen.
 const CONFIRMED: &str = "confirmed";
 
 /// A topic or a subscription. A link can preset nothing else, so that another site cannot prepare a change.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Names {
-    topic: String,
-    consumer: String,
+    pub(super) topic: String,
+    pub(super) consumer: String,
 }
 
 impl Names {
     fn of(values: &Values) -> Self {
         let text = |name: &str| values.get(name).map_or("", |text| text.trim()).to_owned();
         Self { topic: text("topic"), consumer: text("consumer") }
+    }
+}
+
+/// The reasons why a change needs a confirmation.
+struct Warnings {
+    notices: Vec<Markup>,
+    /// Identifies the topic with its old and new options. A confirmation covers no other change.
+    fingerprint: String,
+}
+
+/// The reason why a form is shown again.
+enum Problem {
+    Failed(Status),
+    Unconfirmed(Warnings),
+}
+
+impl From<Status> for Problem {
+    fn from(error: Status) -> Self {
+        Self::Failed(error)
     }
 }
 
@@ -48,12 +71,13 @@ enum Editor {
 }
 
 impl Editor {
-    fn page(self, Names { topic, consumer }: &Names, values: &Values, problem: Option<Markup>) -> Page {
+    fn page(self, Names { topic, consumer }: &Names, values: &Values, problem: Option<&Problem>) -> Page {
+        let error = if let Some(Problem::Failed(error)) = problem { Some(error) } else { None };
         let is_new = matches!(self, Self::NewTopic | Self::NewSubscription);
         let (section, inputs) = match self {
-            Self::NewTopic | Self::Topic => (Section::Topics, TOPIC.inputs(values, is_new)),
+            Self::NewTopic | Self::Topic => (Section::Topics, TOPIC.inputs(values, is_new, error)),
             Self::NewSubscription | Self::Subscription => {
-                (Section::Subscriptions, SUBSCRIPTION.inputs(values, is_new))
+                (Section::Subscriptions, SUBSCRIPTION.inputs(values, is_new, error))
             }
         };
         let (title, action, back) = match self {
@@ -76,11 +100,12 @@ impl Editor {
         let body = html! {
             div.narrow.stack {
                 (heading(&title, subtitle, ""))
-                @if let Some(problem) = problem { (problem) }
+                @if let Some(error) = error { (failure("The change has failed", error)) }
+                @if let Some(Problem::Unconfirmed(warnings)) = problem { @for warning in &warnings.notices { (warning) } }
                 form.card.fields method="post" action=(action) {
                     @if is_new {
-                        label { "Topic" input name="topic" value=(topic) required; }
-                        @if self == Self::NewSubscription { label { "Consumer" input name="consumer" value=(consumer) required; } }
+                        (Input::required("Topic", "topic", topic).render(error))
+                        @if self == Self::NewSubscription { (Input::required("Consumer", "consumer", consumer).render(error)) }
                     } @else {
                         input type="hidden" name="topic" value=(topic);
                         input type="hidden" name="consumer" value=(consumer);
@@ -89,13 +114,16 @@ impl Editor {
                     @if self == Self::Subscription {
                         label {
                             "Take ownership"
-                            select name="take_ownership" { option value="" { "no" } option value="yes" { "yes" } }
-                            small { "Makes you the owner of the webhook and the dead-letter policy, which resumes them after a revocation." }
+                            select name="take_ownership" {
+                                option value="" { "no" }
+                                option value="yes" selected[takes_ownership(values)] { "yes" }
+                            }
+                            small { "Makes you the owner of the webhook and the dead-letter policy, which resumes them after a revocation or a move to TLS." }
                         }
                     }
                     div.row {
-                        @if values.contains_key(CONFIRMED) {
-                            input type="hidden" name=(CONFIRMED) value="yes";
+                        @if let Some(Problem::Unconfirmed(warnings)) = problem {
+                            input type="hidden" name=(CONFIRMED) value=(warnings.fingerprint);
                             button.danger { "Save anyway" }
                         } @else {
                             button.primary { @if is_new { "Create" } @else { "Save" } }
@@ -109,10 +137,18 @@ impl Editor {
     }
 
     /// Returns a redirect to the saved topic or subscription, or else the form with the user's input and the error.
-    fn finish(self, names: &Names, values: &Values, result: Result<(), Status>) -> Result<Redirect, Page> {
-        if let Err(error) = result {
-            let problem = failure("The change has failed", &error);
-            return Err(self.page(names, values, Some(problem)).with_status(http_status(&error)));
+    fn finish(self, names: &Names, values: &Values, result: Result<(), Problem>) -> Result<Redirect, Page> {
+        match result {
+            Ok(()) => {}
+            Err(Problem::Failed(error)) => {
+                let error = match self {
+                    Self::NewTopic | Self::Topic => TOPIC.relabel(&error),
+                    Self::NewSubscription | Self::Subscription => SUBSCRIPTION.relabel(&error),
+                };
+                let status = http_status(&error);
+                return Err(self.page(names, values, Some(&Problem::Failed(error))).with_status(status));
+            }
+            Err(unconfirmed) => return Err(self.page(names, values, Some(&unconfirmed))),
         }
         let url = match self {
             Self::NewTopic | Self::Topic => urls::topic(&names.topic),
@@ -130,10 +166,15 @@ pub(super) async fn create_topic(session: Session, Form(values): Form<Values>) -
     let names = Names::of(&values);
     let create = async {
         let (options, _) = TOPIC.apply(&TopicOptions::default(), &values, session.now_ms())?;
-        session.client()?.create_topic(&names.topic, options).await.map(drop)
+        let (client, topic) = (session.client()?, &names.topic);
+        // `CreateTopic` would accept a topic that exists.
+        if client.topic(topic).await.is_ok() {
+            return Err(Status::already_exists(format!("Topic: {topic} already exists")));
+        }
+        client.create_topic(topic, options).await.map(drop)
     };
     let result: Result<(), Status> = create.await;
-    Editor::NewTopic.finish(&names, &values, result)
+    Editor::NewTopic.finish(&names, &values, result.map_err(Problem::Failed))
 }
 
 async fn topic_options(session: &Session, topic: &str) -> Result<TopicOptions, Status> {
@@ -145,51 +186,66 @@ pub(super) async fn edit_topic(session: Session, Query(names): Query<Names>) -> 
     Ok(Editor::Topic.page(&names, &values, None))
 }
 
-pub(super) async fn update_topic(session: Session, Form(mut values): Form<Values>) -> Result<Redirect, Page> {
+pub(super) async fn update_topic(session: Session, Form(values): Form<Values>) -> Result<Redirect, Page> {
     let names = Names::of(&values);
-    match save_topic(&session, &names.topic, &values).await {
-        Ok(warnings) if !warnings.is_empty() => {
-            values.insert(CONFIRMED.to_owned(), String::new());
-            Err(Editor::Topic.page(&names, &values, Some(html! { @for warning in &warnings { (warning) } })))
-        }
-        result => Editor::Topic.finish(&names, &values, result.map(drop)),
-    }
+    let result = save_topic(&session, &names.topic, &values).await;
+    Editor::Topic.finish(&names, &values, result)
 }
 
-/// Returns the warnings that the user must confirm first. If there are any, nothing is changed.
-async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<Vec<Markup>, Status> {
-    let current = topic_options(session, topic).await?;
-    let (options, changed) = TOPIC.apply(&current, values, session.now_ms())?;
-    let mut warnings = Vec::new();
-    let mut warn = |title: &str, text: &str| {
-        let text = format!("{text} Nothing has been changed yet.");
-        warnings.push(notice(Tone::Warning, "Confirm", title, &text, None));
-    };
-    if can_lose_messages(&current, &options) && !values.contains_key(CONFIRMED) {
-        let text = "Messages beyond the new limits are deleted for good, even if they have not been read.";
-        warn("This change can lose messages", text);
+/// Changes nothing if there are warnings that the user has not confirmed.
+async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<(), Problem> {
+    let client = session.client()?;
+    let found = client.topic(topic).await?.topic.unwrap_or_default();
+    let current = found.options.clone().unwrap_or_default();
+    let (mut options, _) = TOPIC.apply(&current, values, session.now_ms())?;
+    // As in `UpdateTopic`, these two options replace each other.
+    if options.retention_age == current.retention_age && options.retain_forever {
+        options.retention_age = None;
+    } else if options.retention_age.is_some() && current.retain_forever {
+        options.retain_forever = false;
     }
-    if options.is_compacted() && !current.is_compacted() && !values.contains_key(CONFIRMED) {
-        warn("This change turns compaction on", COMPACTION_WARNING);
-    }
-    if options.partitions > current.partition_count().get() && !values.contains_key(CONFIRMED) {
-        let request =
-            ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
-        let listing = session.client()?.list_subscriptions(&request).await;
-        warn("This change adds partitions", &growth_warning(&listing).join(" "));
-        if options.is_compacted() {
-            warn("Keys leave their old values behind", MOVED_KEYS_WARNING);
+    let fingerprint = hash64(&[found.encode_to_vec(), options.encode_to_vec()].concat()).to_string();
+    if values.get(CONFIRMED) != Some(&fingerprint) {
+        let notices = warnings(&client, topic, &current, &options).await;
+        if !notices.is_empty() {
+            return Err(Problem::Unconfirmed(Warnings { notices, fingerprint }));
         }
     }
-    if !warnings.is_empty() {
-        return Ok(warnings);
-    }
+    let changed = differences(&current, &options);
     let paths = Vec::from_iter(changed.iter().map(String::as_str));
     // An empty mask would state every option that is set.
     if !paths.is_empty() {
-        session.client()?.update_topic_moving_keys(topic, options, &paths).await?;
+        client.update_topic_moving_keys(topic, options, &paths).await?;
     }
-    Ok(Vec::new())
+    Ok(())
+}
+
+/// Returns the warnings about a change from `old` to `new`. If there are any, a list of the changes follows them.
+async fn warnings(client: &Client, topic: &str, old: &TopicOptions, new: &TopicOptions) -> Vec<Markup> {
+    let mut notices = Vec::new();
+    let mut warn =
+        |title: &str, text: &str| notices.push(notice(Tone::Warning, "Confirm", title, text, None));
+    if can_lose_messages(old, new) {
+        let text = "Messages beyond the new limits are deleted for good, even if they have not been read.";
+        warn("This change can lose messages", text);
+    }
+    if new.is_compacted() && !old.is_compacted() {
+        warn("This change turns compaction on", COMPACTION_WARNING);
+    }
+    if new.partitions > old.partition_count().get() {
+        let request =
+            ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
+        let listing = client.list_subscriptions(&request).await;
+        warn("This change adds partitions", &growth_warning(&listing).join(" "));
+        if new.is_compacted() {
+            warn("Keys leave their old values behind", MOVED_KEYS_WARNING);
+        }
+    }
+    if !notices.is_empty() {
+        let changes = TOPIC.describe_changes(old, new).join(". ") + ".";
+        notices.push(notice(Tone::Neutral, "Changes", "Nothing has been changed yet", &changes, None));
+    }
+    notices
 }
 
 fn can_lose_messages(old: &TopicOptions, new: &TopicOptions) -> bool {
@@ -220,7 +276,7 @@ pub(super) async fn create_subscription(
 ) -> Result<Redirect, Page> {
     let names = Names::of(&values);
     let result = subscribe(&session, &names, &values).await;
-    Editor::NewSubscription.finish(&names, &values, result)
+    Editor::NewSubscription.finish(&names, &values, result.map_err(Problem::Failed))
 }
 
 async fn subscribe(
@@ -260,13 +316,17 @@ pub(super) async fn update_subscription(
 ) -> Result<Redirect, Page> {
     let names = Names::of(&values);
     let result = save_subscription(&session, &names, &values).await;
-    Editor::Subscription.finish(&names, &values, result)
+    Editor::Subscription.finish(&names, &values, result.map_err(Problem::Failed))
+}
+
+fn takes_ownership(values: &Values) -> bool {
+    values.get("take_ownership").is_some_and(|value| value == "yes")
 }
 
 async fn save_subscription(session: &Session, names: &Names, values: &Values) -> Result<(), Status> {
     let current = subscription_options(session, names).await?;
     let (options, paths) = SUBSCRIPTION.apply(&current, values, session.now_ms())?;
-    let take_ownership = values.get("take_ownership").is_some_and(|value| value == "yes");
+    let take_ownership = takes_ownership(values);
     if paths.is_empty() && !take_ownership {
         return Ok(());
     }
@@ -280,96 +340,4 @@ async fn save_subscription(session: &Session, names: &Names, values: &Values) ->
         ..UpdateSubscriptionRequest::default()
     };
     session.client()?.update_subscription(&request).await.map(drop)
-}
-
-pub(super) async fn confirm_topic_deletion(
-    session: Session,
-    Query(Names { topic, .. }): Query<Names>,
-) -> Result<Page, Page> {
-    let client = session.client()?;
-    let found = client.topic(&topic).await?;
-    let request = ListSubscriptionsRequest { topic: topic.clone(), ..ListSubscriptionsRequest::default() };
-    let listed = client.list_subscriptions(&request).await?;
-    let loss = format!(
-        "This deletes {}{}, {} and {}{}",
-        at_most(&found),
-        format::plural(retained_messages(&found), "message"),
-        format::plural(found.stats.map_or(0, |stats| stats.delayed_messages), "delayed message"),
-        if listed.next_page_token.is_empty() { "" } else { "more than " },
-        format::plural(listed.subscriptions.len() as u64, "subscription"),
-    );
-    let form =
-        deletion_form("/topic/delete", &Names { topic: topic.clone(), consumer: String::new() }, &topic);
-    Ok(deletion_page(Section::Topics, format!("Delete topic {topic}"), &loss, &form))
-}
-
-pub(super) async fn confirm_subscription_deletion(
-    session: Session,
-    Query(names): Query<Names>,
-) -> Result<Page, Page> {
-    let Names { topic, consumer } = &names;
-    let status = session.client()?.subscription(topic, consumer).await?.status.unwrap_or_default();
-    let loss = format!(
-        "It has {} and {}",
-        format::plural(status.lag_messages, "unacknowledged message"),
-        format::plural(status.client_count.into(), "connected client"),
-    );
-    let form = deletion_form("/subscription/delete", &names, consumer);
-    Ok(deletion_page(
-        Section::Subscriptions,
-        format!("Delete subscription {consumer} of {topic}"),
-        &loss,
-        &form,
-    ))
-}
-
-fn deletion_form(action: &str, Names { topic, consumer }: &Names, name: &str) -> Markup {
-    let back = if consumer.is_empty() { urls::topic(topic) } else { urls::subscription(topic, consumer) };
-    html! {
-        form.card.fields method="post" action=(action) {
-            input type="hidden" name="topic" value=(topic);
-            input type="hidden" name="consumer" value=(consumer);
-            label { span { "To confirm, type " code { (name) } } input name="name" required autocomplete="off"; }
-            div.row { button.danger { "Delete" } a.button href=(back) { "Cancel" } }
-        }
-    }
-}
-
-pub(super) fn deletion_page(section: Section, title: String, loss: &str, form: &Markup) -> Page {
-    let body = html! {
-        div.narrow.stack { (heading(&title, "This cannot be undone", "")) (notice(Tone::Warning, "Delete", loss, "", None)) (form) }
-    };
-    Page::new(section, title, body)
-}
-
-#[derive(Deserialize)]
-pub(super) struct Deletion {
-    topic: String,
-    #[serde(default)]
-    consumer: String,
-    /// The name that the user has typed.
-    name: String,
-}
-
-/// Fails unless the user has `typed` the `name` of what is to be deleted.
-pub(super) fn check_typed_name(typed: &str, name: &str) -> Result<(), Status> {
-    if typed.trim() == name.trim() {
-        return Ok(());
-    }
-    Err(Status::invalid_argument(format!("nothing was deleted, because the typed name is not {name}")))
-}
-
-pub(super) async fn delete_topic(session: Session, Form(form): Form<Deletion>) -> Result<Redirect, Page> {
-    check_typed_name(&form.name, &form.topic)?;
-    session.client()?.delete_topic(&form.topic).await?;
-    Ok(Redirect::to("/topics?deleted=true"))
-}
-
-pub(super) async fn delete_subscription(
-    session: Session,
-    Form(form): Form<Deletion>,
-) -> Result<Redirect, Page> {
-    check_typed_name(&form.name, &form.consumer)?;
-    session.client()?.delete_subscription(&form.topic, &form.consumer).await?;
-    Ok(Redirect::to("/subscriptions?deleted=true"))
 }

@@ -5,11 +5,12 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_client::api::{ClientState, ConnectedClient, StallReason, Subscription, SubscriptionStatus};
 
+use super::seek::Seek;
 use super::subscriptions::{oldest_age, state};
-use super::topic::{held_notice, partition_choice};
+use super::topic::held_notice;
 use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, cut_off_notice, empty, figure, heading, notice, table};
+use crate::layout::{Page, Section, Tone, empty, figure, heading, notice, table};
 use crate::session::Session;
 use crate::{option_form, urls};
 
@@ -50,7 +51,6 @@ pub(super) async fn show(
         }
         @if saved { (notice(Tone::Good, "Done", "The subscription is saved", "", None)) }
         div.stack id="status" data-live {
-            (cut_off_notice(status.cut_off))
             (held)
             @if let Some(stall) = stall {
                 @let oldest = urls::message(&topic, format::id(status.oldest_partition, status.oldest_unacknowledged));
@@ -67,28 +67,12 @@ pub(super) async fn show(
         div.columns {
             div.stack {
                 section.card id="details" data-live { header { h2 { "Details" } } (details(&subscription, &status)) }
-                (seek(&topic, &consumer, status.partition_count))
+                (Seek::new(&topic, &consumer).card(status.partition_count, None))
             }
             (options(&subscription))
         }
     };
     Ok(Page::new(Section::Subscriptions, format!("{consumer} of {topic}"), body))
-}
-
-fn seek(topic: &str, consumer: &str, partition_count: u32) -> Markup {
-    html! {
-        section.card {
-            header { h2 { "Seek" } }
-            form.fields action="/seek" {
-                input type="hidden" name="topic" value=(topic);
-                input type="hidden" name="consumer" value=(consumer);
-                label { "Position" input name="to" required placeholder="earliest, latest, 1042, 2h ago or 2027-01-15T08:00:00Z"; }
-                @if partition_count > 1 { (partition_choice(partition_count, "all", None)) }
-                p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
-                div { button { "Review seek" } }
-            }
-        }
-    }
 }
 
 fn options(subscription: &Subscription) -> Markup {
@@ -200,7 +184,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
                 @if let Some(attempts) = &status.oldest_attempts {
                     ", " (format::plural(attempts.attempts.into(), "attempt")) ", " (format::plural(attempts.nacks.into(), "nack"))
-                    @if !attempts.error.is_empty() { div.muted { "Last error: " (attempts.error) } }
+                    @if !attempts.error.is_empty() { div.muted.lines { "Last error: " (attempts.error) } }
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }

@@ -11,7 +11,7 @@ use trunkline_client::api::{
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, badge, cut_off_notice, empty, heading, notice, table};
+use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, table, with_code};
 use crate::session::Session;
 use crate::urls;
 
@@ -76,10 +76,12 @@ pub(super) async fn list(session: Session, Query(filter): Query<Filter>) -> Resu
     let body = html! {
         (heading("Subscriptions", subtitle, controls))
         @if filter.deleted { (notice(Tone::Good, "Done", "The subscription is deleted", "", None)) }
-        div.stack id="cut-off" data-live { (cut_off_notice(listing.statuses.iter().any(|status| status.cut_off))) }
         section.card id="subscriptions" data-live {
             @if !shown.is_empty() {
                 (rows(&shown))
+            } @else if session.principal().is_some() {
+                @let text = "You may not see those of a topic unless you have the consume or manage permission on it, or monitor.";
+                (empty(if topic.is_empty() && consumer.is_empty() { "No subscriptions that you may see" } else { "No subscription matches" }, text))
             } @else if topic.is_empty() && consumer.is_empty() {
                 (empty("No subscriptions yet", "Create one here, or with `trunkline subscribe orders billing`."))
             } @else {
@@ -100,7 +102,7 @@ pub(super) fn rows(rows: &[(&Subscription, &SubscriptionStatus)]) -> Markup {
             td.name { a href=(urls::topic(&subscription.topic)) { (subscription.topic) } }
             td { (state(status)) }
             @if let Some(error) = &status.error {
-                td.muted colspan="4" { (error.message) }
+                td.muted colspan="4" { (with_code(&error.message)) }
             } @else {
                 td.number { (format::count(status.lag_messages)) }
                 td.number { (oldest_age(status)) }

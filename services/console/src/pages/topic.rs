@@ -1,115 +1,44 @@
-//! The page of one topic: its charts, its options, and the search among its messages, which affects no subscription.
+//! The page of one topic: its figures, charts and options, around the search among its messages.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
-use tokio::time::{Instant, timeout};
-use trunkline_api::Status;
-use trunkline_client::api::{GetTopicResponse, ReceivedMessage, SlowProducer, TopicOptions};
-use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
+use tokio::time::timeout;
+use trunkline_client::Client;
+use trunkline_client::api::{GetTopicResponse, SlowProducer, TopicOptions};
 use trunkline_health::{LONG_TRANSACTION_ADVICE, unconditional_warning};
-use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX, TRANSACTION_LONG_MS};
-use trunkline_types::{Partition, PartitionCount, Partitioner};
+use trunkline_types::PartitionCount;
+use trunkline_types::limits::TRANSACTION_LONG_MS;
 
+use super::search::{self, Browse, Found};
 use super::{abort, topics};
 use crate::chart::{self, Measure};
-use crate::layout::{
-    Page, Section, Tone, cut_off_notice, empty, failure, figure, heading, is_denied, notice, table,
-};
+use crate::layout::{Page, Section, Tone, figure, heading, notice, table};
 use crate::session::Session;
-use crate::{format, option_form, payload, urls};
+use crate::{format, option_form, urls};
 
-const ROWS_DEFAULT: u64 = 20;
-const ROWS_MAX: u64 = 500;
-/// A request stops its search when it has reached one of these limits, and offers a link that continues it.
-const SEARCH_MESSAGES_MAX: u64 = 100_000;
-const SEARCH_BYTES_MAX: u64 = 64 << 20;
-const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
-/// A page is not live if it reads more than this, because reads count toward the user's quota.
-const LIVE_BYTES_MAX: u64 = 1 << 20;
 /// The wait for the open transactions. A page must also load without a quorum.
 const HELD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The fields of the search form, of which empty ones select everything, and the position within its results.
+/// The action that has led the user to the page.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Browse {
-    topic: String,
-    /// See [`Self::searched`].
-    partition: String,
-    key: String,
-    attribute: String,
-    text: String,
-    from: String,
-    until: String,
-    /// The number of rows. With it, or without `from`, the search starts at the newest message.
-    last: String,
-    /// The ID at which the search continues, exclusive.
-    before: Option<u64>,
-    after: Option<u64>,
-    /// The ID of the message that the user has just pushed.
+pub(super) struct Done {
+    /// The ID of the message that the user has pushed, in the selected partition.
     pushed: Option<u64>,
-    /// Whether the user has just saved the options.
+    /// Whether that push has created the topic.
+    created: bool,
+    /// Whether the user has saved the options.
     saved: bool,
 }
 
-impl Browse {
-    /// Returns the name, the label, the value and an example of each field of the form.
-    fn fields(&self) -> [[&str; 4]; 6] {
-        [
-            ["key", "Key", &self.key, "customer-7"],
-            ["attribute", "Attribute", &self.attribute, "name=value"],
-            ["text", "Payload contains", &self.text, "any text"],
-            ["from", "From", &self.from, "ID, time or 2h ago"],
-            ["until", "Until", &self.until, "ID, time or 1h ago"],
-            ["last", "Last", &self.last, "20"],
-        ]
-    }
-
-    /// Returns the partition to search: the selected one, or else that of the key, or else the first.
-    fn searched(&self, count: PartitionCount) -> Result<Partition, Status> {
-        let of_key =
-            (!self.key.is_empty()).then(|| Partitioner::new(count, 0, 0).choose(Some(self.key.as_bytes())));
-        Ok(partition(&self.partition)?.or(of_key).unwrap_or_default())
-    }
-
-    fn filter(&self) -> MessageFilter {
-        let stated = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let attributes = stated(self.attribute.trim()).into_iter().collect();
-        MessageFilter { key: stated(&self.key), attributes, text: self.text.clone() }
-    }
-
-    /// Returns the address of the same search. `cursor` is `before` or `after`, or empty to start again.
-    fn url(&self, cursor: &str, id: u64) -> String {
-        let id = if cursor.is_empty() { String::new() } else { id.to_string() };
-        let mut parameters = vec![
-            ("topic", self.topic.as_str()),
-            ("partition", self.partition.as_str()),
-            (cursor, id.as_str()),
-        ];
-        parameters.extend(self.fields().map(|[name, _, value, _]| (name, value)));
-        urls::with_query("/topic", &parameters)
-    }
-}
-
-/// The result of one request's search.
-#[derive(Default)]
-struct Found {
-    /// Newest first.
-    rows: Vec<Markup>,
-    /// The IDs that the form selects, and the part of them that this request has examined.
-    selected: Range<u64>,
-    examined: Range<u64>,
-    bytes_read: u64,
-    /// The address that continues the search, if a limit or `error` has stopped it.
-    unfinished: Option<String>,
-    error: Option<Status>,
-}
-
-pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Result<Page, Page> {
+pub(super) async fn show(
+    session: Session,
+    Query(browse): Query<Browse>,
+    Query(done): Query<Done>,
+) -> Result<Page, Page> {
     let (client, topic) = (session.client()?, browse.topic.as_str());
     let described = client.topic(topic).await?;
     let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
@@ -117,14 +46,9 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
         tokio::join!(client.history(topic, ""), client.slow_producers(topic), held_notice(&client, topic));
     // The list is only a hint, so the page does not report its failure.
     let slow = slow.unwrap_or_default();
-    let (count, searched) = (options.partition_count(), browse.searched(options.partition_count())?);
-    let reader = client.in_partition(searched);
     // A read would be retried until its deadline.
-    let found = if options.is_restoring() { Ok(Found::default()) } else { search(&reader, &browse).await };
-    let found = found.unwrap_or_else(|error| Found { error: Some(error), ..Found::default() });
-    let is_live = browse.filter().is_empty()
-        && found.bytes_read <= LIVE_BYTES_MAX
-        && !found.error.as_ref().is_some_and(is_denied);
+    let found = if options.is_restoring() { Found::default() } else { search::run(&client, &browse).await };
+    let (count, is_live) = (options.partition_count(), found.is_live(&browse));
     let url = |path: &str| urls::with_query(path, &[("topic", topic)]);
     let controls = html! {
         div.row {
@@ -135,34 +59,24 @@ pub(super) async fn show(session: Session, Query(browse): Query<Browse>) -> Resu
     };
     let body = html! {
         (heading(topic, html! { a href="/topics" { "Topics" } " / " (topic) }, controls))
-        @if let Some(id) = browse.pushed.map(|id| format::id(searched.get(), id)) {
+        @if done.created {
+            @let text = "It did not exist, so no subscription has received the message. If the name is misspelled, delete the topic.";
+            (notice(Tone::Warning, "New topic", &format!("The push has created the topic {topic}"), text, None))
+        }
+        @if let Some(id) = done.pushed.map(|id| format::id(browse.partition.parse().unwrap_or(0), id)) {
             (notice(Tone::Good, "Done", &format!("Pushed message {id}"), "", Some((&urls::message(topic, id), "Show"))))
         }
-        @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
+        @if done.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
         (restore(&options, &described))
         @if let Some(text) = unconditional_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not conditional", text, None)) }
         div.stack id="stats" data-live[is_live] {
-            (cut_off_notice(described.cut_off))
             (held)
             (figures(topic, &described))
             (slow_producers(&slow, options.kafka_local_acks))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
         @if options.is_compacted() { (key_form(topic)) }
-        section.card {
-            header { h2 { "Messages" @if count > PartitionCount::ONE { " of partition " (searched) } } }
-            form.search action="/topic" {
-                input type="hidden" name="topic" value=(topic);
-                @if count > PartitionCount::ONE {
-                    (partition_choice(count.get(), "of the key, or 0", Some(searched).filter(|_| !browse.partition.is_empty())))
-                }
-                @for [name, label, value, example] in browse.fields() {
-                    label { (label) input name=(name) value=(value) placeholder=(example); }
-                }
-                button { "Find" }
-            }
-            div id="messages" data-live[is_live] { (results(&browse, found)) }
-        }
+        (found.card(&browse, count))
         @if count > PartitionCount::ONE {
             section.card id="partitions" data-live[is_live] { header { h2 { "Partitions" } } (partitions(topic, &described)) }
         }
@@ -259,132 +173,6 @@ fn partitions(topic: &str, described: &GetTopicResponse) -> Markup {
         vec!["Partition", ">First ID", ">Last ID", ">Messages/s", ">Throughput", ">Messages", ">Size"];
     headings.extend(is_compacted.then_some(">Compacted below"));
     table(&headings, rows)
-}
-
-/// Returns the form field `partition` for a topic that has `count` of them. `unset` describes its empty value.
-pub(super) fn partition_choice(count: u32, unset: &str, selected: Option<Partition>) -> Markup {
-    let selected = selected.map(Partition::get);
-    html! {
-        label {
-            "Partition"
-            select name="partition" {
-                option value="" { (unset) }
-                @for number in 0..count { option value=(number) selected[selected == Some(number)] { (number) } }
-            }
-        }
-    }
-}
-
-/// Parses the form field `partition`, which may be empty.
-pub(super) fn partition(text: &str) -> Result<Option<Partition>, Status> {
-    if text.trim().is_empty() {
-        return Ok(None);
-    }
-    let parsed = text.trim().parse::<u32>().ok().and_then(Partition::new);
-    let invalid = || Status::invalid_argument(format!("Partition: expected a number below {PARTITIONS_MAX}"));
-    parsed.map(Some).ok_or_else(invalid)
-}
-
-/// Parses the position in the form field that is labeled `field`.
-pub(super) fn position(field: &str, text: &str) -> Result<StartAt, Status> {
-    let parsed = text.trim().trim_end_matches(" ago").parse::<StartAt>();
-    parsed.map_err(|error| Status::invalid_argument(format!("{field}: {error}")))
-}
-
-async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
-    let from = if matches!(browse.from.trim(), "" | "latest") {
-        None
-    } else {
-        Some(position("From", &browse.from)?)
-    };
-    let until =
-        if browse.until.trim().is_empty() { StartAt::Latest } else { position("Until", &browse.until)? };
-    let last = match browse.last.trim().parse::<u64>() {
-        Ok(last @ 1..=ROWS_MAX) => Some(last),
-        _ if browse.last.trim().is_empty() => None,
-        _ => return Err(Status::invalid_argument(format!("Last: expected a number from 1 to {ROWS_MAX}"))),
-    };
-    let selected = client.message_ids(&browse.topic, from.unwrap_or(StartAt::Earliest), until).await?;
-    let Range { start, end } = selected;
-    let (ids, order) = match (browse.before, browse.after) {
-        (Some(before), _) => (start..before.clamp(start, end), SearchOrder::NewestFirst),
-        (_, Some(after)) => (after.saturating_add(1).clamp(start, end)..end, SearchOrder::OldestFirst),
-        _ if from.is_some() && last.is_none() => (start..end, SearchOrder::OldestFirst),
-        _ => (start..end, SearchOrder::NewestFirst),
-    };
-    let mut search = client.search(&browse.topic, browse.filter(), ids.clone(), order);
-    let (mut found, mut missing) = (Found { selected, ..Found::default() }, last.unwrap_or(ROWS_DEFAULT));
-    let stop_at = Instant::now() + SEARCH_TIME_MAX;
-    let mut reads = 0;
-    loop {
-        let rest = search.remaining();
-        let (examined, next) = match order {
-            SearchOrder::NewestFirst => (rest.end..ids.end, browse.url("before", rest.end)),
-            SearchOrder::OldestFirst => {
-                (ids.start..rest.start, browse.url("after", rest.start.saturating_sub(1)))
-            }
-        };
-        // A read can cover many IDs that compaction has removed.
-        let is_at_limit = (examined.end - examined.start).min(reads * READ_MESSAGES_MAX as u64)
-            >= SEARCH_MESSAGES_MAX
-            || found.bytes_read >= SEARCH_BYTES_MAX
-            || Instant::now() >= stop_at;
-        found.examined = examined;
-        found.unfinished = (missing > 0 && !rest.is_empty()).then_some(next);
-        if found.unfinished.is_none() || is_at_limit || found.error.is_some() {
-            break;
-        }
-        reads += 1;
-        match search.next(missing).await {
-            Ok(page) => {
-                let page = page.unwrap_or_default();
-                missing -= page.messages.len() as u64;
-                found.bytes_read += page.bytes_read;
-                found.rows.extend(page.messages.iter().map(|received| cells(&browse.topic, received)));
-            }
-            Err(error) => found.error = Some(error),
-        }
-    }
-    if order == SearchOrder::OldestFirst {
-        found.rows.reverse();
-    }
-    Ok(found)
-}
-
-fn cells(topic: &str, received: &ReceivedMessage) -> Markup {
-    html! {
-        td.nowrap { a href=(urls::message(topic, received.partitioned_id())) { (received.partitioned_id()) } }
-        td.nowrap.muted { (format::time(received.push_time)) }
-        (payload::cells(received))
-    }
-}
-
-fn results(browse: &Browse, Found { rows, selected, examined, unfinished, error, .. }: Found) -> Markup {
-    let is_filtered = !browse.filter().is_empty();
-    html! {
-        @if let Some(error) = &error {
-            (failure("The messages cannot be read", error))
-        } @else if let Some(url) = &unfinished {
-            @let text = "One request examines a limited number of messages. `trunkline tail` has no such limit.";
-            (notice(Tone::Neutral, "Incomplete", "The search has not reached its end", text, Some((url.as_str(), "Continue"))))
-        } @else if rows.is_empty() && is_filtered {
-            (empty("No message matches", "The key and the attribute must match exactly, and case matters."))
-        } @else if rows.is_empty() {
-            (empty("No messages", "Messages appear here when they are pushed."))
-        }
-        @if !rows.is_empty() { (table(&["ID", "Pushed (UTC)", "Key", ">Size", "Payload"], rows)) }
-        footer {
-            span {
-                @if is_filtered && !examined.is_empty() { "Searched IDs " (examined.start) " to " (examined.end - 1) ". " }
-                "Browsing does not affect subscriptions."
-            }
-            span.pager {
-                @if browse.before.or(browse.after).is_some() { a href=(browse.url("", 0)) { "First page" } }
-                @if examined.end < selected.end { a href=(browse.url("after", examined.end.saturating_sub(1))) { "← Newer" } }
-                @if examined.start > selected.start { a href=(browse.url("before", examined.start)) { "Older →" } }
-            }
-        }
-    }
 }
 
 const SLOW_PRODUCERS_TITLE: &str =

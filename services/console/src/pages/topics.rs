@@ -97,6 +97,8 @@ pub(super) async fn list(session: Session, Query(search): Query<Search>) -> Resu
                 }
                 (table(&["Topic", ">Messages/s", ">Throughput", ">Messages", ">Size"], shown.iter().map(cells)))
                 (footer)
+            } @else if part.is_empty() && session.principal().is_some() {
+                (empty("No topics that you may see", "You may not see a topic unless you have a permission on it."))
             } @else if part.is_empty() {
                 (empty("No topics yet", "The first push creates a topic, for example `trunkline push orders hello`."))
             } @else {
