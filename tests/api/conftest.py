@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 
-pytest.register_assert_rewrite("client", "cluster", "kafka_api", "web")
+pytest.register_assert_rewrite("client", "cluster", "fixture", "kafka_api", "kafka_features", "web")
 
 from cluster import Dev, Processes  # noqa: E402
 from receiver import Receiver  # noqa: E402

@@ -68,19 +68,18 @@ class RollingUpgrade:
         return json.loads(self.machines.cli("upgrade", "status", "--json").stdout)
 
     def applied_indexes(self):
-        """The Raft index that each voter has applied, by node and group."""
+        """The Raft index that each group has applied, by its name."""
         lines = map(json.loads, self.machines.cli("status", "--json", check=False).stdout.splitlines())
-        nodes = [line for line in lines if line["kind"] == "node"]
-        return {(node["name"], group["group"]): int(group["applied"]) for node in nodes for group in node.get("groups", [])}
+        return {line["name"]: int(line["applied"]) for line in lines if line["kind"] == "group"}
 
     def await_snapshots(self):
-        """Waits until each voter has applied enough entries for a new snapshot of its busiest group."""
+        """Waits until an ordering group and a position group have applied enough entries for a new snapshot."""
         start = self.applied_indexes()
 
-        def voters_with_snapshot():
-            return {node for (node, group), index in self.applied_indexes().items() if index > start[node, group] + SNAPSHOT_ENTRIES}
+        def kinds_with_snapshot():
+            return {name.split("-")[0] for name, index in self.applied_indexes().items() if index > start[name] + SNAPSHOT_ENTRIES}
 
-        wait_until(lambda: voters_with_snapshot() == {node for node, _ in start}, 4 * TIMEOUT)
+        wait_until(lambda: kinds_with_snapshot() >= {"ordering", "position"}, 4 * TIMEOUT)
 
     def await_clients(self):
         """Waits until all nodes are healthy and every client has succeeded again."""

@@ -5,6 +5,7 @@ Each function `use_*` has a `check_*`, which must keep passing on all fixtures. 
 
 import json
 
+import kafka_features as kafka
 from client import MIB, RECORD, ids, outcome, payloads, seconds, tokens, wait_until
 from cluster import DATACENTERS, ROOT, Processes
 from credentials import DAY, Credential, TokenKey
@@ -12,7 +13,7 @@ from google.protobuf.json_format import MessageToDict
 from kafka_api.wire import Record, batch, connect
 from operability.test_redrive import fail, subscribe
 from receiver import Receiver
-from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED, COMPRESSION_ZSTD
+from trunkline.v1.message_pb2 import COMPRESSION_ZSTD
 
 FIXTURES = ROOT / "tests/upgrade/fixtures"
 # The cluster map has the nodes' addresses. No other test uses this block of ports.
@@ -23,11 +24,17 @@ DIRECTORY = "@DIRECTORY@"
 PREFIXES = ("snapshot-", "log-")
 LONGEST = seconds(3_650 * DAY)
 LARGE = b"large" * (MIB // 4)
-NUMBERED = {"payload": b"once", "producer_id": b"p" * 16, "producer_sequence": 7}
+# The topics of which a fixture has an export.
+EXPORTED = [PREFIXES[0] + name for name in ("messages", "partitions", "compaction", "kafka", "transactions")]
 
 
 class FixtureCluster(Processes):
     """A secured cluster with webhooks and Kafka. It always gets new keys, because a fixture has none."""
+
+    def __init__(self, directory, content, base_port=None):
+        """`content` is the directory with the fixture's backups and exports."""
+        super().__init__(directory, base_port)
+        self.backups, self.exports = content / "backups", content / "exports"
 
     def launch(self, datacenters=DATACENTERS, settings=""):
         webhooks = f'[pop]\nwebhook-allow = ["loopback"]\nwebhook-key = "{self.directory}/certs/pop/webhook.key"\n'
@@ -46,6 +53,17 @@ class FixtureCluster(Processes):
 
     def json(self, *arguments):
         return [json.loads(line) for line in self.cli(*arguments, "--json").stdout.splitlines()]
+
+    def restart_with_snapshots(self):
+        """Makes each Raft group take a snapshot, and starts all processes from those."""
+        for env in {"TRUNKLINE_CONSENSUS__SNAPSHOT_ENTRIES": "1"}, None:
+            self.restart(*self.listen, env=env)
+            # Each group commits an entry.
+            client = self.client(topic="restarts")
+            client.push(b"message")
+            client.subscribe()
+            client.DeleteTopic()
+            self.change_policy()
 
     def leader(self):
         """The datacenter that leads the ordering group, or None."""
@@ -181,16 +199,13 @@ def check_kafka(cluster, client):
         wait_until(lambda: broker.committed(client.topic) == {(client.topic, 1): 1})
         assert [record.key for record in broker.read(client.topic, 2, 1)] == [b"\xff", b"k"]
         # A backup has no members.
-        if not client.GetTopic().topic.options.HasField("restore"):
+        if not kafka.is_restored(client):
             wait_until(lambda: [one.member_assignment for one in broker.group(f"{client.topic}-joined").members] == [b"all"])
 
 
 def push_numbered(cluster, name):
     """Pushes with the principal's own producer ID, and returns whether that is a duplicate."""
-    app = cluster.client(topic=name, credential=cluster.fixed_token(name))
-    [result] = wait_until(lambda: app.Push(messages=[NUMBERED], ack_level=ACK_LEVEL_ORDERED)).results
-    assert not result.HasField("error"), result.error
-    return result.duplicate
+    return kafka.is_duplicate(cluster.client(topic=name, credential=cluster.fixed_token(name)))
 
 
 def use_access(cluster, client):
@@ -223,6 +238,58 @@ def check_access(cluster, client):
     assert push_numbered(cluster, name)
 
 
+def use_seeks(cluster, client):
+    client.CreateTopic(options={"retention_bytes": 100 * MIB, "default_ttl": LONGEST, "retain_until_acknowledged": LONGEST})
+    client.subscribe(key_delivery="KEY_DELIVERY_UNORDERED", processing_time_max=seconds(3_600))
+    client.push(b"skipped", b"skipped", b"next")
+    client.Seek(to={"message_id": 3}, seek_id="once")
+
+
+def check_seeks(cluster, client):
+    assert payloads(client.pop()) == [b"next"]
+
+
+def use_deletions(cluster, client):
+    """The topic is created twice, and each of its subscriptions is deleted in another way."""
+    client.push(b"old")
+    client.using(consumer="with-topic").subscribe()
+    client.DeleteTopic()
+    client.CreateTopic()
+    client.subscribe()
+    client.DeleteSubscription()
+    client.using(consumer="idle").subscribe(delete_after_idle=seconds(1))
+    # The server waits 30 s longer than the option says.
+    wait_until(lambda: not client.ListSubscriptions(consumer="").subscriptions, 120)
+
+
+def check_deletions(cluster, client):
+    assert client.push(b"new") == [1]
+    assert not client.ListSubscriptions(consumer="").subscriptions
+
+
+def use_restores(cluster, client):
+    cluster.cli("backup", "restore", "--from", cluster.backups, "--topic", f"{PREFIXES[0]}offsets", "--as", client.topic)
+
+
+def check_restores(cluster, client):
+    assert sorted(payloads(client.pop(3))) == [b"a", b"b", b"once"]
+    assert kafka.is_duplicate(client, partition=1)
+    with connect(cluster) as broker:
+        assert broker.committed(f"{PREFIXES[0]}offsets")[client.topic, 0] == 1
+
+
+def use_imports(cluster, client):
+    """The import lacks its last message, so it stays unfinished."""
+    lines = (cluster.exports / f"{PREFIXES[0]}partitions.jsonl").read_text().splitlines(keepends=True)
+    assert cluster.cli("import", client.topic, input="".join(lines[:-1]), check=False).returncode
+    assert kafka.is_restored(client)
+
+
+def check_imports(cluster, client):
+    cluster.cli("import", client.topic, "--from", cluster.exports / f"{PREFIXES[0]}partitions.jsonl")
+    wait_until(lambda: [ids(read_all(client, partition)) for partition in range(3)] == [[1, 2], [2], [1, 2]])
+
+
 # By the name of the feature's topic, without its prefix.
 FEATURES = {
     "messages": (use_messages, check_messages),
@@ -234,6 +301,18 @@ FEATURES = {
     "webhooks": (use_webhooks, check_webhooks),
     "kafka": (use_kafka, check_kafka),
     "access": (use_access, check_access),
+    "seeks": (use_seeks, check_seeks),
+    "deletions": (use_deletions, check_deletions),
+    "offsets": (kafka.use_offsets, kafka.check_offsets),
+    "transactions": (kafka.use_transactions, kafka.check_transactions),
+    "share-groups": (kafka.use_share_groups, kafka.check_share_groups),
+}
+# These are used after the backup, because they need it, would block it, or have state that it does not save.
+LATE_FEATURES = {
+    "restores": (use_restores, check_restores),
+    "imports": (use_imports, check_imports),
+    "open-transactions": (kafka.use_open_transactions, kafka.check_open_transactions),
+    "members": (kafka.use_members, kafka.check_members),
 }
 
 

@@ -1,23 +1,30 @@
 """Writes the fixture of the binary's feature version. Start it with tests/upgrade/make-fixture."""
 
+import functools
+import hashlib
 import json
+import os
 import shutil
 import subprocess
 import tarfile
+import time
 
 import pytest
 from client import wait_until
 from cluster import faketime_env, program
-from fixture import BASE_PORT, DIRECTORY, FEATURES, FIXTURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
+from credentials import DAY
+from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
+from kafka.record.default_records import DefaultRecordBatchBuilder
 
 ARCHIVE_BYTES_MAX = 500_000
+AGE_DAYS = 400
 
 
 class PastCluster(FixtureCluster):
-    """Runs 400 days ago, so that a test that depends on a fixture's age fails from the start."""
+    """Runs in the past, so that a test that depends on a fixture's age fails from the start."""
 
     def clock(self):
-        return faketime_env(FAKETIME="-400d", NO_FAKE_STAT="1")
+        return faketime_env(FAKETIME=f"-{AGE_DAYS}d", NO_FAKE_STAT="1")
 
     def spawn(self, name, command, env=None):
         super().spawn(name, command, self.clock() | (env or {}))
@@ -25,19 +32,18 @@ class PastCluster(FixtureCluster):
     def certs_command(self, *arguments):
         super().certs_command(*arguments, "--ttl", "1000d", env=self.clock())
 
-    def restart_all(self, env=None):
-        """Returns when each Raft group has committed an entry."""
-        self.restart(*self.listen, env=env)
-        client = self.client(topic="restarts")
-        client.push(b"message")
-        client.subscribe()
-        client.DeleteTopic()
-        self.change_policy()
 
-
-def use_features(cluster, prefix):
-    for name, (use, _) in FEATURES.items():
+def use_features(cluster, prefix, features):
+    for name, (use, _) in features.items():
         use(cluster, cluster.client(topic=prefix + name))
+
+
+def describe(cluster, prefixes, features):
+    """What the tests must find."""
+    names = [topic.name for prefix in prefixes for topic in cluster.client().ListTopics(prefix=prefix).topics]
+    # The messages of the one kind depend on the date, and those of the other cannot be read yet.
+    topics = {name: describe_topic(cluster.client(topic=name)) for name in names if not name.endswith(("delays", "imports"))}
+    return {"prefixes": prefixes, "features": list(features), "policy": describe_policy(cluster), "topics": topics}
 
 
 def move_leader(cluster):
@@ -56,37 +62,42 @@ def move_leader(cluster):
 
 
 @pytest.mark.timeout(900)
-def test_make_fixture(tmp_path):
+def test_make_fixture(tmp_path, monkeypatch):
+    # The cluster rejects a Kafka record whose timestamp is far in its future.
+    append = functools.partialmethod(DefaultRecordBatchBuilder.append, time_time=lambda: time.time() - AGE_DAYS * DAY)
+    monkeypatch.setattr(DefaultRecordBatchBuilder, "append", append)
     content, directory = tmp_path / "content", tmp_path / "cluster"
     (content / "cluster").mkdir(parents=True)
     directory.mkdir()
-    with PastCluster(directory, BASE_PORT) as cluster:
+    with PastCluster(directory, content, BASE_PORT) as cluster:
         cluster.launch(settings='[message-id]\nleader-window = "1s"\n')
-        archive = FIXTURES / f"{cluster.json('upgrade', 'status')[0]['active']}.tar.xz"
-        assert not archive.exists(), f"{archive} exists; delete it only if no release has that feature version"
+        version = cluster.json("upgrade", "status")[0]["active"]
+        archive = FIXTURES / f"{version}{os.environ.get('FIXTURE_SUFFIX', '')}.tar.xz"
+        assert not archive.exists(), f"{archive} exists; pass a suffix to add another fixture of that feature version"
 
         # This backup comes first, because an encrypted large message would not compress.
         cluster.client(topic="encrypted").push(b"secret")
         subprocess.run([program("age").with_name("age-keygen"), "-o", content / "backup.key"], check=True)
         cluster.cli("backup", "create", "--to", content / "encrypted", "--key-file", content / "backup.key")
-        back_up = "backup", "create", "--to", content / "backups", "--keep", "1"
+        back_up = "backup", "create", "--to", cluster.backups, "--keep", "1"
 
-        use_features(cluster, PREFIXES[0])
+        use_features(cluster, PREFIXES[0], FEATURES)
+        cluster.cli(*back_up)
         cluster.cli("stores", "add", cluster.start_new_store("nyc-store3"), "--yes")
         leader = move_leader(cluster)
         cluster.cli(*back_up)
-        cluster.restart_all({"TRUNKLINE_CONSENSUS__SNAPSHOT_ENTRIES": "1"})
-        cluster.restart_all()
+        in_backup = describe(cluster, PREFIXES[:1], FEATURES)
+        cluster.exports.mkdir()
+        for name in EXPORTED:
+            cluster.cli("export", name, "--to", cluster.exports / f"{name}.jsonl")
+        use_features(cluster, PREFIXES[0], LATE_FEATURES)
+        cluster.restart_with_snapshots()
 
-        use_features(cluster, PREFIXES[1])
+        use_features(cluster, PREFIXES[1], FEATURES)
         cluster.cli("stores", "drain", "nyc-store1", "--yes")
         del cluster.listen["nyc-store1"]
-        cluster.cli(*back_up)
-
-        # The messages of the omitted topics depend on the date.
-        names = [topic.name for prefix in PREFIXES for topic in cluster.client().ListTopics(prefix=prefix).topics]
-        topics = {name: describe_topic(cluster.client(topic=name)) for name in names if not name.endswith("delays")}
-        expected = {"features": list(FEATURES), "leader": leader, "policy": describe_policy(cluster), "topics": topics}
+        use_features(cluster, PREFIXES[1], LATE_FEATURES)
+        expected = describe(cluster, PREFIXES, FEATURES | LATE_FEATURES) | {"leader": leader, "backup": in_backup}
         cluster.assert_no_panic()
 
     # The processes were killed, so their write-ahead logs are in use too.
@@ -100,3 +111,5 @@ def test_make_fixture(tmp_path):
     assert (tmp_path / archive.name).stat().st_size < ARCHIVE_BYTES_MAX
     FIXTURES.mkdir(exist_ok=True)
     shutil.copy(tmp_path / archive.name, archive)
+    with open(FIXTURES / "SHA256SUMS", "a") as checksums:
+        checksums.write(f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n")

@@ -1,4 +1,4 @@
-"""The binary opens the data directories, configuration files and backups of each feature version in tests/upgrade/fixtures."""
+"""The binary opens the data directories, configuration files, backups and exports of each feature version in tests/upgrade/fixtures."""
 
 import json
 import tarfile
@@ -7,10 +7,12 @@ import tomllib
 import pytest
 from client import payloads, wait_until
 from cluster import DATACENTERS
-from fixture import BASE_PORT, DIRECTORY, FEATURES, FIXTURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
+from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
 
 # Without a fixture, the tests must fail instead of being skipped.
 ARCHIVES = sorted(path.name for path in FIXTURES.glob("*.tar.xz")) or ["1.tar.xz"]
+
+nightly = pytest.mark.nightly
 
 
 @pytest.fixture(params=ARCHIVES)
@@ -40,17 +42,31 @@ def assert_becomes(describe, expected):
         assert known_fields(describe(), expected) == expected
 
 
-def check_content(cluster, expected):
-    assert_becomes(lambda: describe_policy(cluster), expected["policy"])
+def without_markers(policy):
+    """Removes the grants that `change_policy` adds."""
+    return policy | {"acl": [grant for grant in policy["acl"] if grant["principal"] != "marker"]}
+
+
+def check_descriptions(cluster, expected):
+    """Changes nothing, so it can be repeated."""
+    assert_becomes(lambda: without_markers(describe_policy(cluster)), without_markers(expected["policy"]))
     for client in cluster.clients():
         for name, topic in expected["topics"].items():
             assert_becomes(lambda: describe_topic(client.using(topic=name)), topic)
+
+
+def check_features(cluster, expected):
     client = cluster.client()
-    for prefix in PREFIXES:
+    for prefix in expected.get("prefixes", PREFIXES):
         for name in expected["features"]:
-            _, check = FEATURES[name]
+            _, check = (FEATURES | LATE_FEATURES)[name]
             check(cluster, client.using(topic=prefix + name))
     cluster.assert_no_panic()
+
+
+def check_content(cluster, expected):
+    check_descriptions(cluster, expected)
+    check_features(cluster, expected)
 
 
 def start_saved(cluster):
@@ -66,23 +82,57 @@ def start_saved(cluster):
     cluster.wait_healthy(*cluster.listen)
 
 
-def test_data_directories_are_opened(expected, tmp_path):
-    with FixtureCluster(tmp_path / "cluster", BASE_PORT) as cluster:
+def finalize(cluster):
+    wait_until(lambda: not cluster.json("upgrade", "status")[0].get("obstacles"))
+    cluster.cli("upgrade", "finalize", "--yes")
+    for name in cluster.listen:
+        wait_until(lambda: cluster.metric(name, "feature_version") == cluster.metric(name, "feature_version_supported"))
+
+
+STEPS = {"finalize": finalize, "restart": FixtureCluster.restart_with_snapshots}
+
+
+def upgrades():
+    """The gate opens each fixture, and takes the fullest one through a whole upgrade."""
+    for archive in ARCHIVES:
+        for steps in [], ["restart"], ["finalize"], ["finalize", "restart"]:
+            is_in_gate = not steps or (archive, len(steps)) == ("1-full.tar.xz", 2)
+            yield pytest.param(archive, steps, id="-".join([archive, *steps]), marks=[] if is_in_gate else nightly)
+
+
+@pytest.mark.parametrize(("expected", "steps"), list(upgrades()), indirect=["expected"])
+def test_data_directories_are_opened(expected, tmp_path, heavy, steps):
+    with FixtureCluster(tmp_path / "cluster", tmp_path, BASE_PORT) as cluster:
         start_saved(cluster)
+        for step in steps:
+            STEPS[step](cluster)
         check_content(cluster, expected)
         wait_until(lambda: cluster.leader() == expected["leader"])
 
 
-@pytest.mark.nightly
+@pytest.mark.parametrize("expected", [name for name in ARCHIVES if name != "1.tar.xz"], indirect=True)
+def test_exports_are_imported(expected, tmp_path, shared, topic):
+    """The first fixture has no exports."""
+    for name in EXPORTED:
+        client = shared.client(topic=f"{topic}-{name}")
+        shared.cli("import", client.topic, "--from", tmp_path / f"exports/{name}.jsonl")
+        saved = expected["backup"]["topics"][name] | {"subscriptions": []}
+        assert_becomes(lambda: describe_topic(client), saved)
+
+
+@nightly
 def test_backups_are_restored(expected, tmp_path):
     (tmp_path / "new").mkdir()
-    with FixtureCluster(tmp_path / "new") as cluster:
+    with FixtureCluster(tmp_path / "new", tmp_path) as cluster:
         cluster.launch(["nyc"])
-        version = cluster.json("upgrade", "status")[0]["active"]
-        assert f"{version}.tar.xz" in ARCHIVES, "a new feature version needs a fixture; run tests/upgrade/make-fixture"
-
-        cluster.cli("backup", "restore", "--from", tmp_path / "backups", "--yes", "--force-acls")
-        check_content(cluster, expected)
+        cluster.cli("backup", "restore", "--from", cluster.backups, "--yes", "--force-acls")
+        check_content(cluster, expected.get("backup", expected))
         source = "--from", tmp_path / "encrypted", "--key-file", tmp_path / "backup.key"
         cluster.cli("backup", "restore", *source, "--topic", "encrypted", "--as", "decrypted")
         assert payloads(cluster.client(topic="decrypted").read(1)) == [b"secret"]
+
+
+@nightly
+def test_latest_feature_version_has_a_fixture(shared):
+    version = json.loads(shared.cli("upgrade", "status", "--json").stdout)["active"]
+    assert f"{version}.tar.xz" in ARCHIVES, "a new feature version needs a fixture; run tests/upgrade/make-fixture"
