@@ -7,6 +7,7 @@ import subprocess
 import pytest
 from client import TIMEOUT
 from cluster import BINARY, ROOT
+from upgrade import surface
 from web import Web
 
 # At least one line for each command, in an order in which they succeed. Those that start with "!" fail, and "?" may.
@@ -163,6 +164,15 @@ def off_form(value):
     return [name for name, inner in fields.items() if "_" in name or inner in (None, "unspecified") or off_form(inner)]
 
 
+def surface_items(command, done, is_stable):
+    if is_stable:
+        yield command, f"exit code {done.returncode}"
+    for line in objects(done.stdout):
+        kind = line.get("kind")
+        if is_stable or kind not in ("problem", "error"):
+            yield from surface.json_fields(line, f"{command} ({kind})" if kind else command)
+
+
 def test_commands_print_the_objects_of_the_http_api(shared, nyc):
     def run(*arguments):
         return json.loads(shared.cli(*arguments, "--dc", "nyc", "--json").stdout)
@@ -187,11 +197,14 @@ def test_usage_errors_are_json(all_commands):
 
 
 @pytest.mark.gate
-def test_json_has_what_the_text_has(dev, tmp_path):
+def test_json_has_what_the_text_has(dev, tmp_path, all_commands):
+    """Also compares the fields and the exit codes with those of the last release."""
+
     def run(line, values, *flags):
         words = re.sub("NAME|DC", lambda found: values[found[0]], line.lstrip("!?")).split()
         return trunkline(*words, *flags, cwd=tmp_path, env=dev.cli_env() | {"TRUNKLINE_ENDPOINTS": f"nyc={dev.endpoints['nyc']}"})
 
+    items = []
     for line in SCRIPT:
         text, done = run(line, TEXT), run(line, JSON, "--json")
         printed = json.dumps(objects(done.stdout) + objects(done.stderr))
@@ -204,3 +217,6 @@ def test_json_has_what_the_text_has(dev, tmp_path):
         # The names that the command was given, and those of nodes and addresses.
         shown = re.findall(r"\balpha(?:[.-]\w+)?|\bnyc-[\w-]+|127\.0\.0\.1:\d+", text.stdout + text.stderr)
         assert [word for word in shown if word.replace("alpha", "bravo") not in printed] == [], (line, printed)
+        command = max((name for name in all_commands if f"{line.lstrip('!?')} ".startswith(f"{name} ")), key=len)
+        items += surface_items(command, done, is_stable=not line.startswith("?"))
+    surface.check("json", items)
