@@ -89,7 +89,7 @@ pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), PlanError> {
 fn read_or_default(file: Option<&Path>, default: (&str, &str)) -> Result<(String, String), PlanError> {
     let Some(file) = file else { return Ok((default.0.to_owned(), default.1.to_owned())) };
     let name = file.display().to_string();
-    match fs::read_to_string(file) {
+    match trunkline_text::read_to_string(file) {
         Ok(text) => Ok((name, text)),
         Err(error) => Err(PlanError::Input(format!("{name}: {error}, expected a file that can be read"))),
     }

@@ -61,7 +61,8 @@ pub struct Args {
     /// Take the payload from a file
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Push each line of standard input, in order, over one stream. Line endings (LF or CRLF) are removed
+    /// Push each line of standard input, in order, over one stream. Line endings (LF or CRLF) are removed. So is a
+    /// byte order mark, and UTF-16 that starts with one is converted to UTF-8
     #[arg(long)]
     lines: bool,
     /// Push a message without a payload, which is not the same as an empty one
@@ -343,9 +344,13 @@ const READ_AHEAD_LINES_MAX: usize = 256;
 
 /// Reads lines and strips their line endings. Uses a thread, because reading from a terminal or pipe blocks.
 #[allow(clippy::disallowed_methods, reason = "reading standard input blocks; this is its adapter")]
-fn read_lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
+fn read_lines(input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (lines, receiver) = mpsc::channel(READ_AHEAD_LINES_MAX);
     std::thread::spawn(move || {
+        let mut input = match trunkline_text::decode(input) {
+            Ok(input) => input,
+            Err(error) => return drop(lines.blocking_send(Err(error))),
+        };
         loop {
             let line = match read_line(&mut input) {
                 Ok(None) => return,

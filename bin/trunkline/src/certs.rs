@@ -217,7 +217,7 @@ impl Certs {
 /// Reads the first certificate in a PEM file. Fails unless it is that of a client or a node.
 fn read_certificate(path: &Path) -> Result<PeerCertificate> {
     // The parser's errors quote lines of the file, which may be part of a key.
-    let leaf = CertificateDer::from_pem_slice(&std::fs::read(path)?).ok();
+    let leaf = CertificateDer::from_pem_slice(trunkline_text::read_trimmed_lines(path)?.as_bytes()).ok();
     let leaf = leaf.context("it contains no certificate in PEM format")?;
     PeerCertificate::parse(&[leaf]).map_err(|problem| anyhow!(problem))
 }

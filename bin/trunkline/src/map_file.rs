@@ -74,7 +74,7 @@ impl MapFile {
     /// Fails if the file cannot be read or parsed, or describes an invalid cluster.
     pub fn read(path: &Path) -> Result<Self, StartupError> {
         let invalid = |why: &dyn std::fmt::Display| StartupError::new(format!("{}: {why}", path.display()));
-        let text = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
+        let text = trunkline_text::read_to_string(path).map_err(|error| invalid(&error))?;
         let file: Self = toml::from_str(&text).map_err(|error| invalid(&first_line(&error)))?;
         // Validate with placeholder IDs, so that mistakes are reported before any node is contacted.
         let ids: Vec<NodeId> = (1..).map(NodeId).take(file.nodes.len()).collect();

@@ -68,7 +68,8 @@ pub(crate) fn node_network(
 fn cluster_of(path: &Path) -> Result<String, StartupError> {
     let invalid =
         |problem: &dyn std::fmt::Display| StartupError::new(format!("--cert {}: {problem}", path.display()));
-    let leaf = CertificateDer::from_pem_file(path).map_err(|error| invalid(&error))?;
+    let text = trunkline_text::read_trimmed_lines(path).map_err(|error| invalid(&error))?;
+    let leaf = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| invalid(&error))?;
     match PeerCertificate::parse(&[leaf]).map_err(|error| invalid(&error))?.identity {
         Identity::Node(node) => Ok(node.cluster),
         Identity::Client(_) => Err(invalid(&"is a client certificate; use the operator certificate")),

@@ -107,7 +107,7 @@ impl Token {
 
 /// The errors do not repeat `path`, because it may be a token that was passed by mistake.
 fn read_id(path: &Path) -> Result<CredentialId> {
-    let text = std::fs::read_to_string(path).context("cannot read --token-file")?;
+    let text = trunkline_text::read_trimmed_lines(path).context("cannot read --token-file")?;
     trunkline_auth::token_id(&text).context("--token-file has neither a token nor a key file")
 }
 

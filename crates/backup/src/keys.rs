@@ -1,10 +1,10 @@
 //! Encrypts and decrypts objects in the [age](https://age-encryption.org/v1) format.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, fs};
 
 use age::{Decryptor, Encryptor, Identity, IdentityFile, Recipient};
 
@@ -29,9 +29,9 @@ impl Keys {
     /// # Errors
     /// [`Error::InvalidKey`]. Its text quotes neither the arguments nor the file, because they may contain a secret key.
     pub fn read(file: &Path, further_recipients: &[String]) -> Result<Self, Error> {
-        let content =
-            fs::read(file).map_err(|error| Error::InvalidKey(format!("cannot read --key-file: {error}")))?;
-        Self::parse(&content, further_recipients)
+        let content = trunkline_text::read_trimmed_lines(file)
+            .map_err(|error| Error::InvalidKey(format!("cannot read --key-file: {error}")))?;
+        Self::parse(content.as_bytes(), further_recipients)
     }
 
     pub(crate) fn parse(content: &[u8], further_recipients: &[String]) -> Result<Self, Error> {

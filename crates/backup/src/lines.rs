@@ -12,6 +12,7 @@ use serde_json::Value;
 use trunkline_api::partitions::named;
 use trunkline_api::status::{failed_precondition, reason};
 use trunkline_api::v1;
+use trunkline_text::NOT_TEXT;
 use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
@@ -240,6 +241,7 @@ impl<R: BufRead> Lines<R> {
                     return Err(self.invalid(format!("the line exceeds {LINE_BYTES_MAX} bytes")));
                 }
                 _ if text.trim_ascii().is_empty() => {}
+                _ if text.contains(&0) => return Err(self.invalid(format!("the input {NOT_TEXT}"))),
                 _ => return serde_json::from_slice(&text).map(Some).map_err(|problem| self.invalid(problem)),
             }
         }

@@ -26,6 +26,14 @@ pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
             format!("has more than {JSON_ITEMS_MAX} commas and brackets; split the request"),
         ));
     }
+    // A body is often the content of a file. Only one that starts with a byte order mark needs a copy.
+    let decoded;
+    let body = if body.first().is_none_or(u8::is_ascii) {
+        body
+    } else {
+        decoded = trunkline_text::to_string(body).map_err(|_| invalid("body", trunkline_text::NOT_TEXT))?;
+        decoded.as_bytes()
+    };
     if body.trim_ascii().is_empty() {
         return Ok(Map::new());
     }

@@ -33,19 +33,22 @@ pub struct FileError {
 pub struct File {
     /// The path of the file.
     pub path: PathBuf,
-    /// The contents of the file.
+    /// The contents of the file, as [`trunkline_text::to_trimmed_lines`] returns them.
     pub bytes: Vec<u8>,
 }
 
 impl File {
     fn read(path: &Path) -> Result<Self, FileError> {
-        let mut file = Self { path: path.to_owned(), bytes: Vec::new() };
-        match fs::File::open(path).and_then(|open| open.take(FILE_BYTES_MAX + 1).read_to_end(&mut file.bytes))
+        let error = |problem: String| FileError { path: path.to_owned(), problem };
+        let unreadable = |cause| error(format!("cannot be read: {cause}"));
+        let mut bytes = Vec::new();
+        let file = fs::File::open(path).map_err(unreadable)?;
+        if file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)? as u64 > FILE_BYTES_MAX
         {
-            Ok(size) if size as u64 <= FILE_BYTES_MAX => Ok(file),
-            Ok(_) => Err(file.error(format!("is larger than {FILE_BYTES_MAX} bytes"))),
-            Err(error) => Err(file.error(format!("cannot be read: {error}"))),
+            return Err(error(format!("is larger than {FILE_BYTES_MAX} bytes")));
         }
+        let text = trunkline_text::to_trimmed_lines(&bytes).map_err(unreadable)?;
+        Ok(Self { path: path.to_owned(), bytes: text.into_bytes() })
     }
 
     /// Returns an error whose message is the path followed by `problem`.
@@ -88,7 +91,7 @@ impl<T> Reloading<T> {
     /// Reads the files, and passes them to `parse` in the order of `paths`.
     ///
     /// # Errors
-    /// Fails if a file cannot be read or exceeds 4 MiB, or if `parse` fails.
+    /// Fails if a file cannot be read, is not text or exceeds 4 MiB, or if `parse` fails.
     pub fn load(
         paths: Vec<PathBuf>,
         parse: impl Fn(&[File]) -> Result<T, FileError> + Send + Sync + 'static,

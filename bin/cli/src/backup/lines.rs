@@ -99,7 +99,7 @@ pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<()
             Failure::Usage("the input is missing; give it with --from, or on standard input".to_owned())
         })?,
     };
-    let has_begun = Cell::new(false);
+    let (input, has_begun) = (trunkline_text::decode(input)?, Cell::new(false));
     let report =
         trunkline_backup::import(&cluster, &args.topic, input, &restore_progress(context, &has_begun)).await;
     let ImportReport { topic, lost } =

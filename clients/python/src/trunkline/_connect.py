@@ -1,6 +1,7 @@
 """Creates clients from arguments and environment variables."""
 
 import inspect
+import json
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -58,7 +59,7 @@ def _opener(
     token = token or (None if cert else os.environ.get("TRUNKLINE_TOKEN"))
     if bool(cert) != bool(cert_key):
         raise ValueError("cert and cert_key must be given together")
-    files = [Path(file).read_bytes() if file else None for file in (ca, cert_key, cert)]
+    files = [_read_text(file).encode() if file else None for file in (ca, cert_key, cert)]
     addresses, token_source = _addresses(endpoints), _token_source(token)
 
     def open_connection() -> Connection:
@@ -107,6 +108,14 @@ def _token_source(token: FilePath | Callable[[], str] | None) -> Callable[[], st
         # The error does not quote the value, because it may be secret.
         raise ValueError("token (TRUNKLINE_TOKEN) is neither a JSON Web Token nor the name of an existing file")
     path = Path(token).absolute()
-    if path.is_dir() or not JWT.fullmatch(path.read_bytes().strip()):
+    if path.is_dir() or not JWT.fullmatch(_read_text(path).strip().encode()):
         raise ValueError(f"token (TRUNKLINE_TOKEN) names {path}, which must contain only a JSON Web Token")
-    return lambda: path.read_text().strip()
+    return lambda: _read_text(path).strip()
+
+
+def _read_text(file: FilePath) -> str:
+    """Reads certificates, a key or a token in UTF-8 or UTF-16, and removes the white space around each line."""
+    content = Path(file).read_bytes()
+    text = content.decode(json.detect_encoding(content), errors="replace")
+    # A bundle that was concatenated from several files has the byte order mark of each.
+    return "".join(f"{line.strip()}\n" for line in text.replace("\ufeff", "").splitlines())

@@ -456,7 +456,7 @@ impl Directory {
 
     fn read(&self, name: &str) -> Result<String> {
         let path = self.path.join(name);
-        fs::read_to_string(&path).map_err(file_error("read", &path))
+        trunkline_text::read_trimmed_lines(&path).map_err(file_error("read", &path))
     }
 
     fn write(&self, name: &str, content: &str, mode: u32) -> Result<()> {

@@ -55,7 +55,9 @@ impl Sources {
         if !file.is_file() {
             return Err(StartupError::new(format!("{}: there is no such file", file.display())));
         }
-        let mut figment = Figment::from(Named(format!("file {}", file.display()), Toml::file_exact(file)));
+        let text = trunkline_text::read_to_string(file)
+            .map_err(|error| StartupError::new(format!("{}: {error}", file.display())))?;
+        let mut figment = Figment::from(Named(format!("file {}", file.display()), Toml::string(&text)));
         let environment = Env::prefixed(ENVIRONMENT)
             .filter(|key| key.as_str().contains("__"))
             .map(|key| key.as_str().replace("__", ".").replace('_', "-").to_lowercase().into());
