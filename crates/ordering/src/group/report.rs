@@ -86,23 +86,18 @@ pub struct TopicProgress {
 /// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
 /// numbers. They can belong to several [batches](crate#logs), unless `batch_continues` is set.
 // The order of the fields is part of the format on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The topic of the records.
-    #[n(0)]
     pub topic: TopicId,
     /// The number of records.
-    #[n(1)]
     pub count: u64,
     /// The first record's producer ID and producer sequence number, if the records have them.
-    #[n(2)]
     pub producer_seq: Option<ProducerSeq>,
     /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
-    #[n(3)]
     pub batch_continues: bool,
     /// For conditional records (I13): they are discarded if another origin log has got this ID or a higher one in the
     /// topic. The records of a transactional producer have their [transaction](Self::transaction) here. 0 for other records.
-    #[n(4)]
     pub seen_below: MessageId,
 }
 
