@@ -17,8 +17,6 @@ from history import ACKED, DATACENTERS, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, 
 
 # Seconds for which LOCAL pushes may fail although their path works. Covers failure detection on a slow machine.
 FAILOVER_SECONDS = 12
-# Seconds after an outage in which new messages may still overtake its backlog.
-OVERTAKING_SECONDS = 30
 MEMORY_BYTES_MAX = 1 << 30
 EXAMPLES_PER_RULE = 5
 
@@ -54,13 +52,6 @@ class State:
         """Whether no packet passes between the stores and push server of a datacenter and the other stores."""
         pairs = itertools.product([*stores(datacenter), f"{datacenter}-front"], stores(*others(datacenter)))
         return all({(a, b), (b, a)} <= self.cut for a, b in pairs)
-
-    def may_stall_replication(self, datacenter):
-        """Whether some local store has no other datacenter of which it reaches both stores."""
-        return not all(
-            any(all(self.connected(local, remote) for remote in stores(other)) for other in others(datacenter))
-            for local in stores(datacenter)
-        )
 
 
 class History:
@@ -107,10 +98,17 @@ class History:
         id_of = self.id_of[push["topic_id"]]
         return [id_of[value] for value in values(push) if value in id_of]
 
-    def may_overtake(self, earlier, later, datacenters):
-        """Whether the call `later` may have overtaken the backlog of an outage in one of `datacenters`."""
-        states = (state for state in self.states if state.start < later["end"] and earlier["start"] < state.end + OVERTAKING_SECONDS)
-        return any(state.may_stall_replication(datacenter) for state in states for datacenter in datacenters)
+    def may_be_untraceable(self, earlier, later):
+        """Whether both witnesses of the push `earlier` can have failed before `later`: its push server, and a local store."""
+        datacenter = earlier["datacenter"]
+        states = [state for state in self.states if state.start < later["end"] and earlier["start"] < state.end]
+        server_was_down = any(f"{datacenter}-front" in state.down for state in states)
+        return server_was_down and not all(state.connected(*stores(datacenter)) for state in states)
+
+    def durable_ids(self, push):
+        """The IDs of the messages of a push that were acknowledged at LOCAL or above."""
+        id_of = self.id_of[push["topic_id"]]
+        return [id_of[value] for value in values(push, ACKED) if value in id_of and push["level"] >= LOCAL]
 
     def acknowledged(self):
         """The number of distinct messages that were acknowledged at LOCAL or above."""
@@ -244,14 +242,34 @@ def local_pushes_stay_available(history):
 
 
 def streams_keep_their_order(history):
-    """I8: the messages of a stream get increasing IDs, except that new messages overtake the backlog of an outage."""
+    """I8: the acknowledged messages of a stream get increasing IDs, whatever fails."""
     previous = {}
     for push in (push for push in history.pushes if push["stream"]):
-        for id in history.ids_of(push):
-            earlier, earlier_id = previous.get(push["stream"], (push, 0))
-            previous[push["stream"]] = push, id
-            if id < earlier_id and not history.may_overtake(earlier, push, [push["datacenter"]]):
-                yield f"{describe(push)} got ID {id} after ID {earlier_id} in the same stream"
+        for id in history.durable_ids(push):
+            if id < previous.get(push["stream"], 0):
+                yield f"{describe(push)} got ID {id} after ID {previous[push['stream']]} in the same stream"
+            previous[push["stream"]] = id
+
+
+def producers_keep_their_order(history):
+    """I8: a push gets higher IDs than those that its datacenter had acknowledged before it began, also across cuts and crashes."""
+    # Feature version 1 orders only streams. A run that does not upgrade has the latest version throughout.
+    versions = history.of("feature_version")
+    since = min((event["end"] for event in versions if event["active"] >= 2), default=math.inf) if versions else 0
+    by_place = collections.defaultdict(list)
+    for push in (push for push in history.pushes if push["start"] >= since):
+        if push["topic_id"] in history.permanent and (ids := history.durable_ids(push)):
+            by_place[push["datacenter"], push["topic_id"]].append((push, ids))
+    for pushes in by_place.values():
+        waiting = collections.deque(sorted(pushes, key=lambda entry: entry[0]["end"]))
+        highest, earlier = 0, None
+        for push, ids in sorted(pushes, key=lambda entry: entry[0]["start"]):
+            while waiting and waiting[0][0]["end"] < push["start"]:
+                ended, its_ids = waiting.popleft()
+                if max(its_ids) > highest:
+                    highest, earlier = max(its_ids), ended
+            if min(ids) < highest and not history.may_be_untraceable(earlier, push):
+                yield f"{describe(push)} got ID {min(ids)}, and {describe(earlier)}, which had ended, got ID {highest}"
 
 
 def ids_follow_real_time(history):
@@ -360,6 +378,7 @@ RULES = [
     retries_are_deduplicated,
     local_pushes_stay_available,
     streams_keep_their_order,
+    producers_keep_their_order,
     ids_follow_real_time,
     errors_are_truthful,
     nothing_is_deleted,

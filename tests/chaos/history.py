@@ -18,6 +18,7 @@ exit      node, code, log, and the faults that can explain it: disk_full, damage
 log       node, line: an error in the log of a node
 memory    node, bytes: a new peak
 recovery  start, missing: the checks that still failed at the timeout
+feature_version  active: only in a run that upgrades
 
 Kafka's clients use one partition. The values of each producer increase, and a retry sends the same value.
 

@@ -36,6 +36,7 @@ class RollingUpgrade:
         self.run.start_transactions()
         self.await_clients()
         before = self.status()["active"]
+        self.run.recorder.record("feature_version", active=before)
 
         self.roll(datacenters, self.new)
         assert self.status()["active"] == before, "the feature version has changed without a finalize"
@@ -57,6 +58,7 @@ class RollingUpgrade:
         assert self.status()["active"] > before, "the finalize has not raised the feature version"
         self.run.log("finalized; waiting for entries and snapshots in the new format")
         self.await_snapshots()
+        self.run.recorder.record("feature_version", active=self.status()["active"])
         self.await_clients()
 
         for node in ONE_OF_EACH_KIND:

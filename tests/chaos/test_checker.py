@@ -182,13 +182,23 @@ EXAMPLES = [
     ),
     (
         checker.streams_keep_their_order,
-        history(push(1, stream=1), push(2, stream=1), state(10, down=stores("sea")), final=[2, 1]),
         history(push(1, stream=1), push(2, stream=1), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+        history(push(1, stream=1), push(2, stream=2), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+    ),
+    (
+        checker.producers_keep_their_order,
+        history(push(1), push(2, at=22), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+        history(push(1), push(2, at=22, datacenter="mci"), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+    ),
+    (
+        checker.producers_keep_their_order,
+        history(push(1), state(21.2, down=["nyc-store1"]), state(21.5), push(2, at=22), final=[2, 1]),
+        history(push(1), state(21.2, down=["nyc-store1", "nyc-front"]), state(21.5), push(2, at=22), final=[2, 1]),
     ),
     (
         checker.ids_follow_real_time,
-        history(push(1, level=ORDERED, ids=[3]), push(2, at=22), final=[2, 1]),
-        history(push(1, level=ORDERED, ids=[3]), push(2, at=20.5), final=[2, 1]),
+        history(push(1, level=ORDERED, ids=[3]), push(2, at=22, datacenter="mci"), final=[2, 1]),
+        history(push(1, level=ORDERED, ids=[3]), push(2, at=20.5, datacenter="mci"), final=[2, 1]),
     ),
     (checker.errors_are_truthful, history(push(1, "N"), final=[1]), history(push(1, "?"), final=[1])),
     (checker.errors_are_truthful, history(call("receipt", 20, value=0, state="NEVER_STORED", id=0)), history()),

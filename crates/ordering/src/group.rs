@@ -49,7 +49,9 @@ pub use leader::{Leader, Proposal, ProposalId, ReportOutcome};
 pub use logs::{LogDependency, LogTable, OpenLog};
 pub use producers::{LastPush, Producer, ProducerTable};
 pub use replicas::{GroupLayout, Replica, Replicas};
-pub use report::{LogReport, Predecessor, Report, ReportSource, Run, StoreProgress, TopicProgress, digest};
+pub use report::{
+    Dependency, LogReport, Predecessor, Report, ReportSource, Run, StoreProgress, TopicProgress, digest,
+};
 pub use retention::{CompactionPolicy, Retention};
 pub use snapshot::InvalidSnapshot;
 pub use state::GroupState;

@@ -10,6 +10,7 @@
 //!   [ordering groups](crate#ordering).
 //! - [`PendingAppends`] decides when a push is acknowledged.
 //! - [`ConditionalAppends`] tracks the conditional (I13) and transactional pushes that have no result yet.
+//! - [`DependencyPlanner`] keeps a new batch behind the earlier pushes to its partition (I8).
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds replicated records whose large payload has not arrived yet.
 //! - [`Backlog`] decides whether the store has caught up during a resize.
@@ -25,6 +26,7 @@ mod appends;
 mod backlog;
 mod catalog;
 mod conditional;
+mod dependencies;
 mod effects;
 mod inputs;
 mod log;
@@ -41,11 +43,12 @@ mod unknown;
 #[cfg(test)]
 mod tests;
 
-pub use crate::group::{LogReport, OrderEvent, Report, Run};
+pub use crate::group::{Dependency, LogReport, OrderEvent, Report, Run};
 pub use appends::{AppendProgress, AppendStage, AppendUpdate, PendingAppends};
 pub use backlog::Backlog;
 pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use conditional::{ConditionalAppends, ConflictResults, latest_writer};
+pub use dependencies::{DependencyPlanner, Writer};
 pub use effects::{
     BucketState, CatalogEffect, Discarded, LogProgress, RowWrite, StagedChange, StoreProgress,
 };

@@ -191,6 +191,8 @@ crate::named_enum! {
         ChunksKept = "keep the chunks of a deleted large payload",
         /// Stores report only logs with durable records, so a log whose first payload is lost is never closed.
         EmptyLogsUnreported = "report only logs that have durable records",
+        /// Stores do not report the dependencies of batches, so a batch overtakes the earlier pushes in other logs.
+        DependenciesUnreported = "order a batch without waiting for its dependencies",
         /// A restored message gets the topic's next ID, even if that is not its original ID.
         RestoreIgnoresOriginalIds = "restore a message under any ID",
         /// A restored message has the commit time of the restore.
@@ -395,6 +397,7 @@ impl MutantHooks {
             Mutant::IgnoreEarlierIncarnations => {
                 Some(Arc::new(sessions::IgnoresEarlierIncarnations::default()))
             }
+            Mutant::DependenciesUnreported => Some(Arc::new(sessions::IgnoresDependencies)),
             Mutant::EmptyLogsUnreported => Some(Arc::new(sessions::IgnoresEmptyLogs)),
             Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),
             Mutant::UnreachableStoreCountsAsDurable => Some(Arc::new(silence.clone())),

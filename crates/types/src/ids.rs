@@ -35,8 +35,8 @@ number! {
     Bucket(u16)
 }
 number! {
-    /// Separates origin logs by payload size: lane 0 holds small records, and lane 1 the records of large
-    /// payloads.
+    /// Separates the origin logs that a primary writes for one bucket, so that slow records do not delay others. Lane 0
+    /// holds small records, lane 1 the records of large payloads, and lane 2 small records that wait for slow ones.
     Lane(u8)
 }
 number! {
@@ -306,12 +306,13 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// Selects the origin log for records that contain their payload. A primary writes two origin logs per
-    /// bucket, called *lanes*: this one and [`Lane::LARGE`].
+    /// Selects the origin log for records that contain their payload.
     pub const SMALL: Self = Self(0);
-    /// Selects the origin log for records with a large payload, which is stored in chunks outside the log. A
-    /// primary writes two origin logs per bucket, called *lanes*: this one and [`Lane::SMALL`].
+    /// Selects the origin log for records with a large payload, which is stored in chunks outside the log.
     pub const LARGE: Self = Self(1);
+    /// Selects the origin log for records that contain their payload, and must get their IDs after a large message or
+    /// after the backlog of an outage. In [`Lane::SMALL`], they would delay the other topics of the bucket.
+    pub const WAITING: Self = Self(2);
 }
 
 /// Identifies an origin log: a sequence of records that one store accepted for one bucket.
@@ -331,12 +332,42 @@ pub struct LogId {
     /// The incarnation of that store.
     #[n(2)]
     pub incarnation: Incarnation,
-    /// Whether the log holds small records or the records of large payloads.
+    /// The kind of records in the log.
     #[n(3)]
     pub lane: Lane,
     /// The log's position among this incarnation's logs for the bucket and lane.
     #[n(4)]
     pub ordinal: Ordinal,
+}
+
+impl LogId {
+    /// Returns a range that contains exactly the IDs of the logs of `bucket`.
+    pub fn all_of(bucket: Bucket) -> std::ops::RangeInclusive<Self> {
+        let first = Self {
+            bucket,
+            node: NodeId(0),
+            incarnation: Incarnation { counter: 0, random: 0 },
+            lane: Lane(0),
+            ordinal: Ordinal(0),
+        };
+        let last = Self {
+            bucket,
+            node: NodeId(u64::MAX),
+            incarnation: Incarnation { counter: u32::MAX, random: u64::MAX },
+            lane: Lane(u8::MAX),
+            ordinal: Ordinal(u32::MAX),
+        };
+        first..=last
+    }
+}
+
+/// The first records of an origin log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogPrefix {
+    /// The log's ID.
+    pub log: LogId,
+    /// The sequence after the last of the records.
+    pub end: Sequence,
 }
 
 impl fmt::Display for LogId {

@@ -42,8 +42,8 @@ pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;
 pub use features::{FeatureState, FeatureVersion, SupportedVersions};
 pub use ids::{
-    Bucket, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId, MessageId,
-    NodeId, Ordinal, ProducerId, ProducerOwner, ProducerSeq, Sequence, TopicId,
+    Bucket, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId, LogPrefix,
+    MessageId, NodeId, Ordinal, ProducerId, ProducerOwner, ProducerSeq, Sequence, TopicId,
 };
 pub use interval_set::IntervalSet;
 pub use map::{

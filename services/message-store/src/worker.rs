@@ -283,7 +283,7 @@ impl Worker {
         let store = &mut self.store;
         match loaded {
             LoadResult::Index { topic, runs } => store.on_index_loaded(topic, runs),
-            LoadResult::Runs { log, runs } => store.on_runs_loaded(log, &runs),
+            LoadResult::Runs { log, runs, dependencies } => store.on_runs_loaded(log, &runs, &dependencies),
             LoadResult::Batches { read, batches, damaged } => {
                 self.replication.on_batches_loaded(store, read, batches, damaged)
             }

@@ -109,11 +109,6 @@ impl RareStates {
                 Some(RareState::TrimmedRecordsSkipped)
             }
             "a snapshot was installed" => Some(RareState::SnapshotInstalled),
-            "an outage has ended: fresh messages overtake the backlog" => {
-                let datacenter = cluster.node(&event.node).datacenter.0.clone();
-                oracle.with(|record| record.overtakes.push((event.at, datacenter)));
-                None
-            }
             _ => None,
         };
         self.count(state);

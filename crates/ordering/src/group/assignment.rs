@@ -6,20 +6,24 @@
 //! ```text
 //! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…
 //! time        commit time, retention time, how far commit time is ahead
-//! part        log number, or 0 and (log ID, predecessor); from; run…
+//! part        log number, or 0 and (log ID, predecessor); from; dependency…; run…
+//! dependency  6, 0, log ID, end
 //! run         topic counter << 3 | 4 if its batch continues | 2 if a count follows | 1 if last in the part, [count]
 //!             The default count is 1. Topic counter 0 continues the previous record.
 //!             Count 0 means that a producer follows.
 //! producer    producer number << 1 | 1 if a count follows; the ID if the number is 0; sequence; [count]
 //! ```
 //! A part without runs, which only opens its log, is encoded as one run with counter 0 and count 0.
+//! A dependency, which needs feature version 2, starts like such a run whose batch continues.
 //! Anywhere else, such a run is followed by the `seen_below` of the part's next runs, which is initially 0.
 
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 use serde::{Deserialize, Serialize};
 use trunkline_types::stored::Encoded;
-use trunkline_types::{Bucket, Incarnation, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, Sequence};
+use trunkline_types::{
+    Bucket, Incarnation, Lane, LogId, LogPrefix, MessageId, NodeId, Ordinal, ProducerId, Sequence,
+};
 
 use super::commit_time::EntryTime;
 use super::report::Predecessor;
@@ -53,6 +57,8 @@ pub struct LogPart {
     pub from: Sequence,
     /// The topics and producers of the records. Empty if the part only makes the log known to the group.
     pub runs: Vec<PartRun>,
+    /// The records of other logs that must be ordered first. Otherwise the part is rejected (I8).
+    pub after: Vec<LogPrefix>,
 }
 
 /// The way in which a Raft entry refers to a store's log of accepted messages (an [origin log](crate#logs)). The first
@@ -167,6 +173,11 @@ fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
         }
     };
     let mut bytes = put(bytes, &part.from);
+    for &LogPrefix { log, end } in &part.after {
+        let LogId { bucket, node: NodeId(node), incarnation, lane, ordinal } = log;
+        let header = put_run_header(bytes, 0, BATCH_CONTINUES, 0);
+        bytes = put(header, &(bucket, node, incarnation, lane, ordinal, end));
+    }
     if part.runs.is_empty() {
         return put_run_header(bytes, 0, LAST, 0);
     }
@@ -228,12 +239,18 @@ fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
         number => LogReference::Number(number),
     };
     let from = take(bytes)?;
-    let (mut runs, mut seen_below) = (Vec::new(), MessageId(0));
+    let (mut runs, mut after, mut seen_below) = (Vec::new(), Vec::new(), MessageId(0));
     loop {
         let header: u64 = take(bytes)?;
         let count = if header & WITH_COUNT > 0 { take(bytes)? } else { 1 };
         let run = match (header >> 3, count) {
             (0, 0) if header & LAST > 0 => None,
+            (0, 0) if header & BATCH_CONTINUES > 0 => {
+                let (bucket, node, incarnation, lane, ordinal, end) = take(bytes)?;
+                let log = LogId { bucket, node: NodeId(node), incarnation, lane, ordinal };
+                after.push(LogPrefix { log, end });
+                None
+            }
             (0, 0) => {
                 seen_below = take(bytes)?;
                 None
@@ -245,7 +262,7 @@ fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
         let batch_continues = header & BATCH_CONTINUES > 0;
         runs.extend(run.map(|(kind, count)| PartRun { kind, count, batch_continues, seen_below }));
         if header & LAST > 0 {
-            return Ok(LogPart { log, from, runs });
+            return Ok(LogPart { log, from, runs, after });
         }
     }
 }

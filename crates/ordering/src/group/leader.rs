@@ -15,6 +15,7 @@
 //! when it is applied, so stale and repeated proposals are harmless.
 
 mod assigner;
+mod dependencies;
 mod reported_runs;
 mod sessions;
 mod trims;
@@ -184,6 +185,7 @@ impl Leader {
             SessionMatch::Stale => return ReportOutcome::Ignored,
             SessionMatch::Unknown => return self.request_restart(source, session, true),
         }
+        self.assigner.drop_lost_dependencies(source.store, &self.replicas, &self.sessions);
         let missing_runs = self.assigner.retry_unordered(state, self.sessions.logs(source.store));
         if self.sessions.record_missing_runs(source.store, missing_runs) {
             self.sessions.drop_session(source.store);

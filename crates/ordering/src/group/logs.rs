@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
-use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
+use trunkline_types::{LogId, LogPrefix, NodeId, Ordinal, Sequence};
 
 use super::assignment::LogReference;
 use super::report::{Predecessor, Run};
@@ -108,6 +108,11 @@ impl LogTable {
             Some(open) => Some(open.first_unordered),
             None => (!self.is_closed(log)).then_some(Sequence::FIRST),
         }
+    }
+
+    /// Returns `true` if none of these records can get an ID any more: each is ordered, or lies beyond the end of a closed log.
+    pub(super) fn is_ordered(&self, prefix: LogPrefix) -> bool {
+        self.first_unordered(&prefix.log).is_none_or(|first| first >= prefix.end)
     }
 
     /// Returns the counter below which the incarnations of `node` have ended, and the Raft index at which

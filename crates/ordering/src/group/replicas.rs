@@ -110,6 +110,19 @@ impl Replicas {
             && replicas.iter().all(|replica| confirms(replica.store))
     }
 
+    /// Returns `true` if `store` is a replica of `bucket`.
+    pub(super) fn is_replica(&self, store: NodeId, bucket: Bucket) -> bool {
+        self.for_bucket(bucket).iter().any(|replica| replica.store == store)
+    }
+
+    /// Returns the learners and leavers of `bucket`, and its replicas in the datacenters that are not lost.
+    pub(super) fn surviving_holders(&self, bucket: Bucket) -> impl Iterator<Item = NodeId> + '_ {
+        let replicas =
+            self.for_bucket(bucket).iter().filter(|replica| !self.lost.contains(&replica.datacenter));
+        let others = self.other_holders.get(&bucket).into_iter().flatten().copied();
+        replicas.map(|replica| replica.store).chain(others)
+    }
+
     /// Returns the group's buckets in ascending order.
     pub(super) fn buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
         self.buckets.keys().copied()

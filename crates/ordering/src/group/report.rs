@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use trunkline_types::transactions::TransactionNumber;
-use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, hash64};
+use trunkline_types::{
+    Incarnation, LogId, LogPrefix, MessageId, NodeId, ProducerSeq, Sequence, TopicId, hash64,
+};
 
 /// The sender of a report: a store, and which start (incarnation) of that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,18 @@ pub struct LogReport {
     pub durable_end: Sequence,
     /// The topics and producers of consecutive records. They may end before `durable_end`.
     pub runs: Vec<Run>,
+    /// The dependencies of the batches that start in `runs`, in log order.
+    pub dependencies: Vec<Dependency>,
+}
+
+/// Records of another [origin log](crate#logs) that must get their IDs before a batch. The batch's primary sets it, so that
+/// the batch does not overtake earlier pushes to its partition in the same datacenter (I8).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dependency {
+    /// The log position of the batch's first record.
+    pub batch: Sequence,
+    /// The records that get their IDs first.
+    pub awaited: LogPrefix,
 }
 
 /// The summary that a store sends once per second to the leader of a Raft group that assigns message IDs. The leader

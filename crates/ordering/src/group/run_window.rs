@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use trunkline_types::Sequence;
 
-use super::report::Run;
+use super::report::{Dependency, Run};
 
 /// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
 ///
@@ -16,13 +16,15 @@ pub(crate) struct RunWindow {
     end: Sequence,
     /// Consecutive runs, each with its first sequence.
     runs: VecDeque<(Sequence, Run)>,
+    /// The dependencies of the batches in the window, in log order. Each such batch starts a run, so `max` limits them too.
+    dependencies: VecDeque<Dependency>,
     max: usize,
 }
 
 impl RunWindow {
     /// Creates an empty window that starts at sequence `at` and holds at most `max` runs.
     pub(crate) fn new(at: Sequence, max: usize) -> Self {
-        Self { start: at, end: at, runs: VecDeque::new(), max }
+        Self { start: at, end: at, runs: VecDeque::new(), dependencies: VecDeque::new(), max }
     }
 
     /// Appends consecutive `runs` that start at `from`, with [`Self::push`].
@@ -46,17 +48,28 @@ impl RunWindow {
     /// Appends a run that starts at sequence `from`, skipping any overlap. A run that would leave a gap or
     /// does not fit is ignored, and is loaded by a later refill.
     pub(crate) fn push(&mut self, from: Sequence, run: Run) {
+        self.push_with_dependencies(from, run, &[]);
+    }
+
+    /// Like [`Self::push`], and also keeps those of `dependencies` that belong to a batch at `from`. They must be in log
+    /// order, and no other batch of the run may have any.
+    pub(crate) fn push_with_dependencies(&mut self, from: Sequence, run: Run, dependencies: &[Dependency]) {
         let last = from + run.count;
         if from > self.end || last <= self.end {
             return;
         }
         let fresh = run.skip(self.end - from);
         let full = self.runs.len() >= self.max;
+        let later = &dependencies[dependencies.partition_point(|dependency| dependency.batch < self.end)..];
+        let own = &later[..later.partition_point(|dependency| dependency.batch == from)];
         match self.runs.back_mut() {
-            Some((_, before)) if before.continues_with(&fresh) => before.count += fresh.count,
+            Some((_, before)) if own.is_empty() && before.continues_with(&fresh) => {
+                before.count += fresh.count
+            }
             _ if full => return,
             _ => self.runs.push_back((self.end, fresh)),
         }
+        self.dependencies.extend(own);
         self.end = last;
     }
 
@@ -73,6 +86,7 @@ impl RunWindow {
             }
             self.runs.pop_front();
         }
+        self.dependencies.drain(..self.dependencies_below(bound));
         self.start = self.start.max(bound);
         self.end = self.end.max(bound);
     }
@@ -86,7 +100,18 @@ impl RunWindow {
             }
             self.runs.pop_back();
         }
+        self.dependencies.truncate(self.dependencies_below(bound));
         self.end = self.end.min(bound.max(self.start));
+    }
+
+    /// Returns the dependencies of the batches that start in `from..until`.
+    pub(crate) fn dependencies(&self, from: Sequence, until: Sequence) -> Vec<Dependency> {
+        let later = self.dependencies.range(self.dependencies_below(from)..);
+        later.take_while(|dependency| dependency.batch < until).copied().collect()
+    }
+
+    fn dependencies_below(&self, end: Sequence) -> usize {
+        self.dependencies.partition_point(|dependency| dependency.batch < end)
     }
 
     /// Returns the number of runs that start below `end`.

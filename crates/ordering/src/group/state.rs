@@ -441,6 +441,10 @@ impl GroupState {
         if part.from > log.first_unordered || !self.logs.may_order(&log.log_id, log.dependency) {
             return 0;
         }
+        // **Invariant** (I8): the leader may have relied on an earlier proposal that was lost or rejected.
+        if !part.after.iter().all(|awaited| self.logs.is_ordered(*awaited)) {
+            return 0;
+        }
         let runs_max = ENTRY_EVENT_RUNS_MAX.saturating_sub(events.iter().map(OrderEvent::run_count).sum());
         let (runs, last) = self.sequence_part(index, number, &log, part, runs_max, events);
         self.discards.record_discard(index, runs.iter().any(OrderedRun::is_discarded));

@@ -8,7 +8,7 @@ use std::ops::Range;
 use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 
 use crate::group::run_window::RunWindow;
-use crate::group::{Predecessor, Run};
+use crate::group::{Dependency, Predecessor, Run};
 use crate::limits::REPORT_RUNS_PER_LOG_MAX;
 
 /// A store's own short number for an [origin log](crate#logs), a log to which one store appends the messages that it
@@ -48,6 +48,30 @@ impl PeerAcks {
     }
 }
 
+/// The position of each topic's last unordered record in one log.
+#[derive(Clone, Debug, Default)]
+struct TopicEnds {
+    /// The sequence after each topic's last record. An entry can remain after the record is ordered.
+    ends: BTreeMap<TopicId, Sequence>,
+    /// The records below this sequence were accepted before the store restarted, so they can belong to any topic.
+    unknown_below: Sequence,
+    /// The number of entries that the last cleanup has left.
+    kept: usize,
+}
+
+impl TopicEnds {
+    /// A cleanup waits for this many more entries than twice the number that the last one has left.
+    const SLACK: usize = 64;
+
+    /// Removes the entries of ordered records, if there are enough to pay for the scan.
+    fn clean_up(&mut self, ordered_end: Sequence) {
+        if self.ends.len() > 2 * self.kept + Self::SLACK {
+            self.ends.retain(|_, end| *end > ordered_end);
+            self.kept = self.ends.len();
+        }
+    }
+}
+
 /// A store's progress on one [origin log](crate#logs), a log to which one store appends the messages (records) that it
 /// accepts and that the other replicas copy. It also tracks how much of the log other stores have acknowledged.
 ///
@@ -74,6 +98,7 @@ pub struct LogState {
     staged_end: Sequence,
     ordered_end: Sequence,
     runs: RunWindow,
+    topic_ends: TopicEnds,
     /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
     waiting: BTreeMap<Sequence, TopicId>,
     stores: BTreeMap<NodeId, PeerAcks>,
@@ -94,6 +119,7 @@ impl LogState {
             staged_end: Sequence::FIRST,
             ordered_end: Sequence::FIRST,
             runs: RunWindow::new(Sequence::FIRST, REPORT_RUNS_PER_LOG_MAX * 2),
+            topic_ends: TopicEnds::default(),
             waiting: BTreeMap::new(),
             stores: BTreeMap::new(),
             datacenters: BTreeMap::new(),
@@ -105,6 +131,7 @@ impl LogState {
         (self.accepted_end, self.durable_end) = (durable_end, durable_end);
         (self.staged_end, self.ordered_end) = (ordered_end, ordered_end);
         self.runs.drop_below(ordered_end);
+        self.topic_ends.unknown_below = durable_end;
     }
 
     /// Returns `true` if this store has received an event about this log from the Raft group that assigns its message
@@ -179,6 +206,7 @@ impl LogState {
     pub(super) fn publish_ordered(&mut self, end: Sequence) {
         self.ordered_end = self.ordered_end.max(end);
         self.runs.drop_below(self.ordered_end);
+        self.topic_ends.clean_up(self.ordered_end);
     }
 
     /// Registers `topic`, whose watermark waits for the record at `seq`. [`LogState::written`] returns it.
@@ -186,9 +214,21 @@ impl LogState {
         self.waiting.insert(seq, topic);
     }
 
-    /// Records the topic and producer of accepted records that start at sequence `from`.
-    pub(super) fn describe(&mut self, from: Sequence, run: Run) {
-        self.runs.push(from, run);
+    /// Records the topic and producer of accepted records that start at sequence `from`, and those of `dependencies` that
+    /// belong to a batch at `from`.
+    pub(super) fn describe(&mut self, from: Sequence, run: Run, dependencies: &[Dependency]) {
+        self.runs.push_with_dependencies(from, run, dependencies);
+    }
+
+    /// Notes that the last accepted record of `topic` is the one before `end`.
+    pub(super) fn set_topic_end(&mut self, topic: TopicId, end: Sequence) {
+        self.topic_ends.ends.insert(topic, end);
+    }
+
+    /// Returns a sequence from which on none of the accepted, unordered records belongs to `topic`.
+    pub(super) fn topic_end(&self, topic: TopicId) -> Sequence {
+        let known = self.topic_ends.ends.get(&topic).copied().unwrap_or_default();
+        known.max(self.topic_ends.unknown_below)
     }
 
     /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of

@@ -18,7 +18,7 @@ const PROGRESS_TOPICS_MAX: usize = 4_096;
 const PROGRESS_TOPICS_REPEATED: usize = 16;
 /// Maximum number of logs in one report.
 const LOGS_PER_REPORT_MAX: usize = 512;
-/// A report takes no further logs once it has this many runs.
+/// A report takes no further logs once it has this many runs and dependencies.
 const RUNS_PER_REPORT_MAX: usize = 16_384;
 
 /// The durable end and the end of the runs that the session has reported for a log.
@@ -111,12 +111,13 @@ impl Reporter {
                 durable_end: Sequence(0),
                 runs: Vec::new(),
                 predecessor: None,
+                dependencies: Vec::new(),
             });
         }
         while report.logs.len() < LOGS_PER_REPORT_MAX && runs < RUNS_PER_REPORT_MAX {
             let Some(no) = self.touched.pop_first() else { break };
             if let Some(log) = self.log_report(catalog, no) {
-                runs += log.runs.len();
+                runs += log.runs.len() + log.dependencies.len();
                 report.logs.push(log);
             }
         }
@@ -145,9 +146,17 @@ impl Reporter {
             return None;
         }
         self.reported.insert(log.log_id, ReportedEnds { durable_end, runs_end });
+        let dependencies = log.runs().dependencies(from, runs_end);
         // If the ordered end is beyond the durable end, there are no runs to report.
         let from = from.min(durable_end);
-        Some(LogReport { log: log.log_id, from, durable_end, runs, predecessor: log.predecessor })
+        Some(LogReport {
+            log: log.log_id,
+            from,
+            durable_end,
+            runs,
+            predecessor: log.predecessor,
+            dependencies,
+        })
     }
 
     /// Returns the values with which the leader checks that it has missed no report: the current session number, a

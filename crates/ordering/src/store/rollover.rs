@@ -1,5 +1,6 @@
 //! Decides when a primary starts an overtaking origin log for a bucket, so that new records do not queue
-//! behind the backlog of an outage.
+//! behind the backlog of an outage. Only the records of partitions without a backlog go there
+//! (see [`dependencies`](super::dependencies)).
 //!
 //! An outage is a period longer than `OVERTAKE_AFTER` in which the primary's records make no progress
 //! toward any other datacenter. It ends when another datacenter reconnects. Records that are already

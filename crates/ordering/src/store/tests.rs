@@ -2,6 +2,7 @@
 
 mod buckets;
 mod closed_logs;
+mod dependencies;
 mod events;
 mod histories;
 mod producers;
@@ -82,7 +83,7 @@ impl Store {
         let from = self.catalog.log(no).accepted_end();
         let records: Vec<Run> = topics.iter().map(|&topic| Run::single(topic, None)).collect();
         assert_eq!(
-            self.catalog.logs_mut().accept(no, from, &records),
+            self.catalog.logs_mut().accept(no, from, &records, &[]),
             AcceptResult::New(from..from + topics.len() as u64)
         );
         self.records.entry(no).or_default().extend(topics);
@@ -112,7 +113,7 @@ impl Store {
                         let at =
                             |seq: Sequence| (seq, Run::single(self.records[&log][index(seq.0 - 1)], None));
                         let runs: Vec<_> = from.up_to(durable).map(at).collect();
-                        self.catalog.logs_mut().runs_loaded(log, &runs, &mut effects);
+                        self.catalog.logs_mut().runs_loaded(log, &runs, &[], &mut effects);
                     }
                     CatalogEffect::Readable(_)
                     | CatalogEffect::Reportable(_)

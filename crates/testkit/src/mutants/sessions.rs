@@ -148,6 +148,25 @@ impl TamperStream for IgnoresEmptyLogs {
     }
 }
 
+/// Removes the dependencies of batches from all reports.
+pub(super) struct IgnoresDependencies;
+
+impl Tamper for IgnoresDependencies {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == order_service::SESSION.path()).then(|| ResolveAliases::boxed(Self))
+    }
+}
+
+impl TamperStream for IgnoresDependencies {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit_requests(frame, |request| {
+            if let Some(session_request::Kind::Report(report)) = &mut request.kind {
+                report.logs.iter_mut().for_each(|log| log.dependencies.clear());
+            }
+        })
+    }
+}
+
 /// Maps (group, store) to the topics whose creation the store has received.
 type KnownTopics = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
 
@@ -312,6 +331,7 @@ impl Logs {
                 durable_end: *end,
                 runs,
                 predecessor: before,
+                dependencies: Vec::new(),
             });
         }
     }

@@ -1,6 +1,6 @@
-use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, LogPrefix, NodeId, Ordinal, Sequence};
 
-use super::malformed::Malformed;
+use super::malformed::{Malformed, number};
 use crate::internal;
 
 impl From<Incarnation> for internal::Incarnation {
@@ -39,6 +39,21 @@ impl TryFrom<internal::LogId> for LogId {
             lane: Lane(u8::try_from(log.lane).map_err(|_| Malformed("log.lane"))?),
             ordinal: Ordinal(log.ordinal),
         })
+    }
+}
+
+impl From<LogPrefix> for internal::LogPrefix {
+    fn from(prefix: LogPrefix) -> Self {
+        Self { log: Some(prefix.log.into()), end: prefix.end.0 }
+    }
+}
+
+impl TryFrom<internal::LogPrefix> for LogPrefix {
+    type Error = Malformed;
+
+    fn try_from(prefix: internal::LogPrefix) -> Result<Self, Malformed> {
+        let log = prefix.log.ok_or(Malformed("prefix.log"))?.try_into()?;
+        Ok(Self { log, end: Sequence(number(prefix.end, "prefix.end")?) })
     }
 }
 

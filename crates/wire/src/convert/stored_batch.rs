@@ -99,6 +99,7 @@ impl StoredBatch {
             properties: Bytes::new(),
             producers,
             seen_below: 0,
+            dependencies: Vec::new(),
         };
         batch.set_properties(properties);
         batch

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use trunkline_api::v1;
 use trunkline_ordering::group::{
-    CompactionPolicy, EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run,
-    StoreProgress, Topic, TopicProgress,
+    CompactionPolicy, Dependency, EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report,
+    Retention, Run, StoreProgress, Topic, TopicProgress,
 };
 use trunkline_types::{Bucket, LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
@@ -46,7 +46,13 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
         from: sequence(report.from, "report.from")?,
         durable_end: sequence(report.durable_end, "report.durable_end")?,
         runs: report.runs.into_iter().map(run).collect::<Result<_, Malformed>>()?,
+        dependencies: report.dependencies.into_iter().map(dependency).collect::<Result<_, _>>()?,
     })
+}
+
+fn dependency(dependency: internal::Dependency) -> Result<Dependency, Malformed> {
+    let awaited = dependency.awaited.ok_or(Malformed("dependency.awaited"))?.try_into()?;
+    Ok(Dependency { batch: sequence(dependency.batch, "dependency.batch")?, awaited })
 }
 
 fn predecessor(predecessor: internal::Predecessor) -> Result<Predecessor, Malformed> {
@@ -251,7 +257,13 @@ mod tests {
     fn topic_counter_zero_is_rejected() {
         let error_for = |counter| {
             let runs = vec![run(TopicId::new(counter, Bucket(1)), 1)];
-            decode_error(internal::LogReport { log: log(), from: 1, durable_end: 2, runs, predecessor: None })
+            decode_error(internal::LogReport {
+                log: log(),
+                from: 1,
+                durable_end: 2,
+                runs,
+                ..internal::LogReport::default()
+            })
         };
         assert_eq!((error_for(0), error_for(1)), (Some(Malformed("run.topic_id")), None));
     }
@@ -267,6 +279,7 @@ mod tests {
                 durable_end,
                 runs,
                 predecessor: Some(predecessor),
+                dependencies: Vec::new(),
             })
         };
         let progress_error = |event_index, at| {

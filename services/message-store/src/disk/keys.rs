@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 use trunkline_api::Message as _;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
-    Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC, TopicIndex, TransactionBounds,
+    Dependency, Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC, TopicIndex, TransactionBounds,
 };
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{
-    Bucket, Incarnation, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, ProducerSeq,
-    Sequence, TopicId,
+    Bucket, Incarnation, IntervalSet, Lane, LogId, LogPrefix, MessageId, NodeId, Ordinal, ProducerId,
+    ProducerSeq, Sequence, TopicId,
 };
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
@@ -444,16 +444,37 @@ pub(crate) fn decode_batch(value: Bytes) -> Option<StoredBatch> {
     StoredBatch::decode(value).ok()
 }
 
-/// Encodes consecutive runs, each as its topic, count, first deduplication key, whether its batch continues, and
-/// its `seen_below`.
-pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
-    encode(&runs)
+/// A row of `runs`, which describes consecutive batches of a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RunsRow {
+    pub(crate) runs: Vec<Run>,
+    /// In log order. Each batch that has one starts a run.
+    pub(crate) dependencies: Vec<Dependency>,
 }
 
-pub(crate) fn decode_runs(value: &[u8]) -> Option<Vec<Run>> {
-    let runs: Vec<Run> = decode(value)?;
-    let total = runs.iter().try_fold(0_u64, |total, run| total.checked_add(run.count))?;
-    (total <= NUMBER_MAX).then_some(runs)
+impl RunsRow {
+    /// Encodes each run as its topic, count, first deduplication key, whether its batch continues, and its `seen_below`. The
+    /// dependencies, which need feature version 2, follow one by one as the batch, the awaited log and its end.
+    pub(crate) fn value(&self) -> Bytes {
+        let runs = postcard::to_stdvec(&self.runs);
+        let value = self.dependencies.iter().fold(runs, |value, Dependency { batch, awaited }| {
+            postcard::to_extend(&(batch.0, &log_id_key(&awaited.log)[..], awaited.end.0), value?)
+        });
+        value.expect("writing to memory cannot fail").into()
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
+        let (runs, mut rest) = postcard::take_from_bytes::<Vec<Run>>(value).ok()?;
+        let mut dependencies = Vec::new();
+        while !rest.is_empty() {
+            let ((batch, log, end), next) = postcard::take_from_bytes::<(u64, &[u8], u64)>(rest).ok()?;
+            let awaited = LogPrefix { log: decode_log_id_key(log)?, end: Sequence(end) };
+            dependencies.push(Dependency { batch: Sequence(batch), awaited });
+            rest = next;
+        }
+        let total = runs.iter().try_fold(0_u64, |total, run| total.checked_add(run.count))?;
+        (total <= NUMBER_MAX).then_some(Self { runs, dependencies })
+    }
 }
 
 /// A row of `logs`.
@@ -596,9 +617,17 @@ mod tests {
             seen_below: MessageId(5),
         };
         let producer_seq = Run::single(TopicId(300), Some(dedup_key));
-        let value = runs_value(&[plain, producer_seq]);
+        let mut row = RunsRow { runs: vec![plain, producer_seq], dependencies: Vec::new() };
+        let value = row.value();
         assert_eq!(value[..], [&[2, 7, 2, 0, 1, 5, 0xac, 2, 1, 1][..], &[7; 16], &[9, 0, 0]].concat());
-        assert_eq!(decode_runs(&value), Some(vec![plain, producer_seq]));
+        assert_eq!(RunsRow::decode(&value).as_ref(), Some(&row));
+        let incarnation = Incarnation { counter: 3, random: 4 };
+        let log =
+            LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(1), ordinal: Ordinal(5) };
+        row.dependencies
+            .push(Dependency { batch: Sequence(8), awaited: LogPrefix { log, end: Sequence(6) } });
+        assert_eq!(row.value()[..], [&value[..], &[8, 27], &log_id_key(&log), &[6]].concat());
+        assert_eq!(RunsRow::decode(&row.value()), Some(row));
     }
 
     #[test]
@@ -636,6 +665,7 @@ mod tests {
             })),
             None
         );
-        assert_eq!(decode_runs(&runs_value(&[Run { count, ..Run::single(topic, None) }; 2])), None);
+        let runs = vec![Run { count, ..Run::single(topic, None) }; 2];
+        assert_eq!(RunsRow::decode(&RunsRow { runs, dependencies: Vec::new() }.value()), None);
     }
 }

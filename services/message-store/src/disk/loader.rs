@@ -10,11 +10,11 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
-use trunkline_ordering::store::{Discarded, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
+use trunkline_ordering::store::{Dependency, Discarded, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 
-use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow, TailMarker};
+use crate::disk::keys::{self, MergeMarker, PayloadNo, RunsRow, SequenceRow, TailMarker};
 use crate::disk::log_batch::LogBatch;
 use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
 use crate::disk::selection::IndexPage;
@@ -118,6 +118,7 @@ pub(crate) enum LoadResult {
     Runs {
         log: LogNo,
         runs: Vec<(Sequence, Run)>,
+        dependencies: Vec<Dependency>,
     },
     /// Batches for a follower's catch-up. `damaged` means that the next one is missing or corrupt.
     Batches {
@@ -208,15 +209,17 @@ impl Loader {
             let limit = ScanLimit::rows(ROWS_MAX);
             let after =
                 storage.scan(keys::RUNS, keys::record_key(log, from), keys::log_end_key(log), limit).await?;
-            let mut runs = Vec::new();
+            let (mut runs, mut dependencies) = (Vec::new(), Vec::new());
             for (key, value) in before.into_iter().chain(after) {
                 let (_, mut seq) = keys::decode_record_key(&key).ok_or_else(|| rows::corrupt("runs"))?;
-                for run in keys::decode_runs(&value).ok_or_else(|| rows::corrupt("runs"))? {
+                let row = RunsRow::decode(&value).ok_or_else(|| rows::corrupt("runs"))?;
+                dependencies.extend(row.dependencies);
+                for run in row.runs {
                     runs.push((seq, run));
                     seq += run.count;
                 }
             }
-            Ok(LoadResult::Runs { log, runs })
+            Ok(LoadResult::Runs { log, runs, dependencies })
         });
     }
 

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use trunkline_types::Sequence;
+use trunkline_ordering::store::Dependency;
+use trunkline_types::{LogPrefix, Sequence};
 use trunkline_wire::internal::StoredBatch;
 
 /// A batch whose records have consecutive sequences from `first` on.
@@ -36,6 +37,13 @@ impl LogBatch {
 
     pub(crate) fn sequences(&self) -> Range<Sequence> {
         self.first..self.end()
+    }
+
+    /// Returns the batch's dependencies. They were validated together with its runs.
+    pub(crate) fn dependencies(&self) -> Vec<Dependency> {
+        let awaited =
+            self.stored.dependencies.iter().filter_map(|&awaited| LogPrefix::try_from(awaited).ok());
+        awaited.map(|awaited| Dependency { batch: self.first, awaited }).collect()
     }
 
     /// Returns the offset of the record `seq`, which must be in the batch or directly after it.

@@ -244,7 +244,7 @@ async fn durable_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, Star
         .await?;
     let Some((key, value)) = last.first() else { return Ok(Sequence::FIRST) };
     let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("runs"))?;
-    let runs = keys::decode_runs(value).ok_or(StartError::Corrupt("runs"))?;
+    let runs = keys::RunsRow::decode(value).ok_or(StartError::Corrupt("runs"))?.runs;
     Ok(seq + runs.iter().map(|run| run.count).sum::<u64>())
 }
 

@@ -22,7 +22,7 @@ use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::AppliedHash;
 
-use crate::disk::keys::{self, PayloadNo, PeerProgress, SequenceRow};
+use crate::disk::keys::{self, PayloadNo, PeerProgress, RunsRow, SequenceRow};
 use crate::disk::log_batch::LogBatch;
 use crate::disk::payloads::{self, PayloadRef};
 
@@ -93,7 +93,7 @@ struct OpenBatch {
     batch: Batch,
     completion: BatchCompletion,
     /// The first sequence and the runs of each log's records in this batch.
-    runs: BTreeMap<LogNo, (Sequence, Vec<Run>)>,
+    runs: BTreeMap<LogNo, (Sequence, RunsRow)>,
     /// Topics whose next ID or watermark must be saved.
     marks: BTreeSet<TopicId>,
     /// Producers whose sequence ranges must be saved.
@@ -153,13 +153,15 @@ impl WriteBatcher {
         open.batch.put(keys::RECORDS, keys::record_key(log, batch.last()), value);
         open.completion.ends.insert(log, batch.end());
         let from = batch.end() - runs.iter().map(|run| run.count).sum::<u64>();
-        let (_, written) = open.runs.entry(log).or_insert((from, Vec::new()));
+        let (_, row) = open.runs.entry(log).or_insert((from, RunsRow::default()));
+        let dependencies = batch.dependencies();
         for run in runs {
-            match written.last_mut() {
-                Some(last) if last.continues_with(run) => last.count += run.count,
-                _ => written.push(*run),
+            match row.runs.last_mut() {
+                Some(last) if dependencies.is_empty() && last.continues_with(run) => last.count += run.count,
+                _ => row.runs.push(*run),
             }
         }
+        row.dependencies.extend(dependencies);
     }
 
     /// Adds repaired records that replace unreadable ones.
@@ -390,8 +392,8 @@ impl WriteBatcher {
         let open = &mut self.open;
         open.has_records = true;
         open.completion.ends.insert(log, to);
-        let (_, runs) = open.runs.entry(log).or_insert((from, Vec::new()));
-        runs.push(Run { count: to - from, ..Run::single(TRIMMED_TOPIC, None) });
+        let (_, row) = open.runs.entry(log).or_insert((from, RunsRow::default()));
+        row.runs.push(Run { count: to - from, ..Run::single(TRIMMED_TOPIC, None) });
     }
 
     /// Drops the state of a log that is closed and complete.
@@ -461,8 +463,8 @@ impl WriteBatcher {
             self.remote_writes.record_flush(Instant::now());
         }
         let OpenBatch { mut batch, completion, runs, marks, producers, .. } = std::mem::take(&mut self.open);
-        for (log, (seq, runs)) in runs {
-            batch.put(keys::RUNS, keys::record_key(log, seq), keys::runs_value(&runs));
+        for (log, (seq, row)) in runs {
+            batch.put(keys::RUNS, keys::record_key(log, seq), row.value());
             if let Some(state) = catalog.logs().get(log) {
                 self.old_runs.entry(log).or_default().on_row(&mut batch, log, seq, state.ordered_end());
             }

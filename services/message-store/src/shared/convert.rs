@@ -5,10 +5,12 @@ use std::ops::Range;
 use trunkline_api::Message as _;
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
-use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
+use trunkline_ordering::store::{
+    Dependency, EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress,
+};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
-use trunkline_types::{GroupId, IntervalSet, LogId, MessageId, NodeId, Sequence, TopicId};
+use trunkline_types::{GroupId, IntervalSet, LogId, LogPrefix, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer, producer_seq_run};
 use trunkline_wire::internal::{self, order_event, session_request};
 
@@ -183,6 +185,10 @@ fn run(run: &Run) -> internal::Run {
     }
 }
 
+fn dependency(dependency: Dependency) -> internal::Dependency {
+    internal::Dependency { batch: dependency.batch.0, awaited: Some(dependency.awaited.into()) }
+}
+
 pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     let OrderedRun { topic, first_id, count, producer_seq } = *run;
     let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
@@ -201,11 +207,12 @@ pub(crate) fn tag_count(append: &internal::TaggedBatch) -> u32 {
     append.batch.as_ref().map_or(1, |batch| batch.count.max(1))
 }
 
-/// Returns the runs of a batch: at least one, and at most [`BATCH_MESSAGES_MAX`].
+/// Validates a batch's dependencies, and returns its runs: at least one, and at most [`BATCH_MESSAGES_MAX`].
 pub(crate) fn batch_runs(batch: &internal::StoredBatch) -> Result<Vec<Run>, Malformed> {
     if batch.producers.len() > BATCH_MESSAGES_MAX {
         return Err(Malformed("batch.producers"));
     }
+    batch.dependencies.iter().try_for_each(|&awaited| LogPrefix::try_from(awaited).map(drop))?;
     let seen_below = MessageId(batch.seen_below);
     let runs = batch.producer_runs()?.into_iter().map(|(offsets, producer_seq)| Run {
         topic: TopicId(batch.topic_id),
@@ -228,6 +235,7 @@ pub(crate) fn report(group: u16, report: Report) -> session_request::Kind {
             durable_end: log.durable_end.0,
             runs: log.runs.iter().map(run).collect(),
             predecessor: to_predecessor(log.predecessor),
+            dependencies: log.dependencies.into_iter().map(dependency).collect(),
         })
         .collect();
     let Report { session, first, .. } = report;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
-    AcceptResult, Catalog, CatalogEffect, IndexRun, LogNo, RowWrite, Run, StagedChange, TopicIndex,
+    AcceptResult, Catalog, CatalogEffect, Dependency, IndexRun, LogNo, LogState, RowWrite, Run, StagedChange,
+    TopicIndex,
 };
 use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
@@ -178,7 +179,8 @@ impl StoreState {
     ///
     /// Only a part of a batch is new if this store has skipped its first records.
     pub(crate) fn accept(&mut self, log: LogNo, batch: &LogBatch, mut runs: Vec<Run>) -> Option<Vec<Run>> {
-        let AcceptResult::New(new) = self.catalog.logs_mut().accept(log, batch.first, &runs) else {
+        let accepted = self.catalog.logs_mut().accept(log, batch.first, &runs, &batch.dependencies());
+        let AcceptResult::New(new) = accepted else {
             return None;
         };
         if new.is_empty() {
@@ -239,12 +241,16 @@ impl StoreState {
         self.emit_replica_progress(log);
     }
 
+    /// Returns the end of the records of `log` that have reached the level `LOCAL`.
+    pub(crate) fn stored_end(&self, log: &LogState) -> Sequence {
+        let bucket = log.log_id.bucket;
+        log.stored_end(self.layout.is_only_replica(bucket), |node| self.topology().is_replica(node, bucket))
+    }
+
     /// Emits the ack levels that `log` has reached, after more of it has become durable on any store.
     pub(crate) fn emit_replica_progress(&mut self, log: LogNo) {
         let state = self.catalog.log(log);
-        let bucket = state.log_id.bucket;
-        let is_replica = |node| self.topology().is_replica(node, bucket);
-        let stored_end = state.stored_end(self.layout.is_only_replica(bucket), is_replica);
+        let stored_end = self.stored_end(state);
         let everywhere_end =
             state.everywhere_end(self.topology().local_datacenter(), self.layout.datacenters);
         self.emit(Effect::ReplicaProgress { log, stored_end, everywhere_end });
@@ -277,8 +283,13 @@ impl StoreState {
     }
 
     /// Passes the runs of a log that the catalog has requested to it.
-    pub(crate) fn on_runs_loaded(&mut self, log: LogNo, runs: &[(Sequence, Run)]) {
-        self.catalog.logs_mut().runs_loaded(log, runs, &mut self.catalog_effects);
+    pub(crate) fn on_runs_loaded(
+        &mut self,
+        log: LogNo,
+        runs: &[(Sequence, Run)],
+        dependencies: &[Dependency],
+    ) {
+        self.catalog.logs_mut().runs_loaded(log, runs, dependencies, &mut self.catalog_effects);
     }
 
     /// Evicts durable records until the cache is within its limit.

@@ -2,6 +2,7 @@
 //! sends a result at each ack level that they reach.
 
 mod delays;
+mod origin_logs;
 mod stopped;
 pub(crate) mod stream;
 mod wan_linger;
@@ -14,15 +15,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
-use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{
-    AppendProgress, AppendStage, AppendUpdate, ConditionalAppends, ConflictResults, LogNo, LogRollover,
+    AppendProgress, AppendStage, AppendUpdate, ConditionalAppends, ConflictResults, LogNo, LogState,
     PendingAppends, Run, latest_writer,
 };
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
+use trunkline_types::{Bucket, IntervalSet, Lane, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
     Accepted, AppendResponse, AppendResult, Barrier, Conflict, Duplicate, Everywhere, Ordered, Stored,
@@ -30,6 +31,7 @@ use trunkline_wire::internal::{
 };
 
 use self::delays::Delays;
+use self::origin_logs::OriginLogs;
 use self::stopped::{Flow, StoppedFlows, producer_flow};
 use self::wan_linger::WanLinger;
 use crate::disk::log_batch::LogBatch;
@@ -40,7 +42,7 @@ use crate::shared::input::AppendInput;
 use crate::shared::layout::Layout;
 use crate::shared::metrics::Metrics;
 use crate::shared::rpc_context::RpcContext;
-use crate::shared::state::{Effect, StoreState};
+use crate::shared::state::StoreState;
 use crate::shared::stream_queue::StreamTx;
 use crate::write::large::LargePayloads;
 
@@ -73,15 +75,7 @@ pub(crate) struct Primary {
     shutdown: Shutdown,
     diverged: DivergedGroups,
     metrics: Metrics,
-    /// This incarnation's current lane 0 log of each bucket.
-    current: Vec<Option<LogNo>>,
-    /// This incarnation's lane 1 log of each bucket.
-    current_large: BTreeMap<Bucket, LogNo>,
-    /// The last log, and its end, of each bucket and lane in which this incarnation has stopped being a replica. If it
-    /// becomes one again, it continues the ordinals, because a log ID must never be used twice (I3).
-    ended: BTreeMap<(Bucket, Lane), (LogId, Sequence)>,
-    /// Decides, for each bucket, when to start an overtaking log.
-    rollovers: Vec<LogRollover>,
+    logs: OriginLogs,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     /// A client stream is identified by its Append stream and its flow.
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
@@ -100,14 +94,11 @@ impl Primary {
         let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         Self {
             wan_linger: WanLinger::new(&ctx.batching),
+            logs: OriginLogs::new(ctx.clone(), buckets),
             ctx,
             shutdown,
             diverged,
             metrics,
-            current: vec![None; buckets],
-            current_large: BTreeMap::new(),
-            ended: BTreeMap::new(),
-            rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
             conditional: ConditionalAppends::default(),
             foreign: ForeignWrites::default(),
@@ -147,20 +138,7 @@ impl Primary {
     /// their results, for the replicas and datacenters of the new layout.
     pub(crate) fn on_layout_changed(&mut self, store: &StoreState, before: &Layout) {
         let layout = &store.layout;
-        for bucket in layout.topology.buckets() {
-            let index = usize::from(bucket.0);
-            if !layout.is_replica(bucket) || layout.datacenters == 1 {
-                self.rollovers[index] = LogRollover::default();
-            }
-            if !layout.is_replica(bucket) {
-                for log in
-                    [self.current[index].take(), self.current_large.remove(&bucket)].into_iter().flatten()
-                {
-                    let log = store.catalog.log(log);
-                    self.ended.insert((bucket, log.log_id.lane), (log.log_id, log.accepted_end()));
-                }
-            }
-        }
+        self.logs.on_layout_changed(store);
         let is_counted = |name| before.map.datacenter(name).is_some();
         if !layout.map.datacenters.iter().all(|datacenter| is_counted(&datacenter.name)) {
             self.appends.values_mut().for_each(PendingAppends::reset_everywhere);
@@ -234,15 +212,14 @@ impl Primary {
             return Err(StoreError::Overloaded("too many pushes are waiting for this ack level"));
         }
         if let Some(barrier) = append.barrier {
-            return self.barrier(store, push, barrier, append.timeout_ms);
+            return self.barrier(store, push, barrier, level, append.timeout_ms);
+        }
+        for &prefix in &append.acknowledged {
+            self.logs.on_acknowledged(prefix.try_into()?);
         }
         if let Some(open) = self.streams.get_mut(&push.stream) {
             open.stopped.check(Flow::of(&append))?;
             open.stopped.check_producer(producer_flow(&append))?;
-            // A batch that is acknowledged without an ID can be overtaken anyway, from another stream.
-            if matches!(level, Some(AppendStage::Ordered | AppendStage::Everywhere)) {
-                open.stopped.keep_in_one_log(Flow::of(&append))?;
-            }
         }
         let flow = Flow::of_conditional(&append);
         let mut stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
@@ -276,7 +253,7 @@ impl Primary {
                 self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
                 return Ok(());
             }
-            stored.seen_below = self.prepare_conditional(store, push.stream, topic, flow, now)?.0;
+            stored.seen_below = self.prepare_conditional(store, push.stream, &stored, flow, now)?.0;
         }
         let runs = convert::batch_runs(&stored)?;
         let (log, first, duplicates) =
@@ -309,11 +286,12 @@ impl Primary {
         &mut self,
         store: &mut StoreState,
         stream: u64,
-        topic: TopicId,
+        batch: &StoredBatch,
         flow: Option<Flow>,
         now: Duration,
     ) -> Result<MessageId, StoreError> {
-        let log = self.current_log(store, topic.bucket(), now);
+        let destination = self.logs.destination(store, batch, false, now);
+        let (topic, log) = (TopicId(batch.topic_id), self.logs.log(store, &destination));
         let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
         self.stop_flows(stopped);
         self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
@@ -329,7 +307,7 @@ impl Primary {
         }
     }
 
-    /// Appends a batch with these `runs` to its bucket's current log. `upload` is as in [`TaggedBatch`]. Returns the log,
+    /// Appends a batch with these `runs` to one of its bucket's current logs. `upload` is as in [`TaggedBatch`]. Returns the log,
     /// the first sequence, and the offsets of the known duplicates.
     fn append_batch(
         &mut self,
@@ -340,45 +318,48 @@ impl Primary {
         upload: u64,
         now: Duration,
     ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
-        let bucket = TopicId(stored.topic_id).bucket();
         let payload = (upload > 0).then(|| payloads.find_upload(upload, &stored)).transpose()?;
         // This records the batch's keys, so no check may follow it.
         let duplicates = store.catalog.producers_mut().try_append(runs)?;
-        let log = match payload {
-            None => self.current_log(store, bucket, now),
-            Some(_) => self.current_large_log(store, bucket),
-        };
+        let destination = self.logs.destination(store, &stored, payload.is_some(), now);
+        let (log, dependencies) = self.logs.begin_append(store, destination, now);
+        let stored = StoredBatch { dependencies, ..stored };
         let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
-        store.catalog.logs_mut().accept(log, batch.first, runs);
+        store.catalog.logs_mut().accept(log, batch.first, runs, &batch.dependencies());
         if let Some(payload_ref) = payload {
             payloads.add_record(store, log, &batch, runs[0], payload_ref);
             self.metrics.payloads_uploaded.inc();
         } else {
             store.add_batch(log, &batch, runs, now);
-            self.delays.on_appended(store, log, batch.first, now);
-            if store.layout.datacenters > 1 {
-                self.rollovers[usize::from(bucket.0)].appended(now);
+            // The delay of a record that waits for slow ones is no sign of overload.
+            if store.catalog.log(log).log_id.lane == Lane::SMALL {
+                self.delays.on_appended(store, log, batch.first, now);
             }
         }
         Ok((log, batch.first, duplicates))
     }
 
     /// Handles a barrier. It completes when all records in the current log of its bucket and lane are
-    /// sequenced, or immediately if it names a producer that has no unsequenced records.
+    /// sequenced, or stored if that is its `level`. It completes immediately if it names a producer that has no unsequenced records.
     fn barrier(
         &mut self,
         store: &StoreState,
         push: PushId,
         barrier: Barrier,
+        level: Option<AppendStage>,
         timeout_ms: u32,
     ) -> Result<(), StoreError> {
         let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
-        let (lane, log) = match u8::try_from(barrier.lane).map(Lane) {
-            Ok(Lane::SMALL) => (Lane::SMALL, self.current.get(usize::from(bucket.0)).copied().flatten()),
-            Ok(Lane::LARGE) => (Lane::LARGE, self.current_large.get(&bucket).copied()),
-            _ => return Err(Malformed("barrier.lane").into()),
+        let lane = u8::try_from(barrier.lane).ok().map(Lane).filter(|lane| *lane <= Lane::WAITING);
+        let log = self.logs.last(store, bucket, lane.ok_or(Malformed("barrier.lane"))?);
+        let level = level.filter(|level| *level == AppendStage::Stored).unwrap_or(AppendStage::Ordered);
+        if level == AppendStage::Stored {
+            self.logs.enable_dependencies();
+        }
+        let passed_end = |log: &LogState| match level {
+            AppendStage::Stored => store.stored_end(log).max(log.ordered_end()),
+            AppendStage::Ordered | AppendStage::Everywhere => log.ordered_end(),
         };
-        let log = log.or_else(|| store.catalog.logs().find(&self.ended.get(&(bucket, lane))?.0));
         let producer_id =
             (!barrier.producer_id.is_empty()).then(|| producer(&barrier.producer_id)).transpose()?;
         let waits =
@@ -389,9 +370,9 @@ impl Primary {
             Some(_) if self.is_full() => {
                 return Err(StoreError::Overloaded("too many pushes are waiting for results"));
             }
-            Some((log, state)) if state.ordered_end() < state.accepted_end() => {
+            Some((log, state)) if passed_end(state) < state.accepted_end() => {
                 let (end, deadline) = (state.accepted_end(), deadline(store.now(), timeout_ms));
-                self.wait_for(log, end - 1..end, push, AppendStage::Ordered, deadline, &IntervalSet::new());
+                self.wait_for(log, end - 1..end, push, level, deadline, &IntervalSet::new());
             }
             _ => self.queue_result(push, 0..1, append_result::Kind::Ordered(Ordered { message_id: 0 })),
         }
@@ -460,57 +441,6 @@ impl Primary {
         Ok(())
     }
 
-    /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
-    fn current_log(&mut self, store: &mut StoreState, bucket: Bucket, now: Duration) -> LogNo {
-        let index = usize::from(bucket.0);
-        let current = self.current[index];
-        let overtaking = self.rollovers[index].take_due(now);
-        let predecessor = match current {
-            Some(log) if !overtaking => return log,
-            Some(log) => {
-                let (ordinal, end) =
-                    (store.catalog.log(log).log_id.ordinal.0, store.catalog.log(log).accepted_end());
-                Some(Predecessor { ordinal, end, overtaking })
-            }
-            None => self.take_ended(bucket, Lane::SMALL),
-        };
-        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
-        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
-        let name = LogId { bucket, node, incarnation, lane: Lane(0), ordinal };
-        let log = store.open_log(name, predecessor);
-        self.current[index] = Some(log);
-        store.emit(Effect::OriginLogOpened { log, replaced: current });
-        // The first push may come long after the outage, when the backlog has its IDs.
-        if current.map(|old| store.catalog.log(old)).is_some_and(|old| old.ordered_end() < old.accepted_end())
-        {
-            tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
-        }
-        log
-    }
-
-    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. An outage does not start a new
-    /// one.
-    fn current_large_log(&mut self, store: &mut StoreState, bucket: Bucket) -> LogNo {
-        if let Some(&log) = self.current_large.get(&bucket) {
-            return log;
-        }
-        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
-        let predecessor = self.take_ended(bucket, Lane::LARGE);
-        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
-        let log =
-            store.open_log(LogId { bucket, node, incarnation, lane: Lane::LARGE, ordinal }, predecessor);
-        self.current_large.insert(bucket, log);
-        store.emit(Effect::OriginLogOpened { log, replaced: None });
-        log
-    }
-
-    /// Returns the predecessor of the first log in a bucket that this store has regained. The new log need not wait
-    /// for it, because it was ordered to its end before the store was drained.
-    fn take_ended(&mut self, bucket: Bucket, lane: Lane) -> Option<Predecessor> {
-        let (log, end) = self.ended.remove(&(bucket, lane))?;
-        Some(Predecessor { ordinal: log.ordinal.0, end, overtaking: true })
-    }
-
     /// Sends `Stored` and `Everywhere` results for the records of `log` below these ends.
     pub(crate) fn on_replica_progress(
         &mut self,
@@ -528,10 +458,7 @@ impl Primary {
 
     /// Notes that more of one of this store's logs is durable in another datacenter.
     pub(crate) fn on_remote_progress(&mut self, store: &StoreState, log: LogNo, is_caught_up: bool) {
-        let bucket = usize::from(store.catalog.log(log).log_id.bucket.0);
-        if self.current.get(bucket) == Some(&Some(log)) {
-            self.rollovers[bucket].progressed(store.now(), is_caught_up);
-        }
+        self.logs.on_remote_progress(store, log, is_caught_up);
     }
 
     /// Sends `Ordered`, `Duplicate` and `Conflict` results for records that have been sequenced.
@@ -603,12 +530,7 @@ impl Primary {
 
     /// Notes that a follower in another datacenter has connected, which may end an outage.
     pub(crate) fn on_remote_follower(&mut self, store: &StoreState, node: NodeId) {
-        let now = store.now();
-        for (bucket, rollover) in (0u16..).zip(self.rollovers.iter_mut()) {
-            if store.topology().is_replica(node, Bucket(bucket)) && rollover.follower_connected(now) {
-                self.streams.values_mut().for_each(|open| open.stopped.end_log(Bucket(bucket)));
-            }
-        }
+        self.logs.on_remote_follower(store, node);
     }
 
     /// Returns when [`Self::flush`] must be called even if nothing happens.
@@ -643,6 +565,7 @@ impl Primary {
 
     /// Drops pushes that have timed out or whose stream has closed.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
+        self.logs.each_second(store);
         let stopped = self.conditional.drop_missed(&mut store.catalog);
         self.stop_flows(stopped);
         let now = store.now();

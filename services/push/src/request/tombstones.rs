@@ -162,6 +162,9 @@ async fn complete_search<'a>(
         );
         let barriers = Vec::from_iter(buckets.into_iter().map(|bucket| async move {
             let primary = ctx.primaries.for_bucket(bucket, deadline).await?;
+            if ctx.primaries.have_dependencies() {
+                await_barrier(&primary, lane_barrier(bucket, Lane::WAITING), permit, deadline).await?;
+            }
             await_barrier(&primary, lane_barrier(bucket, Lane::SMALL), permit, deadline).await
         }));
         try_join_all(barriers).await?;

@@ -162,8 +162,8 @@ impl PushContext {
         Ok(())
     }
 
-    /// Waits for the `barriers` of a switch between lanes. Fails if this datacenter is cut off, because the earlier messages
-    /// then get no IDs.
+    /// Waits for the `barriers` of a switch between lanes. Before feature version 2, they wait for IDs, so this fails if the
+    /// datacenter is cut off.
     pub(crate) async fn await_lane_switch(
         &self,
         name: &TopicName,
@@ -178,7 +178,7 @@ impl PushContext {
         tokio::select! {
             biased;
             passed = barriers => passed,
-            () = cut_off => Err(PushError::CutOff("keep small and large messages in order; retry later")),
+            () = cut_off, if !self.primaries.have_dependencies() => Err(PushError::CutOff("keep small and large messages in order; retry later")),
         }
     }
 

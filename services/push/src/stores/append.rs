@@ -49,8 +49,8 @@ pub(crate) enum AppendContent {
         /// The tag of the caller's principal.
         principal: Option<NonZeroU64>,
     },
-    /// Counts as a batch of one record, which is reported as `Ordered` once the records that the barrier covers are
-    /// ordered.
+    /// Counts as a batch of one record, which reaches the append's level when the records that the barrier covers have
+    /// reached it.
     Barrier(Barrier),
 }
 

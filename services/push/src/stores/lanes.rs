@@ -1,8 +1,10 @@
 //! Keeps a producer's messages in order when it switches between small and large payloads.
 //!
-//! Large messages use separate logs (lane 1), and there is no order between lanes. A sender that changes lanes therefore
-//! waits at a *barrier* until all its earlier messages have an ID (I8). A PushStream tracks its own last lane. This module
-//! tracks the producers that have sent large messages.
+//! Large messages use separate logs (lane 1). A primary orders a batch after the large messages of its partition that have
+//! reached the level `LOCAL`. A PushStream can have one in flight, so it waits at a *barrier* when it changes lanes (I8).
+//!
+//! Before feature version 2, there is no order between lanes. A barrier then waits for the IDs of the earlier messages, and
+//! this module also tracks the producers that have sent large messages.
 
 use std::sync::{Arc, Mutex};
 
@@ -85,7 +87,23 @@ impl LaneBarriers {
         Self { primaries, large_sends: Mutex::new(LargeSends::new()) }
     }
 
-    /// Waits until all messages that the producers of `batches` sent outside `lane` have an ID.
+    /// Waits until no message in another lane can overtake the records that `primary` has in `lane` of `bucket`.
+    ///
+    /// # Errors
+    /// As [`await_barrier`].
+    pub(crate) async fn await_lane(
+        &self,
+        primary: &Primary,
+        (bucket, lane): (Bucket, Lane),
+        permit: &Arc<Permit>,
+        deadline: Instant,
+    ) -> Result<(), PushError> {
+        let level = if self.primaries.have_dependencies() { AckLevel::Local } else { AckLevel::Ordered };
+        await_level(primary, lane_barrier(bucket, lane), level, permit, deadline).await
+    }
+
+    /// Waits until all messages that the producers of `batches` sent outside `lane` have an ID, unless the primaries keep
+    /// their order.
     ///
     /// # Errors
     /// Fails if a barrier fails or times out. None of `batches` was stored.
@@ -98,6 +116,9 @@ impl LaneBarriers {
         permit: &Arc<Permit>,
         deadline: Instant,
     ) -> Result<(), PushError> {
+        if self.primaries.have_dependencies() {
+            return Ok(());
+        }
         if lane == Lane::SMALL {
             loop {
                 let Some(sent) = self.large_sends.locked().find(producers(topic, batches)) else {
@@ -162,14 +183,25 @@ pub(crate) async fn await_barrier(
     permit: &Arc<Permit>,
     deadline: Instant,
 ) -> Result<(), PushError> {
+    await_level(primary, barrier, AckLevel::Ordered, permit, deadline).await
+}
+
+async fn await_level(
+    primary: &Primary,
+    barrier: Barrier,
+    level: AckLevel,
+    permit: &Arc<Permit>,
+    deadline: Instant,
+) -> Result<(), PushError> {
     let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
     let content = AppendContent::Barrier(barrier);
-    let append = Append::new(content, AckLevel::Ordered, deadline, reply, permit.clone(), primary.stream);
+    let append = Append::new(content, level, deadline, reply, permit.clone(), primary.stream);
     let waiting = async {
         primary.link.append(append).await;
         while let Some(update) = updates.recv().await {
             match update.outcome {
                 AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_) => return Ok(()),
+                AppendOutcome::Stored(..) if level == AckLevel::Local => return Ok(()),
                 AppendOutcome::Rejected(error) => return Err(error),
                 AppendOutcome::Lost => return Err(PushError::RejectedToKeepOrder),
                 _ => {}

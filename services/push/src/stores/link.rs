@@ -6,6 +6,7 @@
 //! as "not stored".
 
 mod frame;
+mod handover;
 mod pending;
 
 use std::convert::Infallible;
@@ -29,6 +30,7 @@ use crate::request::batch::Batch;
 use crate::shared::error::{PushError, level_name};
 use crate::stores::append::{Append, AppendContent, AppendStreamId};
 use frame::Frame;
+pub(crate) use handover::Handover;
 use pending::PendingAppends;
 
 /// Maximum number of appends queued for a link's task. Admission control bounds their bytes.
@@ -81,7 +83,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn start(ctx: &NodeContext, store: &Node) -> Self {
+    pub(crate) fn start(ctx: &NodeContext, store: &Node, handover: Handover) -> Self {
         let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let foreign_writes = Arc::new(AtomicU64::new(0));
@@ -97,6 +99,7 @@ impl Link {
             lingering: Vec::new(),
             unshared_frames: UNSHARED_FRAMES_MAX,
             pending: PendingAppends::default(),
+            handover,
             streams_opened: 0,
         };
         let task = ctx.process.spawn("append", task.run());
@@ -181,6 +184,7 @@ struct LinkTask {
     /// The number of frames since two appends were last in progress at the same time.
     unshared_frames: u32,
     pending: PendingAppends,
+    handover: Handover,
     streams_opened: u64,
 }
 
@@ -226,7 +230,7 @@ impl LinkTask {
             };
             tokio::select! {
                 biased;
-                response = inbound.next() => self.on_response(response?),
+                response = inbound.next() => self.on_response(stream, response?),
                 () = &mut sweep => {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
@@ -264,10 +268,11 @@ impl LinkTask {
             && self.ctx.batching.is_busy()
     }
 
-    fn on_response(&mut self, response: AppendResponse) {
+    fn on_response(&mut self, stream: AppendStreamId, response: AppendResponse) {
         let resource = Resource::ALL.get(response.pressure_resource as usize).copied().unwrap_or_default();
         self.throttle.set_store_pressure(Pressure { resource, percent: response.pressure_percent });
         self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
+        self.handover.record(stream, &response.results);
         if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);
         }
@@ -294,6 +299,7 @@ impl LinkTask {
         }
         let mut batches = frame.finish(&mut self.pending);
         batches.iter_mut().filter(|batch| batch.conditional).for_each(|batch| batch.foreign_writes = lowest);
+        self.handover.attach(stream, &mut batches);
         batches
     }
 }
@@ -326,7 +332,7 @@ mod tests {
                 Ok(())
             }
         }));
-        let _link = Link::start(&pushing.ctx, &store);
+        let _link = Link::start(&pushing.ctx, &store, Handover::default());
         tokio::time::sleep(Duration::from_secs(10)).await;
         let dials = dials.load(Ordering::Relaxed);
         assert!((10..30).contains(&dials), "{dials}");
@@ -347,7 +353,7 @@ mod tests {
             assert!(accept.try_send((requests, responses)).is_ok());
             std::future::pending()
         }));
-        let link = Link::start(&pushing.ctx, &store);
+        let link = Link::start(&pushing.ctx, &store, Handover::default());
         let (mut requests, responses) = accepted.recv().await.unwrap();
         let hello = Some(storing.ctx.envelope());
         responses.send(&AppendResponse { hello, ..AppendResponse::default() }).await.unwrap();

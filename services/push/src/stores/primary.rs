@@ -1,7 +1,7 @@
 //! Selects the primary of each bucket: the highest-ranked reachable replica in this datacenter.
 //!
 //! The choice is sticky. It changes only when the store is lost or rejects an append, not when a
-//! higher-ranked store returns, because switching for load balance could reorder consecutive pushes.
+//! higher-ranked store returns, because a switch ends the streams that push to the bucket.
 //!
 //! Stores and push servers learn of a new cluster map at different times, so a store may reject an append because it
 //! is not a replica in its own map. The search for a primary then widens in two steps:
@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_placement::{holders_in, is_replica, replicas_in};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Backoff;
-use trunkline_types::{Bucket, ClusterMap, MutexExt as _, NodeId, Role};
+use trunkline_types::{Bucket, ClusterMap, FeatureVersion, MutexExt as _, NodeId, Role};
 
 use crate::overload::throttle::Throttle;
 use crate::shared::error::PushError;
 use crate::stores::append::AppendStreamId;
-use crate::stores::link::{Link, LinkState};
+use crate::stores::link::{Handover, Link, LinkState};
 
 /// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -75,15 +75,15 @@ pub(crate) struct Primary {
 impl Primaries {
     /// Opens a link to every store of this datacenter, and updates the links when the cluster map changes.
     pub(crate) fn start(ctx: &NodeContext) -> Self {
-        let mut map = ctx.map.clone();
-        let first = Arc::new(update_links(ctx, &map.borrow_and_update(), &Links::default()));
+        let (mut map, handover) = (ctx.map.clone(), Handover::default());
+        let first = Arc::new(update_links(ctx, &map.borrow_and_update(), &Links::default(), &handover));
         let (links_tx, links_rx) = watch::channel(first);
         let watcher = ctx.clone();
         ctx.process.spawn("stores", async move {
             while map.changed().await.is_ok() {
                 let newest = map.borrow_and_update().clone();
                 let previous = links_tx.borrow().clone();
-                links_tx.send_replace(Arc::new(update_links(&watcher, &newest, &previous)));
+                links_tx.send_replace(Arc::new(update_links(&watcher, &newest, &previous, &handover)));
             }
             links_tx.closed().await;
         });
@@ -93,6 +93,11 @@ impl Primaries {
             choices: Arc::default(),
             last_stream_number: Arc::default(),
         }
+    }
+
+    /// Returns whether primaries order each batch after the stored records of their other logs. This needs feature version 2.
+    pub(crate) fn have_dependencies(&self) -> bool {
+        self.ctx.map().features.active >= FeatureVersion::SECOND
     }
 
     /// Returns whether any store is reachable and accepts records.
@@ -275,12 +280,17 @@ impl<'a> ReplicaSearch<'a> {
 
 /// Returns a link for each store of this datacenter in either placement of `map`. Reuses the existing link if the store's address
 /// is unchanged.
-fn update_links(ctx: &NodeContext, map: &ClusterMap, previous: &Links) -> BTreeMap<NodeId, Arc<Link>> {
+fn update_links(
+    ctx: &NodeContext,
+    map: &ClusterMap,
+    previous: &Links,
+    handover: &Handover,
+) -> BTreeMap<NodeId, Arc<Link>> {
     let stores = map.members_of(Role::MessageStore).filter(|node| node.datacenter == ctx.identity.datacenter);
     stores
         .map(|store| {
             let kept = previous.get(&store.id).filter(|link| link.address() == store.address).cloned();
-            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(ctx, store))))
+            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(ctx, store, handover.clone()))))
         })
         .collect()
 }

@@ -13,7 +13,7 @@ use trunkline_types::{MutexExt as _, NodeId, Role, TopicId};
 
 use crate::shared::error::{PushError, Rejection};
 use crate::shared::metrics::Metrics;
-use crate::stores::link::{Link, LinkState};
+use crate::stores::link::{Handover, Link, LinkState};
 use crate::stores::primary::{Primaries, Primary};
 
 /// Maximum age of a conditional push that is sent again. A lost connection can look open, and its client may have written a
@@ -134,6 +134,11 @@ impl Writers {
         let mut links = self.remote_links.locked();
         links.retain(|id, link| find(*id).is_some_and(|node| node.address == link.address()));
         let node = find(store)?;
-        Some(links.entry(store).or_insert_with(|| Arc::new(Link::start(&self.ctx, node))).clone())
+        Some(
+            links
+                .entry(store)
+                .or_insert_with(|| Arc::new(Link::start(&self.ctx, node, Handover::default())))
+                .clone(),
+        )
     }
 }

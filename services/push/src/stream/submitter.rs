@@ -26,7 +26,6 @@ use crate::request::validate;
 use crate::shared::context::{PushContext, Recovery};
 use crate::shared::error::PushError;
 use crate::stores::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
-use crate::stores::lanes::{await_barrier, lane_barrier};
 use crate::stores::primary::{Primary, ReplicaSearch};
 use crate::stores::results::AppendProgress;
 use crate::stores::upload::ClientUpload;
@@ -309,8 +308,8 @@ impl<'a> Submitter<'a> {
         })
     }
 
-    /// Waits until the messages that this stream, or a producer in `submission`, sent to its buckets in the other lane have
-    /// an ID.
+    /// Waits until `submission` cannot overtake the messages that this stream, or one of its producers, sent to its buckets
+    /// in the other lane.
     async fn await_lane_switch(
         &self,
         lane: Lane,
@@ -324,7 +323,7 @@ impl<'a> Submitter<'a> {
                 if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(bucket)
                     && previous != lane
                 {
-                    await_barrier(primary, lane_barrier(*bucket, previous), permit, deadline).await?;
+                    self.ctx.lanes.await_lane(primary, (*bucket, previous), permit, deadline).await?;
                 }
             }
             for part in &submission.parts {

@@ -15,6 +15,7 @@ mod identity;
 mod large;
 mod load;
 mod one_datacenter;
+mod order;
 mod peers;
 mod producers;
 mod reading;

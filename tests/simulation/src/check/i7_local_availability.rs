@@ -57,8 +57,7 @@ fn is_fault_free(record: &RunRecord, push: &PushAttempt) -> bool {
         &record.deployment.names[push.datacenter],
         record.deployment.local_replicas(push.datacenter, from, until),
     );
-    // A lane change waits for IDs, so it depends on voters and stores in all datacenters.
-    let needs_all = stores < 2 || record.lane_changers.contains(&push.publisher);
+    let needs_all = stores < 2;
     let touches = |fault: &Fault| needs_all || fault.is_on_push_path_of(name);
     stores > 0 && !record.faults.iter().any(|fault| fault.overlaps(from, until) && touches(fault))
 }
@@ -70,12 +69,11 @@ mod tests {
     use crate::faults::FaultKind;
 
     fn failed_during(node: &str) -> Findings {
-        failed(&[], node, "DeadlineExceeded")
+        failed(node, "DeadlineExceeded")
     }
 
-    fn failed(lane_changers: &[&str], node: &str, error: &str) -> Findings {
+    fn failed(node: &str, error: &str) -> Findings {
         let mut record = record();
-        record.lane_changers = lane_changers.iter().map(|&name| name.to_owned()).collect();
         push(&mut record, 20_000, 25_000, PushOutcome::Unknown(error.to_owned()));
         record.faults.push(Fault {
             kind: FaultKind::Crash,
@@ -113,9 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn excuses_lane_changes_and_quick_aborts() {
-        assert_eq!(failed(&["nyc-0"], "sea-message-store-1", "DeadlineExceeded"), Findings::new());
-        assert_eq!(failed(&["another"], "sea-message-store-1", "DeadlineExceeded").len(), 1);
-        assert_eq!(failed(&[], "sea-message-store-1", PUBLISHER_ABORTED).len(), 1, "after five seconds");
+    fn excuses_only_quick_aborts() {
+        assert_eq!(failed("sea-message-store-1", PUBLISHER_ABORTED).len(), 1, "after five seconds");
     }
 }

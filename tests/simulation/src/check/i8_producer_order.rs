@@ -1,105 +1,107 @@
-//! I8: messages get IDs in send order if they share a PushStream, or if each was sent after the response to
-//! the previous one. This requires that the primary stays alive and its datacenter is not cut off.
+//! I8: acknowledged messages get their IDs in send order if they share a PushStream, or if the later one was sent to the same
+//! datacenter after the response to the earlier one. The publisher, the size and the ack level do not matter.
 //!
-//! Faults do not excuse a PushStream, because the stream ends if order cannot be kept. The only exception is
-//! an outage, after which new messages overtake the backlog. Overtaking without an outage is a violation.
+//! Cuts, crashes and changes of the primary excuse nothing. The order is given up only if faults have removed every trace of the
+//! earlier message from its datacenter.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trunkline_api::v1::AckLevel;
-
 use super::Findings;
-use crate::faults::FaultKind;
-use crate::oracle::{MessageNumber, PushAttempt, RunRecord};
+use crate::oracle::{Fault, MessageNumber, PushAttempt, PushOutcome, RunRecord};
 
-/// Maximum time between a fault and the overtaking that it causes.
-const AFTER_FAULT: Duration = Duration::from_secs(45);
-/// Maximum time for a push server to notice that it has lost a primary.
-const MARGIN: Duration = Duration::from_secs(8);
-
-/// A publisher, its PushStream if it has one, and a topic.
-type Producer<'a> = (&'a str, Option<u64>, usize);
+/// An acknowledged push that got an ID of its own.
+#[derive(Clone, Copy)]
+struct Ordered<'a> {
+    message: MessageNumber,
+    push: &'a PushAttempt,
+    id: u64,
+    acknowledged: Duration,
+    /// The stores of its datacenter that had it when it was acknowledged.
+    local_copies: usize,
+}
 
 pub(super) fn check(record: &RunRecord) -> Findings {
-    let ids = record.ids();
     let mut findings = Findings::new();
-    let mut last: BTreeMap<Producer<'_>, (MessageNumber, &PushAttempt, u64)> = BTreeMap::new();
-    for (message, push) in record.messages() {
-        let Some(id) = ids.get(&message).and_then(|ids| ids.first().copied()) else { continue };
-        if push.reached().is_none_or(|level| level < AckLevel::Local) {
-            continue;
-        }
-        if push.roams {
-            continue;
-        }
-        let producer = (push.publisher.as_str(), push.stream, push.topic);
-        let before = last.insert(producer, (message, push, id));
-        let Some((earlier, sent_before, earlier_id)) = before else { continue };
-        if earlier_id > id && must_be_in_order(record, sent_before, push) {
-            let publisher = &push.publisher;
+    let mut report = |earlier: &Ordered<'_>, later: &Ordered<'_>| {
+        if earlier.id > later.id && !is_untraceable(record, earlier, later.push) {
+            let (publisher, ids) = (&earlier.push.publisher, (earlier.id, later.id));
             findings.push(format!(
-                "{publisher} sent {earlier} before {message}, and their IDs are {earlier_id}, {id}"
+                "{publisher} sent {} before {}, and their IDs are {ids:?}",
+                earlier.message, later.message
             ));
         }
-    }
-    for (at, datacenter) in &record.overtakes {
-        let from = at.saturating_sub(AFTER_FAULT);
-        // A clock fault never delays ordering.
-        let mut faults = record.faults.iter().filter(|fault| fault.kind != FaultKind::ClockJump);
-        if !faults.any(|fault| fault.overlaps(from, *at)) {
-            findings.push(format!("messages overtook each other in {datacenter} without an outage"));
+    };
+    for by_start in ordered_pushes(record).values() {
+        let mut by_end = by_start.clone();
+        by_end.sort_by_key(|ordered| ordered.acknowledged);
+        let mut by_end = by_end.into_iter().peekable();
+        let mut highest: Option<Ordered<'_>> = None;
+        let mut last_of_stream = BTreeMap::new();
+        for later in by_start {
+            // A publisher sends its next message at the instant of the response.
+            let precedes = |earlier: &Ordered<'_>| {
+                earlier.acknowledged <= later.push.sent && earlier.message < later.message
+            };
+            while let Some(earlier) = by_end.next_if(precedes) {
+                highest = highest.filter(|highest| highest.id > earlier.id).or(Some(earlier));
+            }
+            let stream = later.push.stream.map(|stream| (&later.push.publisher, stream));
+            let previous = stream.and_then(|stream| last_of_stream.insert(stream, *later));
+            if let Some(earlier) = previous.into_iter().chain(highest).max_by_key(|earlier| earlier.id) {
+                report(&earlier, later);
+            }
         }
     }
     findings
 }
 
-fn must_be_in_order(record: &RunRecord, before: &PushAttempt, push: &PushAttempt) -> bool {
-    let name = &record.deployment.names[push.datacenter];
-    // An outage can affect the order until the later message has its ID.
-    let until = push.ended.unwrap_or(push.sent) + MARGIN;
-    let overtaken =
-        |(at, datacenter): &(Duration, String)| datacenter == name && *at >= before.sent && *at <= until;
-    if record.overtakes.iter().any(overtaken) || record.unfinished_at.is_some_and(|now| now <= until) {
-        return false;
+/// Returns the pushes of each datacenter and topic, in send order.
+fn ordered_pushes(record: &RunRecord) -> BTreeMap<(usize, usize), Vec<Ordered<'_>>> {
+    let (ids, mut pushes) = (record.ids(), BTreeMap::<_, Vec<_>>::new());
+    for (message, push) in record.messages().filter(|(_, push)| push.is_durable()) {
+        let (PushOutcome::Acked(acked), Some(acknowledged)) = (&push.outcome, push.ended) else { continue };
+        let Some(&id) = ids.get(&message).and_then(|ids| ids.first()).filter(|_| !acked.duplicate) else {
+            continue;
+        };
+        let local_copies =
+            acked.copies.0.iter().filter(|(datacenter, _)| *datacenter == push.datacenter).count();
+        let ordered = Ordered { message, push, id, acknowledged, local_copies };
+        pushes.entry((push.datacenter, push.topic)).or_default().push(ordered);
     }
-    let from = before.sent.saturating_sub(MARGIN);
-    let touched = || {
-        let mut during = record.faults.iter().filter(|fault| fault.overlaps(from, until));
-        during.any(|fault| fault.is_on_push_path_of(name))
-    };
-    // The switch of a change gives buckets new primaries.
-    push.stream.is_some()
-        || !(touched() || record.deployment.is_switching(from, push.ended.unwrap_or(push.sent)))
+    pushes
+}
+
+/// Returns whether the primary of `later` could not know of `earlier`: the push server has restarted, and so forgotten its
+/// acknowledgement, and a store of the datacenter has never had the message or has lost it.
+fn is_untraceable(record: &RunRecord, earlier: &Ordered<'_>, later: &PushAttempt) -> bool {
+    let name = &record.deployment.names[later.datacenter];
+    let faults = || record.faults.iter().filter(|fault| fault.overlaps(earlier.acknowledged, later.sent));
+    let hits_push_server =
+        |fault: &Fault| fault.nodes.iter().any(|node| node.starts_with(&format!("{name}-push-")));
+    let may_lack = earlier.local_copies < 2
+        || record.deployment.is_switching(earlier.acknowledged, later.sent)
+        || faults().any(|fault| fault.kind.destroys_records() && fault.touches(name));
+    may_lack && faults().any(hits_push_server)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{local_push, ms, observe_id, record};
+    use super::super::fixtures::{copies, local_push, ms, observe_id, record};
     use super::*;
-    use crate::oracle::Fault;
+    use crate::faults::FaultKind;
 
-    fn swapped() -> RunRecord {
+    /// Returns two pushes of one stream with swapped IDs. The first is acknowledged at 5 ms.
+    fn swapped(second_sent: u64) -> RunRecord {
         let mut record = record();
-        let (one, two) = (local_push(&mut record, 0, 5), local_push(&mut record, 10, 15));
+        let (one, two) = (local_push(&mut record, 0, 5), local_push(&mut record, second_sent, 15));
         observe_id(&mut record, 2, one);
         observe_id(&mut record, 1, two);
         record
     }
 
-    #[test]
-    fn detects_reordered_ids() {
-        let mut record = swapped();
-        assert_eq!(check(&record), ["nyc-0 sent #0 before #1, and their IDs are 2, 1"]);
-        record.pushes[1].stream = Some(2);
-        assert_eq!(check(&record), Findings::new());
-    }
-
-    #[test]
-    fn store_fault_excuses_only_unary_pushes() {
-        let mut record = swapped();
-        let nodes = ["nyc-message-store-1".to_owned()].into();
-        let datacenters = Default::default();
+    fn crash(record: &mut RunRecord, node: &str) {
+        let (nodes, datacenters) = ([node.to_owned()].into(), Default::default());
         record.faults.push(Fault {
             kind: FaultKind::Crash,
             from: ms(6),
@@ -107,15 +109,35 @@ mod tests {
             nodes,
             datacenters,
         });
-        assert_eq!(check(&record).len(), 1);
-        record.pushes.iter_mut().for_each(|push| push.stream = None);
+    }
+
+    #[test]
+    fn concurrent_pushes_are_ordered_only_within_a_stream() {
+        let mut record = swapped(3);
+        assert_eq!(check(&record), ["nyc-0 sent #0 before #1, and their IDs are (2, 1)"]);
+        record.pushes[1].stream = Some(2);
         assert_eq!(check(&record), Findings::new());
     }
 
     #[test]
-    fn overtaking_requires_outage() {
-        let mut record = swapped();
-        record.overtakes.push((ms(7), "nyc".to_owned()));
-        assert_eq!(check(&record), ["messages overtook each other in nyc without an outage"]);
+    fn consecutive_pushes_are_ordered_within_a_datacenter() {
+        let mut record = swapped(10);
+        (record.pushes[1].stream, record.pushes[1].publisher) = (None, "nyc-1".to_owned());
+        assert_eq!(check(&record).len(), 1);
+        record.pushes[1].datacenter = 1;
+        assert_eq!(check(&record), Findings::new());
+    }
+
+    #[test]
+    fn crashes_excuse_only_a_message_that_left_no_trace() {
+        let mut record = swapped(10);
+        crash(&mut record, "nyc-message-store-1");
+        crash(&mut record, "nyc-push-1");
+        assert_eq!(check(&record).len(), 1, "the sibling has it");
+        let PushOutcome::Acked(acked) = &mut record.pushes[0].outcome else { panic!("acknowledged") };
+        acked.copies = copies(&[(0, 0), (1, 0)]);
+        assert_eq!(check(&record), Findings::new());
+        record.faults.pop();
+        assert_eq!(check(&record).len(), 1, "the push server remembers it");
     }
 }

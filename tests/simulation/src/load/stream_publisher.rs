@@ -25,9 +25,6 @@ const REQUEST_MESSAGES_MAX: usize = 3;
 
 pub(super) async fn run(shared: Arc<LoadContext>, publisher: Publisher) {
     let random = shared.random(&publisher.name);
-    if publisher.chunked_one_in.is_some() {
-        shared.oracle.with(|record| record.lane_changers.insert(publisher.name.clone()));
-    }
     for stream in 0_u64.. {
         let mut in_flight = BTreeMap::new();
         let ended = run_stream(&shared, &publisher, stream, &random, &mut in_flight).await;

@@ -359,8 +359,6 @@ pub struct RunRecord {
     pub pushes: Vec<PushAttempt>,
     /// The messages of each push request that had more than one, in the request's order.
     pub requests: Vec<Vec<MessageNumber>>,
-    /// Streaming publishers that mix large and small payloads. They wait for IDs whenever they change lanes.
-    pub lane_changers: BTreeSet<String>,
     /// The messages observed under each ID. More than one is a violation.
     pub sightings: BTreeMap<TopicMessageId, Vec<Sighting>>,
     /// The regular subscriptions, by topic index and consumer name.
@@ -369,8 +367,6 @@ pub struct RunRecord {
     pub replayed: BTreeMap<(usize, String), RewoundSubscription>,
     /// The injected faults, in start order.
     pub faults: Vec<Fault>,
-    /// The time and datacenter of each case in which a primary let new messages overtake its backlog.
-    pub overtakes: Vec<(Duration, String)>,
     /// The time and receiving store of each index copy, and the number of copied records whose order the store had.
     pub index_copies: Vec<(Duration, String, u64)>,
     /// The receipts that were resolved at the end of the run.

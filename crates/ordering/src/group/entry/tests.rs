@@ -36,10 +36,21 @@ fn assert_version_1(entry: &Entry, bytes: &[u8]) {
 }
 
 #[test]
+fn dependencies_of_a_part_round_trip() {
+    let after =
+        [5, 6].map(|ordinal| trunkline_types::LogPrefix { log: log(ordinal), end: Sequence(300) }).to_vec();
+    let runs = vec![PartRun { seen_below: MessageId(4), ..run(7, 2) }];
+    let part = LogPart { log: LogReference::Number(6), from: Sequence(9), runs, after };
+    let entry = Entry::Assign(Assignment { logs: vec![part.clone(), part], ..Assignment::default() });
+    assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+}
+
+#[test]
 fn golden_bytes() {
     let create =
         Entry::CreateTopic { name: "orders".to_owned(), options: vec![vec![9]], retention: RETENTION };
     let named = LogPart {
+        after: Vec::new(),
         log: LogReference::Id {
             log_id: log(5),
             predecessor: Some(Predecessor { ordinal: 4, end: Sequence(300), overtaking: false }),
@@ -47,15 +58,20 @@ fn golden_bytes() {
         from: Sequence(1),
         runs: vec![run(7, 2)],
     };
-    let numbered =
-        LogPart { log: LogReference::Number(6), from: Sequence(300), runs: vec![run(7, 1), run(200, 3)] };
+    let numbered = LogPart {
+        after: Vec::new(),
+        log: LogReference::Number(6),
+        from: Sequence(300),
+        runs: vec![run(7, 1), run(200, 3)],
+    };
     let assign = Assignment {
         map_version: 1,
         time: Some(EntryTime::at(2)),
         drop_events_through: 3,
         logs: vec![named, numbered],
     };
-    let opening = LogPart { log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
+    let opening =
+        LogPart { after: Vec::new(), log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
         PartRun { kind: RunKind::Continuation, count: 1, batch_continues: false, seen_below: MessageId(0) },
@@ -64,7 +80,7 @@ fn golden_bytes() {
         producer_run(7, ProducerReference::Number(9), 6, 2),
         producer_run(7, ProducerReference::Id(PRODUCER), 300, 1),
     ];
-    let with_producers = LogPart { log: LogReference::Number(5), from: Sequence(9), runs };
+    let with_producers = LogPart { after: Vec::new(), log: LogReference::Number(5), from: Sequence(9), runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
     let producer_bytes: Vec<u8> =
         [&[8, 2, 36, 4, 5, 9][..], &[0, 2, 4, 62, 0, 18, 5, 58, 0, 19, 6, 2, 59, 0, 0], &[7; 16], &[0xac, 2]]
@@ -209,7 +225,12 @@ fn bytes_per_message_stay_small() {
                 batch_continues: false,
                 seen_below: MessageId(0),
             };
-            let part = LogPart { log: LogReference::Number(number), from: Sequence(from), runs: vec![run] };
+            let part = LogPart {
+                after: Vec::new(),
+                log: LogReference::Number(number),
+                from: Sequence(from),
+                runs: vec![run],
+            };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
                 let assignment = Assignment { map_version: 3, time, drop_events_through: 0, logs };
@@ -242,11 +263,11 @@ proptest! {
         });
         let runs: Vec<PartRun> = runs.collect();
         let predecessor = Some(Predecessor { ordinal, end: Sequence(end), overtaking });
-        let mut logs = vec![LogPart {
+        let mut logs = vec![LogPart { after: Vec::new(),
             log: LogReference::Id { log_id: log(ordinal), predecessor }, from: Sequence(end), runs: runs.clone(),
         }];
         for (number, from) in numbers {
-            logs.push(LogPart { log: LogReference::Number(number), from: Sequence(from), runs: runs.clone() });
+            logs.push(LogPart { after: Vec::new(), log: LogReference::Number(number), from: Sequence(from), runs: runs.clone() });
         }
         let entry = Entry::Assign(Assignment {
             map_version: times.0, time: times.1.map(EntryTime::at), drop_events_through: times.2, logs,

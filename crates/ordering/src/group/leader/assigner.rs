@@ -4,12 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use trunkline_types::limits::{BATCH_MESSAGES_MAX, PEER_NUMBER_MAX};
-use trunkline_types::{LogId, NodeId, Sequence};
+use trunkline_types::{LogId, LogPrefix, NodeId, Sequence};
 
+use super::dependencies::Dependencies;
 use super::reported_runs::ReportedRuns;
+use super::sessions::Sessions;
 use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
 use crate::group::logs::{LogDependency, dependency_of};
-use crate::group::report::{LogReport, Predecessor, Run};
+use crate::group::replicas::Replicas;
+use crate::group::report::{Dependency, LogReport, Predecessor, Run};
 use crate::group::state::GroupState;
 use crate::group::topics::TopicStatus;
 use crate::limits::{ASSIGNMENT_RUNS_MAX, OPEN_LOGS_PER_GROUP_MAX, REPORT_RUNS_PER_LOG_MAX};
@@ -25,6 +28,7 @@ const _: () = assert!(BATCH_MESSAGES_MAX <= PART_RUNS_MAX && PART_RUNS_MAX <= RE
 #[derive(Clone, Debug, Default)]
 struct PendingLog {
     runs: ReportedRuns,
+    dependencies: Dependencies,
     predecessor: Option<Predecessor>,
     /// The exclusive end of the records proposed in this leadership. It is at most the ordered end when
     /// nothing is in flight.
@@ -47,7 +51,7 @@ pub(super) struct Assigner {
     logs: BTreeMap<LogId, PendingLog>,
     /// A round-robin queue of the logs that may have records to assign. Each log appears at most once.
     queue: VecDeque<LogId>,
-    /// Logs that wait for a topic's creation or for their predecessor.
+    /// Logs that wait for a topic's creation, for their predecessor, or for a dependency.
     blocked: BTreeSet<LogId>,
     /// The number of parts with pushed records, by the writer of their log.
     parts_by_writer: BTreeMap<NodeId, u64>,
@@ -78,7 +82,21 @@ impl Assigner {
         log.runs.drop_below(ordered);
         log.runs.add(report.from, valid_runs(report, log_id));
         log.runs.drop_below(ordered);
+        log.dependencies.add(&report.dependencies);
+        log.dependencies.drop_below(ordered);
         self.enqueue(log_id);
+    }
+
+    /// Queues the logs that have been waiting for records that no store has. Call it when a digest has confirmed the
+    /// session of `store`.
+    pub(super) fn drop_lost_dependencies(&mut self, store: NodeId, replicas: &Replicas, sessions: &Sessions) {
+        let mut released = Vec::new();
+        for (log_id, log) in &mut self.logs {
+            if log.dependencies.drop_lost(log_id, store, replicas, sessions) {
+                released.push(*log_id);
+            }
+        }
+        released.into_iter().for_each(|log_id| self.enqueue(log_id));
     }
 
     /// Queues all logs again, including those whose assignments were rejected.
@@ -116,7 +134,7 @@ impl Assigner {
         missing_runs
     }
 
-    /// Queues the logs that were waiting for a topic or a predecessor.
+    /// Queues the logs that were waiting for a topic, a predecessor or a dependency.
     pub(super) fn unblock(&mut self) {
         for log in std::mem::take(&mut self.blocked) {
             self.enqueue(log);
@@ -136,7 +154,8 @@ impl Assigner {
             && let Some(log_id) = self.queue.pop_front()
         {
             let Some((part, end)) = self.next_part(state, log_id, orderable_end(&log_id)) else { continue };
-            budget -= part.runs.len().max(1);
+            budget = budget.saturating_sub(part.runs.len().max(1) + part.after.len());
+            self.enqueue_dependents(&log_id);
             parts.push(part);
             ends.push((log_id, end));
         }
@@ -152,6 +171,7 @@ impl Assigner {
             log: LogReference::Id { log_id, predecessor: log.predecessor },
             from: Sequence::FIRST,
             runs: Vec::new(),
+            after: Vec::new(),
         })
     }
 
@@ -171,6 +191,7 @@ impl Assigner {
         let log = self.logs.get_mut(&log_id)?;
         log.queued = false;
         log.runs.drop_below(ordered);
+        log.dependencies.drop_below(ordered);
         let from = log.proposed.max(ordered);
         if upto <= from || log.rejected_at == Some(from) {
             return None;
@@ -180,9 +201,14 @@ impl Assigner {
         if !state.logs().may_order(&log_id, dependency) {
             self.blocked.insert(log_id);
             let open = !is_open && !std::mem::replace(&mut log.opening, true);
-            return open.then_some((LogPart { log: reference, from, runs: Vec::new() }, from));
+            let part = LogPart { log: reference, from, runs: Vec::new(), after: Vec::new() };
+            return open.then_some((part, from));
         }
-        let reported = log.runs.between(from, upto, PART_RUNS_MAX);
+        let after = self.proposed_dependencies(state, log_id, from)?;
+        let log = self.logs.get_mut(&log_id)?;
+        // Only the first batch of a part can have dependencies.
+        let next_dependent = log.dependencies.next_unmet(state.logs(), from).filter(|batch| *batch < upto);
+        let reported = log.runs.between(from, next_dependent.unwrap_or(upto), PART_RUNS_MAX);
         let is_full = reported.len() == PART_RUNS_MAX;
         let reported = whole_batches(&reported);
         let topic_known = |run: &&Run| state.topics().status(run.topic) != TopicStatus::Unknown;
@@ -198,10 +224,43 @@ impl Assigner {
         if reported[..known_topics].iter().any(is_pushed) {
             *self.parts_by_writer.entry(log_id.node).or_default() += 1;
         }
-        if is_full {
+        if is_full || next_dependent == Some(end) {
             self.enqueue(log_id);
         }
-        Some((LogPart { log: reference, from, runs }, end))
+        Some((LogPart { log: reference, from, runs, after }, end))
+    }
+
+    /// Returns the unordered records that must precede the batch at `batch`, if all of them have been proposed. Otherwise
+    /// blocks the log.
+    ///
+    /// Waiting until they are committed would cost a round trip per batch while two primaries take turns in a partition.
+    fn proposed_dependencies(
+        &mut self,
+        state: &GroupState,
+        log_id: LogId,
+        batch: Sequence,
+    ) -> Option<Vec<LogPrefix>> {
+        let unmet = self.logs.get(&log_id)?.dependencies.unmet(state.logs(), batch);
+        let is_proposed =
+            |awaited: &LogPrefix| self.logs.get(&awaited.log).is_some_and(|log| log.proposed >= awaited.end);
+        let blocking = unmet.iter().copied().find(|awaited| !is_proposed(awaited));
+        let dependencies = &mut self.logs.get_mut(&log_id)?.dependencies;
+        dependencies.set_blocking(blocking.map(|awaited| Dependency { batch, awaited }));
+        if blocking.is_some() {
+            self.blocked.insert(log_id);
+            return None;
+        }
+        Some(unmet)
+    }
+
+    /// Queues the logs that are blocked by records of `proposed`.
+    fn enqueue_dependents(&mut self, proposed: &LogId) {
+        let is_dependent = |log_id: &&LogId| {
+            self.logs.get(*log_id).is_some_and(|log| log.dependencies.is_blocked_by(proposed))
+        };
+        let dependents: Vec<LogId> =
+            self.blocked.range(LogId::all_of(proposed.bucket)).filter(is_dependent).copied().collect();
+        dependents.into_iter().for_each(|log_id| self.enqueue(log_id));
     }
 
     /// Handles the outcome of an assignment that should have ordered a log up to `upto`. `applied` is `false`

@@ -130,6 +130,11 @@ impl Sessions {
         self.sessions.get(&store)?.durable_ends.get(log).copied()
     }
 
+    /// Returns `true` if `store` has a live session.
+    pub(super) fn is_reporting(&self, store: NodeId) -> bool {
+        self.sessions.contains_key(&store)
+    }
+
     /// Returns the logs of a store's session with their durable ends, sorted by log ID.
     pub(super) fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogId, Sequence)> + '_ {
         self.sessions

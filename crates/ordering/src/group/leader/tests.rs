@@ -3,6 +3,7 @@
 mod closing;
 mod compaction;
 mod cutover;
+mod dependencies;
 mod events;
 mod histories;
 mod producers;
@@ -38,7 +39,14 @@ fn run(topic: u64, count: u64) -> Run {
 
 fn log_report(log: LogId, from: u64, durable_end: u64, runs: &[(u64, u64)]) -> LogReport {
     let runs = runs.iter().map(|&(topic, count)| run(topic, count)).collect();
-    LogReport { log, predecessor: None, from: Sequence(from), durable_end: Sequence(durable_end), runs }
+    LogReport {
+        log,
+        predecessor: None,
+        from: Sequence(from),
+        durable_end: Sequence(durable_end),
+        runs,
+        dependencies: Vec::new(),
+    }
 }
 
 fn source(store: u64) -> ReportSource {

@@ -41,7 +41,7 @@ fn part_by_number(number: u32, from: u64, runs: &[(u64, u64)]) -> LogPart {
 
 fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
     let runs = runs.iter().map(|&(counter, count)| part_run(RunKind::Topic(counter), count)).collect();
-    LogPart { log, from: Sequence(from), runs }
+    LogPart { log, from: Sequence(from), runs, after: Vec::new() }
 }
 
 fn part_run(kind: RunKind, count: u64) -> PartRun {

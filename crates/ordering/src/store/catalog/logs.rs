@@ -10,7 +10,7 @@ use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 
 use super::groups::GroupCount;
 use crate::closed_logs::ClosedLogs;
-use crate::group::{Predecessor, Run};
+use crate::group::{Dependency, Predecessor, Run};
 use crate::store::effects::{CatalogEffect, LogProgress, RowWrite, StoreProgress};
 use crate::store::inputs::{CopiedLog, InconsistentEvent};
 use crate::store::log::{AcceptResult, LogNo, LogState};
@@ -91,6 +91,11 @@ impl LogCatalog {
     /// and that [`LogCatalog::forget`] has dropped.
     pub fn in_memory(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.logs.keys().copied()
+    }
+
+    /// Returns the logs of `bucket` whose state this store keeps in memory.
+    pub(in crate::store) fn of_bucket(&self, bucket: Bucket) -> impl Iterator<Item = &LogState> + '_ {
+        self.log_numbers.range(LogId::all_of(bucket)).map(|(_, no)| self.log(*no))
     }
 
     /// Returns the IDs of the [origin logs](crate#logs) that this store is finished with: their length is final, all
@@ -276,18 +281,25 @@ impl LogCatalog {
     }
 
     /// Notes that this store has received consecutive messages (records) of the [origin log](crate#logs) `no`, starting
-    /// at position `from`. `runs` gives their topics and producers.
+    /// at position `from`. `runs` gives their topics and producers, and `dependencies` those of their batches.
     ///
     /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `runs` are
     /// rejected, because the log must not have gaps.
-    pub fn accept(&mut self, no: LogNo, from: Sequence, runs: &[Run]) -> AcceptResult {
+    pub fn accept(
+        &mut self,
+        no: LogNo,
+        from: Sequence,
+        runs: &[Run],
+        dependencies: &[Dependency],
+    ) -> AcceptResult {
         let log = self.log_mut(no);
         let accepted = log.accept(from, runs.iter().map(|run| run.count).sum());
         if matches!(&accepted, AcceptResult::New(new) if !new.is_empty()) {
             let mut seq = from;
             for &run in runs {
-                log.describe(seq, run);
+                log.describe(seq, run, dependencies);
                 seq += run.count;
+                log.set_topic_end(run.topic, seq);
             }
         }
         accepted
@@ -311,14 +323,20 @@ impl LogCatalog {
     /// Passes in the topics and producers of an [origin log](crate#logs)'s messages, which the caller has read from
     /// disk for a [`CatalogEffect::LoadRuns`]. The store needs them to report those messages, so that they get IDs.
     ///
-    /// `runs` must be consecutive, and each comes with the log position of its first message. Appends the actions that
-    /// the caller must take next to `effects`.
-    pub fn runs_loaded(&mut self, no: LogNo, runs: &[(Sequence, Run)], effects: &mut Vec<CatalogEffect>) {
+    /// `runs` must be consecutive, and each comes with the log position of its first message. `dependencies` are those
+    /// of their batches, in log order. Appends the actions that the caller must take next to `effects`.
+    pub fn runs_loaded(
+        &mut self,
+        no: LogNo,
+        runs: &[(Sequence, Run)],
+        dependencies: &[Dependency],
+        effects: &mut Vec<CatalogEffect>,
+    ) {
         self.runs_loading.remove(&no);
         let Some(log) = self.logs.get_mut(&no) else { return };
         let before = log.runs().end();
         for &(from, run) in runs {
-            log.describe(from, run);
+            log.describe(from, run, dependencies);
         }
         if log.runs().end() > before {
             self.load_runs_if_needed(no, effects);

@@ -71,6 +71,7 @@ fn forgotten_log_stays_closed() {
     store.catalog.logs_mut().runs_loaded(
         log,
         &[(Sequence(1), Run { count: 2, ..Run::single(topic(1), None) })],
+        &[],
         &mut Vec::new(),
     );
     store.publish();
@@ -152,6 +153,7 @@ fn closed_log_leaves_the_session() {
     assert!(!reports.is_up_to_date());
     let report = reports.next(&store.catalog).unwrap();
     let removal = LogReport {
+        dependencies: Vec::new(),
         log: log_id(1, 1),
         from: Sequence(0),
         durable_end: Sequence(0),

@@ -116,7 +116,7 @@ fn reports_include_deduplication_keys() {
     let records =
         [Some(key(1, 1)), Some(key(1, 2)), None, Some(key(1, 4))].map(|key| Run::single(topic(1), key));
     assert_eq!(
-        store.catalog.logs_mut().accept(no, Sequence(1), &records),
+        store.catalog.logs_mut().accept(no, Sequence(1), &records, &[]),
         AcceptResult::New(Sequence(1)..Sequence(5))
     );
     store.written(no, 5);

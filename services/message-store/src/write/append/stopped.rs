@@ -1,12 +1,12 @@
-//! Keeps a batch from overtaking a rejected one, or one in the backlog of an outage. See
+//! Keeps a batch from overtaking a rejected one. See
 //! `TaggedBatch.rejects_following` and `TaggedBatch.conditional`.
 //!
 //! The network side and the worker of an Append stream each remember their own rejections, because each sees the batches
 //! in order, but at another time.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
-use trunkline_types::{Bucket, ProducerId, TopicId};
+use trunkline_types::ProducerId;
 use trunkline_wire::convert::producer;
 use trunkline_wire::internal::TaggedBatch;
 
@@ -64,10 +64,6 @@ pub(super) struct StoppedFlows {
     limited: BTreeSet<(Flow, ProducerId)>,
     /// The same, oldest first.
     limited_order: VecDeque<(Flow, ProducerId)>,
-    /// For each bucket, the highest `push_stream` that must stay in one log.
-    newest: BTreeMap<Bucket, u64>,
-    /// The value of `newest` when the bucket's last log ended.
-    ended: BTreeMap<Bucket, u64>,
 }
 
 impl StoppedFlows {
@@ -80,23 +76,6 @@ impl StoppedFlows {
             }
         };
         if flow.is_some_and(is_stopped) { Err(StoreError::FollowsRejected) } else { Ok(()) }
-    }
-
-    /// Fails if the flow may have batches in a log that the bucket's current one overtakes.
-    pub(super) fn keep_in_one_log(&mut self, flow: Option<Flow>) -> Result<(), StoreError> {
-        let Some(Flow { push_stream, topic, .. }) = flow else { return Ok(()) };
-        let bucket = TopicId(topic).bucket();
-        if self.ended.get(&bucket).is_some_and(|ended| push_stream <= *ended) {
-            return Err(StoreError::FollowsRejected);
-        }
-        let newest = self.newest.entry(bucket).or_default();
-        *newest = push_stream.max(*newest);
-        Ok(())
-    }
-
-    /// Notes that the bucket's next batch starts an overtaking log.
-    pub(super) fn end_log(&mut self, bucket: Bucket) {
-        self.ended.extend(self.newest.get(&bucket).map(|newest| (bucket, *newest)));
     }
 
     /// Fails if an earlier batch of this [`producer_flow`] has exceeded a limit on producers.
@@ -190,18 +169,5 @@ mod tests {
         let flows =
             [Some(conditional(1)), Some(conditional(last)), Some(conditional(last + 1)), flow(1, 1, true)];
         assert_eq!(flows.map(|flow| stopped.check(flow).is_ok()), [false, false, true, true]);
-    }
-
-    #[test]
-    fn only_a_new_flow_enters_an_overtaking_log() {
-        let mut stopped = StoppedFlows::default();
-        let [topic, elsewhere] = [3, 4].map(|bucket| TopicId::new(1, Bucket(bucket)).0);
-        for topic in [topic, elsewhere] {
-            stopped.keep_in_one_log(flow(5, topic, true)).unwrap();
-        }
-        stopped.end_log(Bucket(3));
-        let flows =
-            [flow(5, topic, true), flow(6, topic, true), flow(5, elsewhere, true), flow(4, topic, false)];
-        assert_eq!(flows.map(|flow| stopped.keep_in_one_log(flow).is_ok()), [false, true, true, true]);
     }
 }

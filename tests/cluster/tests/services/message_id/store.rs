@@ -244,5 +244,5 @@ pub(super) fn log(cluster: &Cluster, node: &SimulatedNode) -> LogId {
 pub(super) fn log_report(log: LogId, from: u64, runs: &[(u64, u64)]) -> LogReport {
     let durable_end = from + runs.iter().map(|run| run.1).sum::<u64>();
     let runs = runs.iter().map(|&(topic_id, count)| Run { topic_id, count, ..Run::default() }).collect();
-    LogReport { log: Some(log.into()), from, durable_end, runs, predecessor: None }
+    LogReport { log: Some(log.into()), from, durable_end, runs, ..LogReport::default() }
 }

@@ -3,22 +3,34 @@
 use tokio::time::timeout;
 use trunkline_api::v1::{PayloadChunk, PushStreamResponse, PushStreamResult};
 use trunkline_rpc::{Receiver, Sender};
-use trunkline_types::{ByteSize, checksum};
+use trunkline_types::{ByteSize, FeatureState, FeatureVersion, checksum};
 use trunkline_wire::internal::TaggedBatch;
 
 use super::*;
 
 const CHUNK: usize = 64;
 
+fn options() -> Options {
+    Options { inline_bytes_max: ByteSize(100), chunk_bytes: ByteSize(CHUNK as u64), ..Options::default() }
+}
+
 async fn cluster() -> Cluster {
-    let (inline_bytes_max, chunk_bytes) = (ByteSize(100), ByteSize(CHUNK as u64));
-    Cluster::with(Options { inline_bytes_max, chunk_bytes, ..Options::default() }).await
+    Cluster::with(options()).await
+}
+
+/// Returns a cluster whose push server must assume that the stores keep no order between lanes.
+async fn cluster_of_version_1() -> Cluster {
+    let cluster = cluster().await;
+    let features = FeatureState::finalized(FeatureVersion::FIRST);
+    cluster.server.set_map(&ClusterMap { features, ..cluster.map.clone() });
+    cluster
 }
 
 /// One PushStream to `orders`.
 struct Stream {
     sender: Sender<PushStreamRequest>,
     receiver: Receiver<PushStreamResponse>,
+    level: AckLevel,
 }
 
 impl Stream {
@@ -26,11 +38,11 @@ impl Stream {
         let options = CallOptions::default();
         let opened = cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, options).await;
         let (sender, receiver) = opened.expect("open");
-        Self { sender, receiver }
+        Self { sender, receiver, level: AckLevel::Ordered }
     }
 
     async fn send(&self, request: PushStreamRequest) {
-        let (topic, ack_level) = ("orders".to_owned(), AckLevel::Ordered.into());
+        let (topic, ack_level) = ("orders".to_owned(), self.level.into());
         self.sender.send(&PushStreamRequest { topic, ack_level, ..request }).await.expect("it is open");
     }
 
@@ -130,8 +142,8 @@ async fn stream_changes_lanes_behind_barriers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn producer_barrier_spans_push_and_stream() {
-    let cluster = cluster().await;
+async fn producer_barrier_spans_push_and_stream_in_version_1() {
+    let cluster = cluster_of_version_1().await;
     let timeout = Duration::from_secs(10);
     let message_from = |producer: u8, producer_sequence| Message {
         producer_id: vec![producer; 16].into(),
@@ -239,7 +251,7 @@ async fn open_upload_fails_with_the_reason_that_ends_its_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn barrier_timeout_is_not_stored() {
-    let cluster = cluster().await;
+    let cluster = cluster_of_version_1().await;
     let mut stream = Stream::open(&cluster).await;
     stream.small("a").await;
     stream.results(1).await;
@@ -255,21 +267,30 @@ async fn barrier_timeout_is_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cut_off_datacenter_rejects_a_switch_at_once() {
+async fn cut_off_datacenter_accepts_any_mix_of_sizes() {
     let cluster = cluster().await;
+    cluster.create_at_stores("orders").await;
+    cluster.machines.cut_off("nyc");
+    cluster.nodes["nyc-message-id-1"].process.crash();
+    sleep(Duration::from_secs(5)).await;
+    let mut stream = Stream { level: AckLevel::Local, ..Stream::open(&cluster).await };
+    stream.small("a").await;
+    stream.large(&payload(2 * CHUNK)).await;
+    stream.small("a").await;
+    let results = stream.results(3).await;
+    assert!(results.iter().all(|entry| streaming::error(entry).is_none()), "{results:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_off_datacenter_rejects_a_switch_at_once_in_version_1() {
+    let cluster = cluster_of_version_1().await;
     cluster.create_at_stores("orders").await;
     cluster.machines.cut_off("nyc");
     // The voters of this harness need no quorum, so the local one would still appear to have a leader.
     cluster.nodes["nyc-message-id-1"].process.crash();
     sleep(Duration::from_secs(5)).await;
-    let request = |request| PushStreamRequest {
-        topic: "orders".to_owned(),
-        ack_level: AckLevel::Local.into(),
-        ..request
-    };
-    let mut stream = Stream::open(&cluster).await;
-    let small = PushStreamRequest { messages: vec![Message::default()], ..PushStreamRequest::default() };
-    stream.sender.send(&request(small)).await.expect("it is open");
+    let mut stream = Stream { level: AckLevel::Local, ..Stream::open(&cluster).await };
+    stream.small("a").await;
     stream.results(1).await;
     let start = Instant::now();
     stream.large(&payload(2 * CHUNK)).await;

@@ -318,3 +318,20 @@ async fn draining_finishes_only_admitted_pushes() {
     let (response, ()) = futures::join!(in_flight, draining);
     assert_eq!(single_result(&response.expect("answered")).0.reached(), AckLevel::Local);
 }
+
+#[tokio::test(start_paused = true)]
+async fn next_primary_learns_what_the_previous_one_has_acknowledged() {
+    let cluster = Cluster::start().await;
+    cluster.create_at_stores("orders").await;
+    let [first, second] = cluster.ranked("orders");
+    let push =
+        async || cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed").results.remove(0);
+    let receipt = Receipt::from_text(&push().await.receipt).expect("a receipt");
+    first.process.crash();
+    sleep(Duration::from_secs(3)).await;
+    push().await;
+    push().await;
+    let expected = trunkline_types::LogPrefix { log: receipt.log, end: receipt.sequence + 1 };
+    let acknowledged = Vec::from_iter(second.appends().into_iter().map(|append| append.acknowledged));
+    assert_eq!(acknowledged, [vec![expected.into()], vec![]]);
+}

@@ -50,11 +50,31 @@ async fn healed_cut_starts_one_overtaking_log() {
     let with_prefix =
         |prefix: &str| all.iter().filter(|body| body.starts_with(prefix)).cloned().collect::<Vec<_>>();
     assert_eq!(with_prefix("nyc-"), bodies("nyc", 10..90));
-    let mut sea: Vec<String> = with_prefix("sea-");
-    assert_eq!(sea.len(), 120, "nothing missing, nothing twice");
-    let late = |body: &String| body.split_once('-').unwrap().1.parse::<u64>().unwrap() >= 90;
-    sea.sort_by_key(late);
-    assert_eq!(sea, bodies("sea", 0..120), "in order within each log");
+    assert_eq!(with_prefix("sea-"), bodies("sea", 0..120));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_topic_without_a_backlog_overtakes_it() {
+    // A new record waits behind the part of the backlog that is in flight.
+    let options = Options { catch_up_bytes: ByteSize::kib(64), ..Options::default() };
+    let map = MapBuilder::three_datacenters().buckets(1).groups(1, 1);
+    let cluster = Cluster::with_options(map, options, Duration::from_millis(1)).await;
+    let [topic, idle] = ["t", "idle"].map(|name| cluster.groups.create_topic(name));
+    let mut sea = cluster.pusher(SEA).await;
+    cluster.machines.cut_off("sea");
+    let backlog = Vec::from_iter((0..1_000).map(|n| format!("{n:>600}")));
+    for bodies in backlog.chunks(125) {
+        sea.push(topic, bodies).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+    cluster.network.limit_wan(100_000);
+    cluster.network.heal_all();
+    cluster.read_all(NYC, topic, 1).await;
+    sea.push(topic, &bodies("late", 0..1)).await;
+    sea.push(idle, &bodies("idle", 0..1)).await;
+    cluster.read_all(NYC, idle, 1).await;
+    assert!(cluster.describe(NYC, topic, 0).await.watermark < 1_000);
+    assert!(cluster.read_all(NYC, topic, 1_001).await == [backlog, bodies("late", 0..1)].concat());
 }
 
 #[tokio::test(start_paused = true)]

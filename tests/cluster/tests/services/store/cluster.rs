@@ -569,6 +569,17 @@ impl Pusher {
         self.append(vec![TaggedBatch { upload, ..tagged }]).await;
     }
 
+    /// Sends a message at LOCAL, as a push server does to which another primary has `acknowledged` records.
+    pub(crate) async fn send_after(
+        &mut self,
+        topic: TopicId,
+        body: &str,
+        acknowledged: trunkline_types::LogPrefix,
+    ) {
+        let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Local);
+        self.append(vec![TaggedBatch { acknowledged: vec![acknowledged.into()], ..tagged }]).await;
+    }
+
     pub(crate) async fn send_barrier(&mut self, barrier: Barrier) {
         let tagged = self.tagged(None, AckLevel::Ordered);
         self.append(vec![TaggedBatch { barrier: Some(barrier), ..tagged }]).await;

@@ -11,19 +11,18 @@ use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_api::v1::{AckLevel, Message, PushStreamRequest};
 use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
-use trunkline_types::{LogId, Receipt};
 
 const TOPIC: &str = "lines";
 const LINES_PER_DATACENTER: usize = 66_000;
 const MESSAGES_PER_REQUEST: usize = 50;
 /// Maximum number of messages in flight per publisher.
 const IN_FLIGHT_MAX: usize = 2_000;
-/// Long enough that fresh messages overtake the backlog (`limits::OVERTAKE_AFTER`).
+/// Long enough to count as an outage, after which a primary starts new logs.
 const CUT: Duration = Duration::from_secs(8);
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The lines that one publisher pushed, in order, each with the origin log that stored it.
-type Pushed = Vec<(Line, LogId)>;
+/// The lines that one publisher pushed, in order.
+type Pushed = Vec<Line>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Line {
@@ -67,23 +66,22 @@ async fn push(
         }
     };
     let receive = async {
-        let mut logs: BTreeMap<u64, LogId> = BTreeMap::new();
-        while logs.len() < lines.len() {
+        let mut indexes = BTreeSet::new();
+        while indexes.len() < lines.len() {
             let response = receiver.next().await.expect("no error").expect("the stream stays open");
             window.add_permits(response.results.len());
             for stored in response.results {
                 let result = stored.result.expect("a result");
                 assert_eq!(result.error, None, "message {}", stored.index);
-                let receipt = Receipt::from_text(&result.receipt).expect("a receipt");
-                assert_eq!(logs.insert(stored.index, receipt.log), None, "one result each");
+                assert!(indexes.insert(stored.index), "one result each");
             }
-            acked.send_replace(logs.len());
+            acked.send_replace(indexes.len());
         }
-        logs
+        indexes
     };
-    let ((), logs) = tokio::join!(send, receive);
-    assert!(logs.keys().copied().eq(0..lines.len() as u64));
-    lines.into_iter().zip(logs.into_values()).collect()
+    let ((), indexes) = tokio::join!(send, receive);
+    assert!(indexes.into_iter().eq(0..lines.len() as u64));
+    lines
 }
 
 fn message(line: &Line) -> Message {
@@ -168,7 +166,7 @@ async fn push_everywhere(dev: &TestCluster, shares: &[Vec<Line>]) -> Vec<Pushed>
 /// Returns the indexes in `pushed` of a publisher's lines, in the order in which they were popped.
 fn push_indexes(pushed: &Pushed, popped: &[Popped]) -> Vec<usize> {
     let index_of: BTreeMap<&Line, usize> =
-        pushed.iter().enumerate().map(|(index, (line, _))| (line, index)).collect();
+        pushed.iter().enumerate().map(|(index, line)| (line, index)).collect();
     popped.iter().filter_map(|popped| index_of.get(&popped.line).copied()).collect()
 }
 
@@ -181,26 +179,12 @@ fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
     }
     let lines: BTreeSet<&Line> = sequences[0].iter().map(|popped| &popped.line).collect();
     assert_eq!(lines.len(), total, "each line once");
-    for (pushed, datacenter) in pushed[..2].iter().zip(DATACENTERS) {
+    for (pushed, datacenter) in pushed.iter().zip(DATACENTERS) {
         assert!(
             push_indexes(pushed, &sequences[0]).into_iter().eq(0..pushed.len()),
             "{datacenter}'s lines in their order"
         );
     }
-    check_sea(&pushed[2], &sequences[0]);
-}
-
-/// Checks that sea's lines are in order within each origin log. There are at most two logs, because an
-/// overtaking log may start after the network cut.
-fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
-    let indexes = push_indexes(pushed, sequence);
-    assert_eq!(indexes.len(), pushed.len(), "all of sea's lines");
-    let mut last: BTreeMap<LogId, usize> = BTreeMap::new();
-    for index in indexes {
-        let before = last.insert(pushed[index].1, index);
-        assert!(before.is_none_or(|before| before < index), "sea's lines in order within their log");
-    }
-    assert!(last.len() <= 2, "{} logs at sea", last.len());
 }
 
 #[tokio::test]

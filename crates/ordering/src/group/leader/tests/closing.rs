@@ -92,6 +92,7 @@ fn leader_drops_closed_log_state() {
     assert!(group.state.logs().is_closed(&log_id));
     for store in [1, 3] {
         let removal = LogReport {
+            dependencies: Vec::new(),
             log: log_id,
             predecessor: None,
             from: Sequence(0),

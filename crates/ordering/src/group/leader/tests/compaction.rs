@@ -36,8 +36,12 @@ impl Fixture {
 
     fn assign_runs(&mut self, runs: Vec<PartRun>) {
         let from = self.group.state.logs().first_unordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
-        let logs =
-            vec![LogPart { log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None }, from, runs }];
+        let logs = vec![LogPart {
+            log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
+            from,
+            runs,
+            after: Vec::new(),
+        }];
         let time = Some(EntryTime::at(self.now_ms));
         self.group.apply(&Entry::Assign(Assignment { map_version: 1, time, drop_events_through: 0, logs }));
     }

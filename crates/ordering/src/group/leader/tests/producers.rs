@@ -16,6 +16,7 @@ fn producer_run(sequence: u64, count: u64) -> Run {
 fn log_report_of(log: LogId, from: u64, runs: &[Run]) -> LogReport {
     let durable_end = from + runs.iter().map(|run| run.count).sum::<u64>();
     LogReport {
+        dependencies: Vec::new(),
         log,
         predecessor: None,
         from: Sequence(from),

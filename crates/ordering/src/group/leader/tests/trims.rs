@@ -24,6 +24,7 @@ fn assign_ten(group: &mut Group, now_ms: u64) {
 fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
     let from = group.state.logs().first_unordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
     let part = LogPart {
+        after: Vec::new(),
         log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
         from,
         runs: vec![PartRun {

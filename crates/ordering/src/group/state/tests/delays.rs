@@ -26,7 +26,10 @@ fn append(
     let kind = RunKind::WithProducer { topic_counter: topic.counter(), producer, sequence };
     let from = group.state.logs().first_unordered(&log_id).unwrap();
     let log = LogReference::Id { log_id, predecessor: None };
-    assert_eq!(group.assign(LogPart { log, from, runs: vec![part_run(kind, count)] }), count);
+    assert_eq!(
+        group.assign(LogPart { log, from, runs: vec![part_run(kind, count)], after: Vec::new() }),
+        count
+    );
     group.ordered().into_iter().map(|(_, first_id, count)| (first_id, count)).collect()
 }
 

@@ -35,7 +35,7 @@ fn plain(topic_counter: u64, count: u64) -> PartRun {
 
 fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
     let log = LogReference::Id { log_id: log(node, 1, 1), predecessor: None };
-    LogPart { log, from: Sequence(from), runs: runs.to_vec() }
+    LogPart { log, from: Sequence(from), runs: runs.to_vec(), after: Vec::new() }
 }
 
 impl Group {

@@ -1,0 +1,74 @@
+//! The order of one partition's pushes that are in different origin logs of one datacenter.
+
+use trunkline_types::{LogPrefix, Sequence};
+
+use super::large::{payload, push};
+use super::*;
+
+const SEA_TWO: &str = "sea-message-store-2";
+
+#[tokio::test(start_paused = true)]
+async fn small_messages_follow_a_large_one_and_other_topics_do_not_wait() {
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters().buckets(1).groups(1, 1)).await;
+    let other = cluster.groups.create_topic("other");
+    cluster.network.limit_wan(50_000);
+    let mut pusher = cluster.pusher(NYC).await;
+    let _upload = push(&cluster, NYC, &mut pusher, topic, &payload(1, 200_000), AckLevel::Local).await;
+    assert!(matches!(pusher.results(1).await[..], [(_, Kind::Stored(_))]));
+    for store in [NYC, TWO] {
+        cluster.pusher(store).await.push(topic, &[store.to_owned()]).await;
+    }
+    pusher.push(other, &bodies("other", 0..1)).await;
+    cluster.read_all(NYC, other, 1).await;
+    assert_eq!(cluster.describe(NYC, topic, 0).await.watermark, 0);
+    assert_eq!(cluster.read_all(NYC, topic, 3).await, ["", NYC, TWO]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_keeps_its_order_across_primaries_and_restarts() {
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+    cluster.machines.cut_off("sea");
+    for (turn, store) in (0..).zip([SEA_TWO, SEA, SEA_TWO, SEA, SEA_TWO, SEA]) {
+        cluster.pusher(store).await.push(topic, &bodies("a", turn * 3..turn * 3 + 3)).await;
+        if turn % 2 == 1 {
+            cluster.restart(&[SEA, SEA_TWO]).await;
+        }
+    }
+    cluster.network.heal_all();
+    assert_eq!(cluster.read_all(NYC, topic, 18).await, bodies("a", 0..18));
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_gets_its_id_although_the_awaited_records_were_lost_with_their_writer() {
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+    let stored = cluster.pusher(NYC).await.push(topic, &bodies("a", 0..1)).await.remove(0);
+    cluster.crash(NYC);
+    let mut next = cluster.pusher(TWO).await;
+    next.send_after(topic, "a-1", LogPrefix { log: stored.log, end: Sequence(9) }).await;
+    cluster.read_all(SEA, topic, 1).await;
+    assert_eq!(cluster.describe(SEA, topic, 0).await.watermark, 1, "the second message waits");
+    assert_eq!(cluster.read_all(SEA, topic, 2).await, bodies("a", 0..2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn resent_messages_keep_their_order_whichever_copy_is_first() {
+    let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+    let send = async |store: &str, number: u64| {
+        let key = ProducerSeq { producer: ProducerId([1; 16]), sequence: number + 1 };
+        let mut pusher = cluster.pusher(store).await;
+        pusher.send_batch(batch(topic, &bodies("a", number..number + 1), Some(key)), AckLevel::Local).await;
+        pusher.results(1).await;
+    };
+    cluster.machines.cut_off("sea");
+    for (number, store) in (0..8).zip([SEA_TWO, SEA].into_iter().cycle()) {
+        send(store, number).await;
+    }
+    cluster.groups.set_paused(true);
+    for (number, store) in (0..12).zip([TWO, TWO, NYC].into_iter().cycle()) {
+        send(store, number).await;
+    }
+    cluster.network.heal_all();
+    sleep(Duration::from_secs(3)).await;
+    cluster.groups.set_paused(false);
+    assert_eq!(cluster.read_all(MCI, topic, 12).await, bodies("a", 0..12));
+}
