@@ -12,6 +12,8 @@
 //! instead of rejecting single messages, so that no message is stored after one that the client must send again. A rate
 //! quota or overload pauses the reader, because messages on a new stream could overtake earlier ones.
 //!
+//! For the same reason, the stream ends with `ORDER_NOT_KEPT` after a [transient](PushError::is_transient) error of a message.
+//!
 //! With `whole_batches`, most errors stop only their partition; see [`whole`].
 
 mod access;

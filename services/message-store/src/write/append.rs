@@ -177,10 +177,15 @@ impl Primary {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
             let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
             let (flow, of_producer) = (Flow::of(&append), producer_flow(&append));
+            let at_overload = Flow::at_overload(&append);
             if let Err(rejection) = self.append_one(store, payloads, push, append, span.as_ref(), now) {
                 if let Some(open) = self.streams.get_mut(&stream) {
                     if !open.stopped.record_producer(of_producer, &rejection) {
-                        open.stopped.record(flow);
+                        open.stopped.record(if matches!(rejection, StoreError::Overloaded(_)) {
+                            at_overload
+                        } else {
+                            flow
+                        });
                     }
                     if open.stopped.is_full() {
                         self.streams.remove(&stream);
@@ -218,7 +223,7 @@ impl Primary {
             self.logs.on_acknowledged(prefix.try_into()?);
         }
         if let Some(open) = self.streams.get_mut(&push.stream) {
-            open.stopped.check(Flow::of(&append))?;
+            open.stopped.check(Flow::at_overload(&append))?;
             open.stopped.check_producer(producer_flow(&append))?;
         }
         let flow = Flow::of_conditional(&append);

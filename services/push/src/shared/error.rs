@@ -154,6 +154,25 @@ impl PushError {
         }
     }
 
+    /// Returns whether overload or a failure has kept the message from being stored. Its client sends it again, so a stream
+    /// that continued would put it behind later messages.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::Overloaded(_)
+            | Self::NoPrimary(_)
+            | Self::NotSent
+            | Self::TimedOutBeforeSend(_)
+            | Self::RejectedToKeepOrder
+            | Self::Topic(LookupError::Overloaded(_) | LookupError::TimedOut(_))
+            | Self::Rejected(Rejection::Unreachable, _) => true,
+            Self::Topic(LookupError::Failed(status)) | Self::Rejected(Rejection::Other, status) => {
+                status.code() == Code::Unavailable
+                    || status::reason_of(status).as_deref() == Some(reason::OVERLOADED)
+            }
+            _ => false,
+        }
+    }
+
     /// Returns whether a write conflict has discarded the message.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Rejected(Rejection::Conflict(_), _))

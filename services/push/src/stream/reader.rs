@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
                     Some(request) => {
                         if std::mem::take(&mut is_first) && request.whole_batches {
                             whole = Some(Box::new(WholeBatchReader::new()));
-                            self.submitter.report_debts().await;
+                            self.submitter.use_whole_batches().await;
                         }
                         match &mut whole {
                             Some(whole) => whole.on_request(self, request).await?,

@@ -115,6 +115,8 @@ pub(super) struct Submitter<'a> {
     submitted: u64,
     /// The number of the next batch, by which the writer recognizes its outcomes.
     next_batch: u64,
+    /// On a stream with `whole_batches`, an error stops only its partition.
+    has_whole_batches: bool,
 }
 
 impl<'a> Submitter<'a> {
@@ -138,6 +140,7 @@ impl<'a> Submitter<'a> {
             last_sent,
             submitted: 0,
             next_batch: 0,
+            has_whole_batches: false,
         }
     }
 
@@ -460,6 +463,9 @@ impl<'a> Submitter<'a> {
     ) {
         let count = u32::try_from(indexes.end - indexes.start).expect("they belong to one request");
         self.ctx.metrics.record_rejected(level, count as usize);
+        if error.is_transient() && !self.has_whole_batches {
+            self.broken.cancel();
+        }
         if is_encoded {
             self.notify(StreamEvent::Rejected { index: indexes.start, count, error: error.clone() }).await;
             self.submitted = indexes.end;
@@ -482,8 +488,9 @@ impl<'a> Submitter<'a> {
         self.submitted = index + 1;
     }
 
-    /// Makes the responses report the time until the caller is within its rate quota.
-    pub(super) async fn report_debts(&self) {
+    /// Switches to `whole_batches`. The responses then report the time until the caller is within its rate quota.
+    pub(super) async fn use_whole_batches(&mut self) {
+        self.has_whole_batches = true;
         self.notify(StreamEvent::WholeBatches).await;
     }
 

@@ -231,6 +231,9 @@ impl<'a> Writer<'a> {
             {
                 self.broken.cancel();
             }
+            if sent.whole.is_none() && result.error.as_ref().is_some_and(PushError::is_transient) {
+                self.broken.cancel();
+            }
             let result = for_stream(result, self.broken);
             match &mut sent.whole {
                 None => queue(result, members, offsets, 0),

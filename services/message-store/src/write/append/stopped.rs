@@ -38,6 +38,16 @@ impl Flow {
         })
     }
 
+    /// Returns the flow that overload stops. Returns `None` unless `append` has `rejects_following` or `stops_at_overload`.
+    pub(super) fn at_overload(append: &TaggedBatch) -> Option<Self> {
+        let batch = append.batch.as_ref().filter(|_| append.rejects_following || append.stops_at_overload)?;
+        Some(Self {
+            push_stream: append.push_stream,
+            topic: batch.topic_id,
+            is_conditional: append.conditional,
+        })
+    }
+
     /// Returns the flow that a conflict stops. Returns `None` unless `append` is conditional and belongs to a client stream.
     pub(super) fn of_conditional(append: &TaggedBatch) -> Option<Self> {
         let is_streamed = append.rejects_following || append.push_stream != 0;

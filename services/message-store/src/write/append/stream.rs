@@ -77,7 +77,7 @@ async fn admit(
 ) -> Result<(), StoreError> {
     let mut rejected = Vec::new();
     batches.retain(|append| {
-        if let Err(error) = stopped.check(Flow::of(append)) {
+        if let Err(error) = stopped.check(Flow::at_overload(append)) {
             rejected.push(rejection(append, &not_stored(error)));
             return false;
         }
@@ -102,7 +102,8 @@ async fn admit(
         }
         Ok(_) => {}
         Err(error) => {
-            batches.iter().for_each(|append| stopped.record(Flow::of(append)));
+            let flow = if matches!(error, StoreError::Overloaded(_)) { Flow::at_overload } else { Flow::of };
+            batches.iter().for_each(|append| stopped.record(flow(append)));
             let status = not_stored(error);
             rejected.extend(batches.iter().map(|append| rejection(append, &status)));
         }

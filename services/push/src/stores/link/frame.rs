@@ -113,6 +113,7 @@ impl Frame {
             timeout_ms: timeout_ms(deadline),
             push_stream,
             rejects_following,
+            stops_at_overload: push_stream != 0 && !conditional,
             conditional,
             ..TaggedBatch::default()
         };

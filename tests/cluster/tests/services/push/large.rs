@@ -260,10 +260,8 @@ async fn barrier_timeout_is_not_stored() {
     stream.large(&payload(2 * CHUNK)).await;
     stream.expect_rejection(1).await;
     assert_eq!(append_labels(store), ["small", "after small"]);
-    store.set_behavior(AppendBehavior::Reach(AckLevel::Everywhere));
-    stream.large(&payload(2 * CHUNK)).await;
-    assert_eq!(stream.results(1).await[0].index, 2);
-    assert_eq!(append_labels(store), ["small", "after small", "after small", "large"]);
+    let ended = stream.receiver.next().await.expect_err("a later message would overtake the retry");
+    assert_eq!(reason_of(&ended).as_deref(), Some(reason::ORDER_NOT_KEPT));
 }
 
 #[tokio::test(start_paused = true)]

@@ -145,6 +145,19 @@ async fn rejection_moves_next_stream_to_sibling() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stream_ends_when_an_overloaded_store_rejects_a_message() {
+    let cluster = Cluster::start().await;
+    let store = cluster.ranked("orders")[0];
+    store.set_behavior(AppendBehavior::Reject(trunkline_api::status::overloaded("full", TIMEOUT)));
+    let mut stream = open(&cluster).await;
+    stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
+    let (remaining, ended) = end(&mut stream).await;
+    assert_eq!(error(&remaining[0]).as_ref().and_then(reason_of).as_deref(), Some(reason::OVERLOADED));
+    assert_eq!(reason_of(&ended.expect_err("it must not continue")).as_deref(), Some(reason::ORDER_NOT_KEPT));
+    assert!(store.appends()[0].stops_at_overload);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stream_survives_rejection_without_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");

@@ -513,7 +513,7 @@ impl Pusher {
     /// Sends one message of a client stream at LOCAL.
     pub(crate) async fn send_in_stream(&mut self, topic: TopicId, body: &str, push_stream: u64) {
         let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Local);
-        self.append(vec![TaggedBatch { push_stream, ..tagged }]).await;
+        self.append(vec![TaggedBatch { push_stream, stops_at_overload: true, ..tagged }]).await;
     }
 
     /// Sends one message with a deduplication key.

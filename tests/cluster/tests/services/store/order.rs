@@ -1,5 +1,6 @@
 //! The order of one partition's pushes that are in different origin logs of one datacenter.
 
+use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
 use trunkline_types::{LogPrefix, Sequence};
 
 use super::large::{payload, push};
@@ -71,4 +72,22 @@ async fn resent_messages_keep_their_order_whichever_copy_is_first() {
     sleep(Duration::from_secs(3)).await;
     cluster.groups.set_paused(false);
     assert_eq!(cluster.read_all(MCI, topic, 12).await, bodies("a", 0..12));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_batch_of_a_stream_follows_one_that_overload_has_rejected() {
+    const BODY_BYTES: usize = 1 << 20;
+    let cluster =
+        Cluster::with_options(one_datacenter(), Options::default(), Duration::from_millis(200)).await;
+    let topic = cluster.groups.create_topic("t");
+    let (mut pusher, body) = (cluster.pusher(ONE).await, "x".repeat(BODY_BYTES));
+    let count = APPEND_QUEUE_BYTES_MAX / BODY_BYTES + 2;
+    for _ in 0..count {
+        pusher.send_in_stream(topic, &body, 1).await;
+    }
+    assert!(pusher.results(count).await.iter().any(|(_, kind)| matches!(kind, Kind::Rejected(_))));
+    pusher.send_in_stream(topic, "later", 1).await;
+    assert!(matches!(pusher.results(1).await[..], [(_, Kind::Rejected(_))]));
+    pusher.send_in_stream(topic, "on a new stream", 2).await;
+    assert!(matches!(pusher.results(1).await[..], [(_, Kind::Stored(_))]));
 }
