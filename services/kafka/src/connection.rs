@@ -117,6 +117,12 @@ pub(crate) async fn serve(
     socket: Box<dyn Socket>,
     closing: oneshot::Receiver<()>,
 ) {
+    // A client that gets any response sends its token next.
+    if connection.peer().lacks_tls() {
+        let reason =
+            status::unauthenticated("this port requires TLS; set security.protocol to SASL_SSL or SSL");
+        return service.metrics.log_close(connection.peer().address(), &reason);
+    }
     let sasl = Sasl::new(connection.clone());
     let credentials = sasl.credentials();
     let session = Arc::new(Session {

@@ -127,7 +127,7 @@ impl Peer {
     }
 
     /// Returns whether the peer uses plaintext although the listener requires TLS.
-    pub(crate) fn lacks_tls(&self) -> bool {
+    pub fn lacks_tls(&self) -> bool {
         self.is_checked() && !self.is_tls
     }
 

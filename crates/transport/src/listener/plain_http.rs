@@ -75,7 +75,7 @@ impl PlainHttp {
             head.headers.get(header::ORIGIN).filter(|origin| peer.is_allowed_origin(origin.as_bytes()));
         // A clone would keep the connection's read buffer allocated.
         let origin = origin.and_then(|origin| HeaderValue::from_bytes(origin.as_bytes()).ok());
-        let is_head = head.method == Method::HEAD;
+        let (is_head, lacks_tls) = (head.method == Method::HEAD, peer.lacks_tls());
         let response = if let Some(endpoint) = self.anonymous.find(peer, &head) {
             self.anonymous.clone().handle(endpoint, connection, head, body).boxed()
         } else {
@@ -88,6 +88,10 @@ impl PlainHttp {
         response
             .map(move |mut response| {
                 add_browser_headers(response.headers_mut(), origin);
+                // A client answers a challenge with its token.
+                if lacks_tls {
+                    response.headers_mut().remove(header::WWW_AUTHENTICATE);
+                }
                 // hyper drops the body of a response to HEAD only in HTTP/1.1.
                 if is_head {
                     *response.body_mut() = Body::empty();

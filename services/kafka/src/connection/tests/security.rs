@@ -106,14 +106,19 @@ async fn session_lasts_as_long_as_its_token_and_keeps_its_principal() {
 async fn rejected_client_is_told_why() {
     let secured = Secured::start();
     let stranger = sign_in(&mut secured.client().await, "PLAIN", &secured.token("stranger", HOUR)).await;
-    let plaintext = sign_in(&mut secured.server.client(), "PLAIN", &secured.token("alice", HOUR)).await;
-    for (response, hint) in [(stranger, "acl grant"), (plaintext, "requires TLS")] {
-        assert_eq!(response.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
-        assert!(response.error_message.unwrap().contains(hint), "{hint}");
-    }
+    assert_eq!(stranger.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
+    assert!(stranger.error_message.unwrap().contains("acl grant"));
     let scram = SaslHandshakeRequest { mechanism: "SCRAM-SHA-256".to_owned() };
     let response = secured.client().await.call(&scram).await.unwrap();
     assert_eq!((response.error_code, response.mechanisms.len()), (ErrorCode::UNSUPPORTED_SASL_MECHANISM, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_without_tls_gets_no_response() {
+    let secured = Secured::start();
+    assert!(secured.server.client().call(&ApiVersionsRequest::default()).await.is_err());
+    let handshake = SaslHandshakeRequest { mechanism: "PLAIN".to_owned() };
+    assert!(secured.server.client().call(&handshake).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
