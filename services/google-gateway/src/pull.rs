@@ -47,8 +47,8 @@ const PULL_BYTES_MAX: u64 = RESPONSE_CONTENT_BYTES_MAX / 4 * 3;
 const STREAMED_BYTES_MAX: usize = (4 << 20) - 6 * POP_MESSAGES_MAX;
 /// The memory for large payloads that are being fetched.
 const FETCHED_BYTES_MAX: usize = 256 << 20;
-/// The attribute that has the size of a payload which is too large for this API, and is therefore left out.
-const OMITTED_ATTRIBUTE: &str = "trunkline-omitted-payload-bytes";
+/// The delay before the next attempt of a message that is too large for this API.
+const OVERSIZED_RETRY: prost_types::Duration = seconds(60);
 
 /// Serves `Pull` and `StreamingPull`.
 #[derive(Debug)]
@@ -91,9 +91,15 @@ impl Puller {
             binding = self.subscriptions.bind_again(&context, name).await?;
             result = self.pop(&context, &binding, max_messages, until).await;
         }
-        let response =
+        let mut response =
             result.map_err(|error| if is_unsubscribed(&error) { not_found(name) } else { error })?;
         let _counted = context.reserve_response(&response);
+        if let Some(problem) = self.reject_oversized(&context, &binding, &mut response.deliveries).await
+            && response.deliveries.is_empty()
+            && !binding.has_dead_letter_policy
+        {
+            return Err(status::failed_precondition(reason::REFUSED, problem));
+        }
         let (received_messages, _) =
             self.receive(&context, &binding, response.deliveries, response.expired).await?;
         Ok(pubsub::PullResponse { received_messages })
@@ -219,6 +225,43 @@ impl Puller {
         Some(missed_notice(kept?, native.process.wall_clock_ms()))
     }
 
+    /// Removes the `deliveries` whose payloads are too large for this API, and describes the last of them.
+    ///
+    /// A dead-letter policy moves them at once. Otherwise they stay unacknowledged, and the subscription's status has the
+    /// description. If the nack fails, their ack deadlines pass instead.
+    async fn reject_oversized(
+        &self,
+        context: &CallContext,
+        binding: &Binding,
+        deliveries: &mut Vec<v1::Delivery>,
+    ) -> Option<String> {
+        let (native, topic, consumer) = (&self.subscriptions.native, &binding.topic, &binding.consumer);
+        let oversized = Vec::from_iter(
+            deliveries.extract_if(.., |delivery| large_bytes(delivery) > PUBSUB_DATA_BYTES_MAX),
+        );
+        let mut last_problem = None;
+        for delivery in oversized {
+            let bytes = large_bytes(&delivery);
+            let id = delivery.message.unwrap_or_default().partitioned_id();
+            let problem = format!(
+                "message {id} has {bytes} bytes, but Google's API carries at most {PUBSUB_DATA_BYTES_MAX}; receive it with \
+                 `trunkline pop`, or set a dead-letter policy"
+            );
+            tracing::warn!(topic, consumer, %id, bytes, "a message is too large for a Pub/Sub client");
+            let nack = v1::NackRequest {
+                topic: topic.clone(),
+                consumer: consumer.clone(),
+                tokens: vec![delivery.token],
+                delay: Some(OVERSIZED_RETRY),
+                error: problem.clone(),
+                reject: binding.has_dead_letter_policy,
+            };
+            let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::NACK, nack).await;
+            last_problem = Some(problem);
+        }
+        last_problem
+    }
+
     /// Returns `deliveries` to the subscription. A failure only delays their redelivery.
     async fn release(&self, context: &CallContext, binding: &Binding, deliveries: Vec<v1::Delivery>) {
         let (native, topic, consumer) = (&self.subscriptions.native, &binding.topic, &binding.consumer);
@@ -264,7 +307,7 @@ impl Puller {
         }
     }
 
-    /// Replaces each reference to a large payload by that payload, unless it is too large for this API.
+    /// Replaces each reference to a large payload by that payload.
     ///
     /// The rate quota has admitted these deliveries, and their ack deadlines are running. Their payloads therefore delay
     /// only the principal's next response.
@@ -276,8 +319,7 @@ impl Puller {
     ) -> Result<Option<Reservation>, Status> {
         let mut large = Vec::new();
         for received in deliveries.iter_mut().filter_map(|delivery| delivery.message.as_mut()) {
-            let bytes =
-                received.large.map(|large| large.bytes).filter(|bytes| *bytes <= PUBSUB_DATA_BYTES_MAX);
+            let bytes = received.large.map(|large| large.bytes);
             large.extend(bytes.and_then(|bytes| usize::try_from(bytes).ok()).map(|bytes| (bytes, received)));
         }
         if large.is_empty() {
@@ -339,11 +381,6 @@ impl Puller {
         let ordering_key = ordering_key(&message);
         let v1::Message { payload, null_payload, mut attributes, .. } = message;
         mark_null_payload(null_payload, &mut attributes);
-        // A publisher must not be able to claim that a payload was left out.
-        attributes.remove(OMITTED_ATTRIBUTE);
-        if let Some(large) = received.large {
-            attributes.insert(OMITTED_ATTRIBUTE.to_owned(), large.bytes.to_string());
-        }
         self.subscriptions.names.add_dead_letter_source(received.provenance.as_deref(), &mut attributes);
         trace::copy_context_for_google(&mut attributes);
         let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
@@ -502,7 +539,7 @@ impl Stream<'_> {
                 }
                 response = receiver.next() => response.map_err(translate)?,
             };
-            let response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+            let mut response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
             let counted = self.context.reserve_response(&response);
             for message in
                 response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref()?.message.as_ref())
@@ -519,6 +556,8 @@ impl Stream<'_> {
                 options.mark_changed();
             }
             binding = current.unwrap_or(binding);
+            // An error would stop the client for good, so only the log and the subscription's status report these.
+            self.puller.reject_oversized(self.context, &binding, &mut response.deliveries).await;
             // Closing the stream after an error would strand the deliveries that it has already queued.
             let received =
                 self.puller.receive(self.context, &binding, response.deliveries, response.expired).await;
@@ -536,6 +575,11 @@ impl Stream<'_> {
             }
         }
     }
+}
+
+/// Returns the size of a payload that is stored outside its message, or 0.
+fn large_bytes(delivery: &v1::Delivery) -> u64 {
+    delivery.message.as_ref().and_then(|received| received.large).map_or(0, |large| large.bytes)
 }
 
 /// Puts the messages of one native response into as few responses as possible. They can have grown, because binary keys

@@ -247,14 +247,9 @@ pub(crate) fn with_base_offset(offset: i64, records: &Bytes) -> [Bytes; 2] {
     [prefix.into(), records.slice(PREFIX_BYTES..)]
 }
 
-/// The largest payload that is returned. It is the default of `fetch.max.bytes`, and clients reject much larger responses.
-const PAYLOAD_BYTES_MAX: usize = 50 << 20;
-/// The header that has the size of a payload which is left out, in decimal.
-const SIZE_HEADER: &str = "trunkline-large-payload-bytes";
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the batch `records` with the payload of `bytes` that `request` names, or with [`SIZE_HEADER`] if that is too
-/// large. Adds the memory for the payload to `held`.
+/// Returns the batch `records` with the payload of `bytes` that `request` names. Adds the memory for the payload to `held`.
 ///
 /// A large payload is stored outside its batch, and Kafka's clients need it inside.
 pub(crate) async fn with_large_payload(
@@ -267,20 +262,15 @@ pub(crate) async fn with_large_payload(
     let corrupt = |error: BatchError| Status::data_loss(format!("the batch of a large message {error}"));
     let push_time_ms = header_timestamp_ms(&records).unwrap_or(0);
     let mut message = RecordBatch::parse(records).and_then(|batch| batch.open()).map_err(corrupt)?.message(0);
-    match usize::try_from(bytes).ok().filter(|bytes| *bytes <= PAYLOAD_BYTES_MAX) {
-        Some(bytes) => {
-            if let Some(meter) = &call.context.meter {
-                if meter.headroom() == 0 {
-                    return Err(status::overloaded("too many responses are unread", OVERLOAD_RETRY));
-                }
-                held.extend(meter.reserve(bytes));
-            }
-            message.payload = download(call, request, bytes).await?;
+    let bytes =
+        usize::try_from(bytes).map_err(|_| Status::internal("a payload exceeds the address space"))?;
+    if let Some(meter) = &call.context.meter {
+        if meter.headroom() == 0 {
+            return Err(status::overloaded("too many responses are unread", OVERLOAD_RETRY));
         }
-        None => {
-            message.attributes.insert(SIZE_HEADER.to_owned(), bytes.to_string());
-        }
+        held.extend(meter.reserve(bytes));
     }
+    message.payload = download(call, request, bytes).await?;
     Ok(RecordBatch::encode([&message], push_time_ms).into_bytes())
 }
 

@@ -330,15 +330,28 @@ def test_largest_message_is_sent_alone(pubsub, nyc):
     nyc.CreateTopic()
     topic, largest = pubsub.topic_path(nyc.topic), os.urandom(10_000_000)
     subscription, unreceivable = pubsub.subscription(topic), pubsub.subscription(topic)
-    pubsub.publish(topic, largest, {"data": b"after", "attributes": {"trunkline-omitted-payload-bytes": "1"}})
-    nyc.push_large(bytes(10_000_001))
+    pubsub.publish(topic, largest, b"after")
     with pytest.raises(exceptions.ResourceExhausted, match="larger than max"):
         pubsub.pull(unreceivable)
     with grpc.insecure_channel(pubsub.address, [("grpc.max_receive_message_length", -1)]) as channel:
         pull = channel.unary_unary("/google.pubsub.v1.Subscriber/Pull", types.PullRequest.serialize, types.PullResponse.deserialize)
-        responses = [pull(types.PullRequest(subscription=subscription, max_messages=10), timeout=TIMEOUT).received_messages for _ in range(3)]
-    assert list(map(data, responses)) == [[largest], [b"after"], [b""]]
-    assert [dict(one.message.attributes) for [one] in responses] == [{}, {}, {"trunkline-omitted-payload-bytes": "10000001"}]
+        responses = [pull(types.PullRequest(subscription=subscription, max_messages=10), timeout=TIMEOUT).received_messages for _ in range(2)]
+    assert list(map(data, responses)) == [[largest], [b"after"]]
+
+
+def test_oversized_message_is_never_delivered(shared, pubsub, nyc):
+    dead = shared.client(topic=f"{nyc.topic}-dead")
+    nyc.CreateTopic(), dead.CreateTopic()
+    topic, policy = pubsub.topic_path(nyc.topic), {"dead_letter_topic": pubsub.topic_path(dead.topic)}
+    holding, moving = pubsub.subscription(topic), pubsub.subscription(topic, dead_letter_policy=policy)
+    nyc.push_large(bytes(10_000_001))
+    with pytest.raises(exceptions.FailedPrecondition, match="message 1 has 10000001 bytes"):
+        pubsub.pull(holding)
+    pubsub.publish(topic, b"after")
+    assert data(pubsub.pull(holding)) == [b"after"]
+    with pubsub.stream(moving):
+        [letter] = dead.read(1)
+    assert letter.large.bytes == 10_000_001
 
 
 def test_messages_beyond_retention_are_skipped_and_counted(shared, pubsub, nyc):

@@ -99,7 +99,7 @@ async fn old_client_gets_the_batches_before_zstd() {
 }
 
 #[tokio::test]
-async fn response_has_one_large_message_with_its_payload_or_its_size() {
+async fn response_has_one_large_message_with_its_whole_payload() {
     let both = results(&call(11, vec![vec![large(4)]; 2]), &[4, 4]).await;
     let completed = only_batch(&both[0]);
     let message = completed.open().unwrap().message(0);
@@ -107,9 +107,8 @@ async fn response_has_one_large_message_with_its_payload_or_its_size() {
     assert_eq!(header_timestamp_ms(completed.as_bytes()), Some(PUSH_TIME_MS));
     assert_eq!((both[1].error_code, both[1].records.0.len()), (ErrorCode::NONE, 0));
 
-    let huge = results(&call(11, vec![vec![large(60_000_000)]]), &[4]).await;
-    let records = only_batch(&huge[0]).open().unwrap();
-    assert_eq!(records.get(0).attribute("trunkline-large-payload-bytes"), Some("60000000"));
+    let incomplete = results(&call(11, vec![vec![large(60_000_000)]]), &[4]).await;
+    assert_eq!(incomplete, [failed(ErrorCode::NOT_LEADER_OR_FOLLOWER)]);
 }
 
 #[tokio::test]
