@@ -60,23 +60,23 @@ class Web:
         return self.ok("POST", "messages", payload, **{"ackLevel": "ordered"} | query)
 
     @contextlib.contextmanager
-    def events(self, headers=None, **query):
+    def events(self, headers=None, whole_ids=False, **query):
         """Opens the topic's stream as an EventSource does, and yields an iterator of its events."""
         with contextlib.closing(self.connect()) as connection:
             response = self.send(connection, "GET", "events", None, {"Accept": "text/event-stream"} | (headers or {}), **query)
             assert (response.status, response.headers["Content-Type"]) == (200, "text/event-stream"), response.read()
             with response:
-                yield parse_events(response)
+                yield parse_events(response, whole_ids)
 
 
-def parse_events(lines):
-    """Yields the type, the ID and the data of each event other than a heartbeat."""
+def parse_events(lines, whole_ids):
+    """Yields the type, the ID and the data of each event other than a heartbeat. Only a whole ID has the topic's ID."""
     fields = {}
     for line in lines:
         if line != b"\n":
             name, value = line.decode().removesuffix("\n").split(": ", 1)
             assert name not in fields
-            fields[name] = value
+            fields[name] = value.split("-")[0] if name == "id" and not whole_ids else value
         else:
             if fields["event"] != "heartbeat":
                 yield fields["event"], fields.get("id"), json.loads(fields["data"])

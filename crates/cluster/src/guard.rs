@@ -11,7 +11,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Caller, Cost, Guard, PauseDetector};
 use trunkline_types::access::Permission;
-use trunkline_types::{ClusterMap, DatacenterName, TopicName};
+use trunkline_types::{ClusterMap, DatacenterName, FeatureVersion, TopicName};
 
 use crate::access::{Authorizer, QuotaTracker};
 
@@ -113,6 +113,10 @@ impl Guard for ClientGuard {
     fn is_rate_limited(&self, caller: &Caller) -> bool {
         let quota = caller.principal().map(|principal| self.map.borrow().policy.quota_of(principal));
         quota.is_some_and(|quota| quota.bytes_per_second.or(quota.messages_per_second).is_some())
+    }
+
+    fn feature_version(&self) -> FeatureVersion {
+        self.map.borrow().features.active
     }
 
     fn pauses(&self) -> Option<Arc<PauseDetector>> {

@@ -11,9 +11,9 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use trunkline_api::v1::{SubscriptionOptions, Webhook};
 use trunkline_api::{Status, entries};
-use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
+use trunkline_types::{FeatureVersion, TopicName};
 
 use crate::caller::Caller;
 use crate::pauses::PauseDetector;
@@ -223,6 +223,11 @@ pub trait Guard: Debug + Send + Sync {
     /// Returns whether a quota limits the bytes or the messages per second of `caller`.
     fn is_rate_limited(&self, _caller: &Caller) -> bool {
         false
+    }
+
+    /// Returns the cluster's active feature version.
+    fn feature_version(&self) -> FeatureVersion {
+        FeatureVersion::LATEST
     }
 
     /// Returns the detector for the [overwriting](Declaration::overwriting) methods. By default, there is none.

@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use http::request::Parts;
 use trunkline_api::Status;
+use trunkline_types::FeatureVersion;
 use trunkline_types::access::TicketScope;
 
 use crate::network::RawStream;
@@ -116,6 +117,11 @@ pub trait HttpBackend: Send + Sync {
     /// # Errors
     /// Fails if the server does not have the method, or the caller's credential has become invalid.
     fn open(&self, path: &'static str) -> BoxFuture<'_, Result<RawStream, Status>>;
+
+    /// Returns the cluster's active feature version.
+    fn feature_version(&self) -> FeatureVersion {
+        FeatureVersion::LATEST
+    }
 
     /// Returns the only topic that the caller may read, if it has authenticated with a ticket.
     fn ticket_scope(&self) -> Option<&TicketScope>;

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, status};
+use trunkline_types::FeatureVersion;
 use trunkline_types::access::Permission;
 
 use crate::budget::{Reservation, ResponseMeter};
@@ -321,6 +322,7 @@ impl Router {
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.routes.extend(other.routes);
+        self.guard = self.guard.or(other.guard);
         self
     }
 
@@ -355,6 +357,11 @@ impl Router {
     /// See [`Guard::is_rate_limited`].
     pub fn is_rate_limited(&self, caller: &Caller) -> bool {
         self.guard.as_ref().is_some_and(|guard| guard.is_rate_limited(caller))
+    }
+
+    /// See [`Guard::feature_version`].
+    pub fn feature_version(&self) -> FeatureVersion {
+        self.guard.as_ref().map_or(FeatureVersion::LATEST, |guard| guard.feature_version())
     }
 
     /// Returns the paths of all registered methods.

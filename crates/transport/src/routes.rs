@@ -108,6 +108,11 @@ impl Routes {
         }
     }
 
+    /// See [`Router::feature_version`].
+    pub(crate) fn feature_version(&self) -> trunkline_types::FeatureVersion {
+        self.table.read().unwrap_or_else(PoisonError::into_inner).router.feature_version()
+    }
+
     /// Returns whether any method of `service` is served.
     pub(crate) fn has_service(&self, service: &str) -> bool {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,8 @@
 //! Streams a topic as [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
 //!
-//! The ID of an event has, for each partition, the last message ID that the client no longer needs. Message IDs are the same
-//! in every datacenter, so any pop server can continue from there, and none keeps state for a client that is not connected.
+//! The ID of an event has, for each partition, the last message ID that the client no longer needs, and then the topic's ID.
+//! All are the same in every datacenter, so any pop server can continue from there, and none keeps state for a client that is
+//! not connected.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use trunkline_api::{Code, Status, check};
 use trunkline_json::{http_status, parse_number, to_json};
 use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{HttpResponse, Outcome, ResponseBody};
+use trunkline_types::FeatureVersion;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
 use crate::native::{Native, encode, expect_next};
@@ -62,8 +64,12 @@ pub(crate) fn retry_response(error: &Status) -> HttpResponse {
 pub(crate) async fn serve(request: Request, native: Native) -> Outcome {
     let partition = request.partition()?;
     let (topic_id, from_ids) = find_start(&request, partition, &native).await?;
-    let position =
-        Position { last_ids: from_ids.iter().map(|from| from.saturating_sub(1)).collect(), partition };
+    let position = Position {
+        last_ids: from_ids.iter().map(|from| from.saturating_sub(1)).collect(),
+        partition,
+        // A server of version 1 would reject such an event ID, and the browser would give up.
+        topic_id: (native.0.feature_version() >= FeatureVersion::SECOND).then_some(topic_id),
+    };
     let mut first = format!("retry: {}\n", RETRY_DELAY.as_millis());
     // With this ID, a browser misses nothing if it reconnects before the first message.
     write_event(&mut first, "start", Some(position.event_id()), &json!({"topicId": topic_id.to_string()}));
@@ -93,13 +99,22 @@ async fn find_start(
     partition: Option<u32>,
     native: &Native,
 ) -> Result<(u64, Vec<u64>), Status> {
-    let last_ids = match request.text("lastEventId") {
+    let last = match request.text("lastEventId") {
         "" => None,
         id => Some(
-            parse_event_id(id, if partition.is_some() { 1 } else { STREAM_PARTITIONS_MAX })
+            EventId::parse(id, if partition.is_some() { 1 } else { STREAM_PARTITIONS_MAX })
                 .ok_or_else(|| invalid("lastEventId", "must be the ID of an event of this stream"))?,
         ),
     };
+    let mut last_ids = None;
+    if let Some(EventId { message_ids, topic_id }) = last {
+        // The message IDs of a topic that was created again restart, and the client needs all of them.
+        let is_replaced = match topic_id {
+            Some(id) => is_deleted(native, request.text("topic"), id).await?,
+            None => false,
+        };
+        last_ids = Some(if is_replaced { Vec::new() } else { message_ids });
+    }
     let (topic, from) = (request.text("topic"), request.number("from"));
     if from.is_some_and(|from| from > PEER_NUMBER_MAX) {
         return Err(invalid("from", format!("must be at most {PEER_NUMBER_MAX}")));
@@ -128,12 +143,32 @@ async fn find_start(
     Ok((end.topic_id, from_ids))
 }
 
-/// Returns the message IDs of an event ID, without the zeros at its end.
-fn parse_event_id(text: &str, partitions_max: u32) -> Option<Vec<u64>> {
-    let parse = |id: &str| parse_number(id).filter(|id| *id < PEER_NUMBER_MAX);
-    let mut ids = text.splitn(partitions_max as usize, '.').map(parse).collect::<Option<Vec<u64>>>()?;
-    ids.truncate(ids.iter().rposition(|id| *id > 0).map_or(0, |last| last + 1));
-    Some(ids)
+/// Returns whether `topic` no longer has the ID `topic_id`. The read also waits for a creation in another datacenter.
+async fn is_deleted(native: &Native, topic: &str, topic_id: u64) -> Result<bool, Status> {
+    match native.find_end(topic, topic_id, Some(0)).await {
+        Err(error) if error.code() == Code::NotFound => Ok(true),
+        found => found.map(|_| false),
+    }
+}
+
+/// The parts of an event ID, such as `17.0.42-9`.
+struct EventId {
+    /// By partition, without the zeros at the end.
+    message_ids: Vec<u64>,
+    topic_id: Option<u64>,
+}
+
+impl EventId {
+    fn parse(text: &str, partitions_max: u32) -> Option<Self> {
+        let (text, topic_id) = match text.split_once('-') {
+            Some((text, topic_id)) => (text, Some(parse_number(topic_id)?)),
+            None => (text, None),
+        };
+        let parse = |id: &str| parse_number(id).filter(|id| *id < PEER_NUMBER_MAX);
+        let mut ids = text.splitn(partitions_max as usize, '.').map(parse).collect::<Option<Vec<u64>>>()?;
+        ids.truncate(ids.iter().rposition(|id| *id > 0).map_or(0, |last| last + 1));
+        Some(Self { message_ids: ids, topic_id })
+    }
 }
 
 /// One partition of a new stream.
@@ -197,6 +232,8 @@ struct Position {
     last_ids: Vec<u64>,
     /// The only partition of the stream, if the request names one.
     partition: Option<u32>,
+    /// `None` if event IDs must not have it.
+    topic_id: Option<u64>,
 }
 
 impl Position {
@@ -205,6 +242,9 @@ impl Position {
         for id in &self.last_ids {
             let separator = if text.is_empty() { "" } else { "." };
             let _ = write!(text, "{separator}{id}");
+        }
+        if let Some(topic_id) = self.topic_id {
+            let _ = write!(text, "-{topic_id}");
         }
         text
     }

@@ -32,6 +32,7 @@ struct Script {
     requests: Mutex<Vec<Bytes>>,
     stream_requests: Mutex<Option<mpsc::Receiver<Bytes>>>,
     scope: Option<TicketScope>,
+    features: Option<trunkline_types::FeatureVersion>,
 }
 
 impl Script {
@@ -72,6 +73,10 @@ impl HttpBackend for Script {
         *self.stream_requests.lock().unwrap() = Some(requests);
         let receiver = futures::stream::iter(self.streamed.clone()).chain(pending()).boxed();
         Box::pin(std::future::ready(Ok(RawStream { sender, receiver })))
+    }
+
+    fn feature_version(&self) -> trunkline_types::FeatureVersion {
+        self.features.unwrap_or(trunkline_types::FeatureVersion::LATEST)
     }
 
     fn ticket_scope(&self) -> Option<&TicketScope> {
@@ -310,13 +315,13 @@ async fn events_have_ids_from_the_start_and_heartbeats() {
     let ResponseBody::Stream(mut stream) = response.into_body() else { panic!("the body is not a stream") };
     assert_eq!(
         next_text(&mut stream).await,
-        "retry: 1000\nevent: start\nid: 5\ndata: {\"topicId\":\"7\"}\n\n"
+        "retry: 1000\nevent: start\nid: 5-7\ndata: {\"topicId\":\"7\"}\n\n"
     );
     let text = next_text(&mut stream).await;
     let fields: Vec<&str> = text.lines().filter(|line| !line.starts_with("data: ")).collect();
     assert_eq!(
         fields,
-        ["event: expired", "id: 8", "", "event: message", "id: 9", "", "event: expired", "id: 11", ""]
+        ["event: expired", "id: 8-7", "", "event: message", "id: 9-7", "", "event: expired", "id: 11-7", ""]
     );
     let started = Instant::now();
     assert!(next_text(&mut stream).await.starts_with("event: heartbeat\n"));
@@ -347,6 +352,28 @@ async fn stream_starts_in_each_partition() {
 }
 
 #[tokio::test]
+async fn stream_restarts_if_the_event_id_is_of_an_earlier_topic() {
+    for (old_topic, from) in [(topic_end(9), 6), (Err(status::not_found("")), 1)] {
+        let responses = Mutex::new(VecDeque::from([old_topic, topic_end(9)]));
+        let script = Arc::new(Script { responses, ..Script::default() });
+        assert!(
+            send(&script, "GET /v1/topics/t/events?lastEventId=5-3", &[], "").await.status().is_success()
+        );
+        assert_eq!(script.request::<v1::ReadRequest>().topic_id, 3);
+        assert_eq!(script.stream_request::<v1::ConsumeRequest>().start.unwrap().from_ids, [from]);
+    }
+}
+
+#[tokio::test]
+async fn event_id_has_no_topic_id_while_older_servers_can_receive_it() {
+    let features = Some(trunkline_types::FeatureVersion::FIRST);
+    let script = Arc::new(Script { features, ..Script::responding(topic_end(9)) });
+    let body = send(&script, "GET /v1/topics/t/events", &[], "").await.into_body();
+    let ResponseBody::Stream(mut stream) = body else { panic!("the body is not a stream") };
+    assert!(next_text(&mut stream).await.contains("\nid: 9\n"));
+}
+
+#[tokio::test]
 async fn event_id_has_every_partition_of_the_stream() {
     let response = |partition, id| {
         let message = Some(v1::ReceivedMessage { partition, ..received(id, b"") });
@@ -357,12 +384,12 @@ async fn event_id_has_every_partition_of_the_stream() {
         (
             "",
             vec![response(2, 1), response(0, 18), response(256, 1)],
-            ["id: 17", "id: 17.0.1", "id: 18.0.1", "event: error"],
+            ["id: 17-7", "id: 17.0.1-7", "id: 18.0.1-7", "event: error"],
         ),
         (
             "partition=300",
             [18, 19, 20].map(|id| response(300, id)).to_vec(),
-            ["id: 17", "id: 18", "id: 19", "id: 20"],
+            ["id: 17-7", "id: 18-7", "id: 19-7", "id: 20-7"],
         ),
     ] {
         let script = Arc::new(Script { streamed, ..Script::responding(topic_end(17)) });

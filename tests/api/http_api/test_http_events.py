@@ -76,6 +76,19 @@ def test_recreated_topic_is_noticed(plain, nyc):
         assert take(events, 2) == [("start", "0"), ("message", "1")]
 
 
+def test_client_that_missed_a_recreation_gets_the_whole_new_topic(plain, nyc):
+    nyc.push(b"old", b"old")
+    with plain.events(whole_ids=True, lastEventId="0") as events:
+        _, (_, first), (_, second) = take(events, 3)
+    with plain.events({"Last-Event-ID": first}) as events:
+        assert take(events, 2) == [("start", "1"), ("message", "2")]
+    nyc.DeleteTopic()
+    nyc.push(b"a", b"b", b"c")
+    wait_until(lambda: outcome(nyc.Read) == "OK")
+    with plain.events({"Last-Event-ID": second}) as events:
+        assert [data.get("payload") for _, _, data in (next(events) for _ in range(4))] == [None, "a", "b", "c"]
+
+
 @pytest.mark.slow
 def test_stalled_reader_holds_little_memory_and_cut_off_ends_the_stream(dev):
     def unread():

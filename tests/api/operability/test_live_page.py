@@ -93,7 +93,7 @@ def test_event_source_outlasts_an_edge_without_servers(processes, browser, monke
     browser.open(f"{site}/missing", "404")
     browser.evaluate(
         f"var received = [], errors = 0, started = false, source = new EventSource({json.dumps(url)});"
-        "source.onmessage = (event) => received.push(event.lastEventId);"
+        "source.onmessage = (event) => received.push(JSON.parse(event.data).messageId);"
         "source.onerror = () => errors++;"
         "source.addEventListener('start', () => (started = true));"
     )

@@ -23,6 +23,7 @@ use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
 use trunkline_rpc::http_api::{HttpBackend, HttpCall, HttpResponse, HttpRoute, ResponseBody, Serve};
 use trunkline_rpc::{Handler, Limits, RawStream};
+use trunkline_types::FeatureVersion;
 use trunkline_types::access::TicketScope;
 
 use super::anonymous::AnonymousEndpoints;
@@ -267,6 +268,10 @@ impl HttpBackend for Backend {
 
     fn open(&self, path: &'static str) -> BoxFuture<'_, Result<RawStream, Status>> {
         Box::pin(self.in_flight.run(async move { self.start_stream(path) }))
+    }
+
+    fn feature_version(&self) -> FeatureVersion {
+        self.routes.feature_version()
     }
 
     fn ticket_scope(&self) -> Option<&TicketScope> {
