@@ -19,19 +19,23 @@ pub const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
 /// The ack deadline of a share group, in milliseconds.
 pub const LOCK_DURATION: &str = "share.record.lock.duration.ms";
 
+const COPY_RECORD: &str = "errors.deadletterqueue.copy.record.enable";
+const ISOLATION_LEVEL: &str = "share.isolation.level";
+const RECORD_LOCKS: &str = "share.partition.max.record.locks";
+
 /// The name, the valid values and the default of each setting, sorted by name.
 pub const ALL: [(&str, Values, &str); 14] = [
     ("consumer.assignment.interval.ms", Range(0, 15_000), "0"),
     ("consumer.heartbeat.interval.ms", Range(5_000, 15_000), "5000"),
     ("consumer.session.timeout.ms", Range(45_000, 60_000), "45000"),
-    ("errors.deadletterqueue.copy.record.enable", Choice(&["true", "false"]), "true"),
+    (COPY_RECORD, Choice(&["true", "false"]), "true"),
     (DEAD_LETTER_TOPIC, Topic, ""),
     ("share.assignment.interval.ms", Range(0, 15_000), "0"),
     (OFFSET_RESET, OffsetReset, "latest"),
     (DELIVERY_LIMIT, Range(2, 10), "5"),
     ("share.heartbeat.interval.ms", Range(5_000, 15_000), "5000"),
-    ("share.isolation.level", Choice(&["read_committed", "read_uncommitted"]), "read_committed"),
-    ("share.partition.max.record.locks", Range(100, 4_000), "2000"),
+    (ISOLATION_LEVEL, Choice(&["read_committed", "read_uncommitted"]), "read_committed"),
+    (RECORD_LOCKS, Range(100, 4_000), "2000"),
     (LOCK_DURATION, Range(15_000, 60_000), "30000"),
     ("share.renew.acknowledge.enable", Choice(&["true"]), "true"),
     ("share.session.timeout.ms", Range(45_000, 60_000), "45000"),
@@ -82,6 +86,30 @@ pub fn check(settings: &BTreeMap<String, String>) -> Result<(), Status> {
         }
     }
     Ok(())
+}
+
+/// Like [`check`], and also rejects the values that Trunkline cannot honor. A group that is restored can still have them.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`, with the setting and the reason.
+pub fn check_change(settings: &BTreeMap<String, String>) -> Result<(), Status> {
+    check(settings)?;
+    for (name, value) in settings.iter().filter(|(_, value)| !value.is_empty()) {
+        if let Some(reason) = why_not_honored(name, value) {
+            return Err(invalid(format!("settings.{name}"), format!("cannot be {value}, because {reason}")));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reason why a valid `value` would have no effect, if there is one.
+pub fn why_not_honored(name: &str, value: &str) -> Option<&'static str> {
+    match (name, value) {
+        (COPY_RECORD, "false") => Some("a dead letter always has the record's key and value"),
+        (ISOLATION_LEVEL, "read_uncommitted") => Some("a share group receives only committed records"),
+        (RECORD_LOCKS, _) => Some("locks are limited per topic, and not per partition"),
+        _ => None,
+    }
 }
 
 const VALUE_BYTES_MAX: usize = 255;
@@ -145,6 +173,18 @@ mod tests {
             ("retention.ms", "", "not a setting"),
         ] {
             assert!(check_one(name, value).unwrap_err().message().contains(problem), "{name}");
+        }
+    }
+
+    #[test]
+    fn value_without_effect_can_be_restored_and_deleted_but_not_set() {
+        for (name, value) in
+            [(COPY_RECORD, "false"), (ISOLATION_LEVEL, "read_uncommitted"), (RECORD_LOCKS, "100")]
+        {
+            let [set, deleted] =
+                [value, ""].map(|value| BTreeMap::from([(name.to_owned(), value.to_owned())]));
+            assert!(check(&set).is_ok() && check_change(&deleted).is_ok(), "{name}");
+            assert!(check_change(&set).unwrap_err().message().contains("because"), "{name}");
         }
     }
 

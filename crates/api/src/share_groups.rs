@@ -64,9 +64,12 @@ pub async fn subscriptions<F: Future<Output = Result<ListSubscriptionsResponse, 
     }
 }
 
-/// Returns the options of a subscription that a share group creates at `now_ms`, in milliseconds since the Unix epoch.
-pub fn options(settings: GroupSettings<'_>, now_ms: u64) -> SubscriptionOptions {
-    let (reset, topic) = (settings.value(OFFSET_RESET), settings.value(DEAD_LETTER_TOPIC));
+/// Returns the options of the subscription to `source` that a share group creates at `now_ms`, in milliseconds since the
+/// Unix epoch.
+pub fn options(settings: GroupSettings<'_>, source: &str, now_ms: u64) -> SubscriptionOptions {
+    let reset = settings.value(OFFSET_RESET);
+    // A record that fails in the dead-letter topic itself is already there.
+    let topic = Some(settings.value(DEAD_LETTER_TOPIC)).filter(|topic| *topic != source).unwrap_or_default();
     let since = |age: Duration| now_ms.saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX));
     let at = match reset {
         "earliest" => Some(At::Earliest(Earliest {})),
@@ -100,6 +103,14 @@ pub fn updated_paths(name: &str) -> &'static [&'static str] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dead_letter_topic_has_no_dead_letters_of_its_own() {
+        let settings = std::collections::BTreeMap::from([(DEAD_LETTER_TOPIC.to_owned(), "dead".to_owned())]);
+        let policy = |source| options(GroupSettings(&settings), source, 0).dead_letter.unwrap();
+        assert_eq!((policy("jobs").topic.as_str(), policy("jobs").discard), ("dead", false));
+        assert_eq!((policy("dead").topic.as_str(), policy("dead").discard), ("", true));
+    }
 
     #[test]
     fn consumer_name_identifies_the_group() {

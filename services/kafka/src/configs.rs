@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_api::Code;
-use trunkline_api::group_settings::{self, GroupSettings, Values};
+use trunkline_api::group_settings::{self, GroupSettings, Values, why_not_honored};
 use trunkline_api::v1::{UpdateConsumerGroupRequest, consumer_group_service};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{
@@ -80,7 +80,7 @@ async fn describe(
         // The empty name selects the values that were changed for all brokers.
         BROKER if query.resource_name.is_empty() => Vec::new(),
         BROKER => broker_configs(call, topics),
-        GROUP => group_configs(&settings_of(call, &query.resource_name).await.map_err(AdminError::Group)?),
+        GROUP => group_configs(settings_of(call, &query.resource_name).await.map_err(AdminError::Group)?),
         _ => {
             return reject(
                 ErrorCode::INVALID_REQUEST,
@@ -101,7 +101,9 @@ fn topic_configs(settings: &Settings) -> Vec<DescribedConfig> {
     settings.listed().map(|(name, kind, value, source)| config(name, kind, value, source)).collect()
 }
 
-fn group_configs(own: &BTreeMap<String, String>) -> Vec<DescribedConfig> {
+/// Reports only the values that apply.
+fn group_configs(mut own: BTreeMap<String, String>) -> Vec<DescribedConfig> {
+    own.retain(|name, value| why_not_honored(name, value).is_none());
     let describe = |(name, values, _): (&str, Values, &str)| {
         let kind = match values {
             Values::Range(min, max) => Kind::Int(min, max),
@@ -111,11 +113,13 @@ fn group_configs(own: &BTreeMap<String, String>) -> Vec<DescribedConfig> {
         config(
             name,
             kind,
-            GroupSettings(own).value(name),
+            GroupSettings(&own).value(name),
             if own.contains_key(name) { GROUP_SOURCE } else { DEFAULT_SOURCE },
         )
     };
-    group_settings::ALL.map(describe).into()
+    let honored =
+        group_settings::ALL.into_iter().filter(|(name, _, default)| why_not_honored(name, default).is_none());
+    honored.map(describe).collect()
 }
 
 fn broker_configs(call: &Call, topics: &Topics) -> Vec<DescribedConfig> {
@@ -241,7 +245,7 @@ async fn alter_group(call: &Call, changes: ResourceChanges, mode: Mode) -> Resul
             return reject(ErrorCode::INVALID_REQUEST, "the request changes a setting more than once");
         }
     }
-    group_settings::check(&settings).map_err(|error| invalid_config(error.message().to_owned()))?;
+    group_settings::check_change(&settings).map_err(|error| invalid_config(error.message().to_owned()))?;
     if mode.replaces_all || mode.validate_only {
         for name in settings_of(call, &changes.resource_name).await.map_err(AdminError::Group)?.into_keys() {
             settings.entry(name).or_default();

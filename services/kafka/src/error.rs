@@ -71,7 +71,7 @@ fn invalid(error: &Status, field: &str) -> ErrorCode {
         (_, "topic") => ErrorCode::INVALID_TOPIC_EXCEPTION,
         (_, "consumer_group") => ErrorCode::INVALID_GROUP_ID,
         (_, "options.partitions") => ErrorCode::INVALID_PARTITIONS,
-        _ if field.starts_with("options.") => ErrorCode::INVALID_CONFIG,
+        _ if field.starts_with("options.") || field.starts_with("settings.") => ErrorCode::INVALID_CONFIG,
         _ if field.starts_with("batch") => ErrorCode::INVALID_RECORD,
         _ => ErrorCode::INVALID_REQUEST,
     }

@@ -15,8 +15,8 @@ use trunkline_types::limits::{
 };
 
 use self::table::{
-    CLEANUP_POLICY, COMPRESSION_TYPE, LAG_MAX_MS, LAG_MIN_MS, RECORD_BYTES_MAX, RETENTION_BYTES,
-    RETENTION_MS, TOMBSTONE_MS, items, lookup,
+    BATCH_BYTES_HIGHEST, BATCH_BYTES_MAX, CLEANUP_POLICY, COMPRESSION_TYPE, LAG_MAX_MS, LAG_MIN_MS,
+    RECORD_BYTES_MAX, RETENTION_BYTES, RETENTION_MS, TOMBSTONE_MS, check_honored, items, lookup,
 };
 pub(crate) use self::table::{Kind, LOCAL_ACKS, SETTINGS};
 
@@ -55,8 +55,12 @@ impl Settings {
     pub(crate) fn of(options: &TopicOptions) -> Self {
         let mut settings = Self::default();
         for (name, value) in &options.kafka_settings {
-            // The other APIs can store any text, which is then ignored.
+            // The other APIs can store any text. A value without effect is not reported.
             let _ = settings.change(name, Change::Set(value));
+            if name == BATCH_BYTES_MAX && value.parse::<u64>().is_ok_and(|bytes| bytes > BATCH_BYTES_HIGHEST)
+            {
+                settings.put(name, Some(BATCH_BYTES_HIGHEST.to_string()));
+            }
         }
         let expires = !options.retain_forever || options.retention_bytes > 0;
         let (policy, agrees) = match options.cleanup_policy() {
@@ -129,6 +133,7 @@ impl Settings {
         let value = kind
             .normalize(&value)
             .map_err(|expected| format!("{name} is {value:.100}, but must be {expected}"))?;
+        check_honored(name, &value)?;
         self.put(name, Some(value));
         Ok(())
     }
@@ -157,7 +162,10 @@ impl Settings {
     /// Returns the options of a topic that has these settings. Values are clamped to the ranges of the options.
     pub(crate) fn options(&self) -> TopicOptions {
         let own_number = |name: &str| self.own(name).and(self.number(name));
-        let retain_forever = !self.deletes() || self.number(RETENTION_MS).is_none();
+        // The highest age would delete records that a longer one promises to keep.
+        let expires =
+            self.number(RETENTION_MS).is_some_and(|ms| Duration::from_millis(ms) <= RETENTION_AGE_MAX);
+        let retain_forever = !self.deletes() || !expires;
         let age = own_number(RETENTION_MS).filter(|_| !retain_forever).map(Duration::from_millis);
         let bytes = own_number(RETENTION_BYTES).filter(|_| self.deletes());
         let kafka_settings = self.0.clone();
@@ -205,7 +213,7 @@ impl Settings {
 
     /// Returns the size limit of a record batch as it is sent, in bytes.
     pub(crate) fn batch_bytes_max(&self) -> usize {
-        self.number("max.message.bytes").and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
+        self.number(BATCH_BYTES_MAX).and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
     }
 
     /// Returns the rules that the push server applies to each batch.

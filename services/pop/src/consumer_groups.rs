@@ -9,10 +9,12 @@ mod coordinators;
 pub(crate) mod offsets;
 mod share_groups;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, timeout};
+use trunkline_api::group_settings::DEAD_LETTER_TOPIC;
 use trunkline_api::status::reason;
 use trunkline_api::v1::{self, GroupError, GroupType};
 use trunkline_api::{Code, Message as _, group_settings};
@@ -25,7 +27,7 @@ use trunkline_rpc::{
 };
 use trunkline_types::access::{NamePattern, Permission};
 use trunkline_types::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, MEMBERS_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use trunkline_types::{ConsumerGroupName, TopicId};
+use trunkline_types::{ConsumerGroupName, TopicId, TopicName};
 use trunkline_wire::internal::forward_member_call_request::Call;
 use trunkline_wire::internal::forward_member_call_response::Result as Response;
 use trunkline_wire::internal::{
@@ -33,6 +35,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error::{PopError, invalid};
+use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
 use crate::shared::calls::validate::{self, at_most, deadline};
 use crate::subscriptions::lag_scan::LagScans;
@@ -85,6 +88,23 @@ impl ConsumerGroupServer {
     async fn has_consumers(&self, name: &ConsumerGroupName, deadline: Instant) -> Result<bool, PopError> {
         let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
         Ok(self.shared.offsets.find(name, query, deadline).await?.as_ref().is_some_and(has_consumers))
+    }
+
+    /// Rejects `settings` that name a compacted topic for dead letters. No subscription of the group could be created.
+    async fn check_dead_letter_topic(
+        &self,
+        context: &CallContext,
+        settings: &BTreeMap<String, String>,
+    ) -> Result<(), PopError> {
+        let named = settings.get(DEAD_LETTER_TOPIC).and_then(|name| TopicName::new(name.as_str()).ok());
+        let Some(topic) = named else { return Ok(()) };
+        match reject_compacted(&self.shared.topics, &topic, &context.caller, deadline(context)).await {
+            Err(PopError::Compacted(_)) => {
+                let problem = format!("is {topic}, but a compacted topic accepts no dead letters");
+                Err(invalid(format!("settings.{DEAD_LETTER_TOPIC}"), problem))
+            }
+            result => result,
+        }
     }
 
     /// Returns the share group to which the subscriptions of `consumer` belong, if there is one.
@@ -412,7 +432,8 @@ impl ConsumerGroupService for ConsumerGroupServer {
         mut request: v1::UpdateConsumerGroupRequest,
     ) -> Result<v1::UpdateConsumerGroupResponse, PopError> {
         let name = self.authorize(&context.caller, &request.consumer_group)?;
-        group_settings::check(&request.settings)?;
+        group_settings::check_change(&request.settings)?;
+        self.check_dead_letter_topic(&context, &request.settings).await?;
         if request.as_share_group {
             trunkline_api::share_groups::consumer_name(name.as_str())?;
             request.as_share_group = !self.has_consumers(&name, deadline(&context)).await?;

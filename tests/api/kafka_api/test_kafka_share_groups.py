@@ -153,8 +153,26 @@ def test_dead_letter_has_the_record_and_its_origin(secured, admin, topic):
     assert (letter.key, letter.value, dict(letter.headers)["own"]) == (b"key", b"bad", b"1")
 
 
+def test_compacted_dead_letter_topic_is_reported(shared, queue, topic, join):
+    dead = f"{topic}-dead"
+    configure(queue, topic, {DEAD_LETTER_TOPIC: dead})
+    assert queue.create(dead, settings={"cleanup.policy": "compact"}) == "NONE"
+    assert queue.alter(topic, {DEAD_LETTER_TOPIC: dead}, kind=GROUP_RESOURCE) == "INVALID_CONFIG"
+    member = join(shared)
+    with contextlib.suppress(AssertionError):
+        member.fetch()
+    [partition] = member.response.responses[0].partitions
+    assert partition.error_code == "INVALID_CONFIG" and "compacted" in partition.error_message
+
+
+def test_group_can_consume_its_own_dead_letter_topic(shared, queue, topic, join):
+    configure(queue, topic, {DEAD_LETTER_TOPIC: topic})
+    queue.write(topic, b"job")
+    assert deliveries(join(shared).take()) == [(b"job", 1)]
+
+
 def test_only_committed_records_are_delivered(shared, queue, topic, join):
-    configure(queue, topic, {"share.isolation.level": "read_uncommitted"})
+    assert queue.alter(topic, {"share.isolation.level": "read_uncommitted"}, kind=GROUP_RESOURCE) == "INVALID_CONFIG"
     producer, member = Transactional(shared, topic).start(), join(shared)
     assert producer.write(topic, b"aborted").abort() == "NONE"
     producer.write(topic, b"committed")

@@ -68,7 +68,7 @@ ALLOWED = {
     "epoch of a commit": Difference("OffsetFetch", "epoch", ("*/committed_leader_epoch",), ours_is(-1)),
     "old assignment": Difference("DescribeGroups", "previous assignment", ("*/member_assignment",), ours_is(b"")),
     "empty group ID": Difference("OffsetCommit", "empty group ID"),
-    "no renewals": Difference("IncrementalAlterConfigs", "share.renew.acknowledge.enable"),
+    "refused values": Difference("IncrementalAlterConfigs", "share.renew.acknowledge.enable"),
     # These are the names of observations in test_assigned_groups.py.
     "group with only settings": Difference("ListGroups", "only settings"),
     "settings of a deleted group": Difference("DeleteGroups", "settings"),

@@ -149,8 +149,8 @@ def test_group_settings_take_the_same_values(pair, topic):
     kafka, ours = (side.connection("test").settings(topic, kind=GROUP_RESOURCE) for side in pair.sides)
     safer = {"errors.deadletterqueue.copy.record.enable": "true", "share.isolation.level": "read_committed"}
     safer |= {f"{kind}.assignment.interval.ms": "0" for kind in ("consumer", "share")}
-    assert ours == {name: value for name, value in kafka.items() if not name.startswith("streams.")} | safer
+    assert ours == {name: value for name, value in kafka.items() if not name.startswith(("streams.", "share.partition.max."))} | safer
     for name, default in ours.items():
         for value in (default, "text", "-1", "0", "10", "15000", "60000", "60001", "false"):
-            differs = "no renewals" if (name, value) == ("share.renew.acknowledge.enable", "false") else None
+            differs = "refused values" if name.endswith(".enable") and value == "false" else None
             pair.alter(topic, {name: value}, kind=GROUP_RESOURCE, validate_only=True, differs=differs)

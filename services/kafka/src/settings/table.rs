@@ -13,9 +13,12 @@ pub(super) const LAG_MIN_MS: &str = "min.compaction.lag.ms";
 pub(super) const LAG_MAX_MS: &str = "max.compaction.lag.ms";
 pub(super) const COMPRESSION_TYPE: &str = "compression.type";
 pub(super) const RECORD_BYTES_MAX: &str = "max.decompressed.message.bytes";
+pub(super) const BATCH_BYTES_MAX: &str = "max.message.bytes";
 /// Our own setting, for `TopicOptions.kafka_local_acks`.
 pub(crate) const LOCAL_ACKS: &str = "trunkline.local.acks";
 
+/// The highest `max.message.bytes`. It is the size of the largest `Produce` request.
+pub(super) const BATCH_BYTES_HIGHEST: u64 = 17 << 20;
 const LONG_MAX: &str = "9223372036854775807";
 
 /// The name, the kind of value and the default of each setting, sorted by name.
@@ -38,7 +41,7 @@ pub(crate) const SETTINGS: [(&str, Kind, &str); 38] = [
     ("local.retention.ms", Long(-2), "-2"),
     (LAG_MAX_MS, Long(1), LONG_MAX),
     (RECORD_BYTES_MAX, Int(1, 2_147_483_639), "100000000"),
-    ("max.message.bytes", Int(0, i32::MAX), "1048588"),
+    (BATCH_BYTES_MAX, Int(0, i32::MAX), "1048588"),
     ("message.timestamp.after.max.ms", Long(0), "3600000"),
     ("message.timestamp.before.max.ms", Long(0), LONG_MAX),
     ("message.timestamp.type", Choice(&["CreateTime", "LogAppendTime"]), "CreateTime"),
@@ -67,6 +70,24 @@ pub(super) fn lookup(name: &str) -> Result<(Kind, &'static str), String> {
     found
         .map(|&(_, kind, default)| (kind, default))
         .ok_or_else(|| format!("{name:.100} is not a topic setting"))
+}
+
+/// Rejects a valid `value` whose promise Trunkline would break. The error is a message for the client.
+pub(super) fn check_honored(name: &str, value: &str) -> Result<(), String> {
+    let exceeds = |max: u64| value.parse::<u64>().is_ok_and(|number| number > max);
+    let problem = match name {
+        "min.insync.replicas" if exceeds(2) => {
+            "must be at most 2, because acks=all waits for two datacenters; to wait for all, set the topic's ack level to \
+             everywhere"
+                .to_owned()
+        }
+        "remote.storage.enable" if value == "true" => "must be false, because there is no tiered storage".to_owned(),
+        BATCH_BYTES_MAX if exceeds(BATCH_BYTES_HIGHEST) => {
+            format!("must be at most {BATCH_BYTES_HIGHEST}, because no larger Produce request is accepted")
+        }
+        _ => return Ok(()),
+    };
+    Err(format!("{name} is {value}, but {problem}"))
 }
 
 /// The values that a setting can have.

@@ -37,11 +37,24 @@ fn values_are_normalized_or_rejected() {
         (CLEANUP_POLICY, "keep", None),
         ("leader.replication.throttled.replicas", "0:1, 1:2", Some("0:1,1:2")),
         ("no.such.setting", "1", None),
+        ("min.insync.replicas", "2", Some("2")),
+        ("min.insync.replicas", "3", None),
+        ("remote.storage.enable", "True", None),
+        (BATCH_BYTES_MAX, "17825792", Some("17825792")),
+        (BATCH_BYTES_MAX, "17825793", None),
     ] {
         let mut settings = Settings::default();
         let result = settings.change(name, Change::Set(value));
         assert_eq!((result.is_ok(), settings.own(name)), (expected.is_some(), expected), "{name}={value}");
     }
+}
+
+#[test]
+fn stored_value_is_reported_only_as_far_as_it_applies() {
+    let stored = [("min.insync.replicas", "3"), (BATCH_BYTES_MAX, "50000000")];
+    let kafka_settings = stored.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let reported = Settings::of(&TopicOptions { kafka_settings, ..TopicOptions::default() });
+    assert_eq!(reported, settings(&[(BATCH_BYTES_MAX, "17825792")]));
 }
 
 #[test]
@@ -59,7 +72,7 @@ fn retention_is_applied_and_reported_as_it_was_set() {
     for (policy, ms, bytes, expected) in [
         ("delete", "-1", "-1", (None, 0)),
         ("compact,delete", "5", "5", (Some(RETENTION_AGE_MIN), RETENTION_BYTES_MIN)),
-        ("delete", "9223372036854775807", "-1", (Some(RETENTION_AGE_MAX), 0)),
+        ("delete", "9223372036854775807", "-1", (None, 0)),
         ("compact", "5000", "5000000", (None, 0)),
         ("", "5000", "5000000", (None, 0)),
     ] {

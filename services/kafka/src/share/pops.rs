@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_api::batch::RecordBatch;
 use trunkline_api::cause::Cause;
 use trunkline_api::convert::{duration, timestamp};
-use trunkline_api::group_settings::GroupSettings;
+use trunkline_api::group_settings::{DEAD_LETTER_TOPIC, GroupSettings};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{self, Delivery, GroupType, PopResponse, pop_service};
-use trunkline_api::{Status, ack_token, share_groups};
+use trunkline_api::{Code, Status, ack_token, share_groups};
 use trunkline_kafka_wire::messages::{AcquiredRecords, ShareFetchRequest};
-use trunkline_kafka_wire::{Topic, Uuid};
+use trunkline_kafka_wire::{ErrorCode, Topic, Uuid};
 use trunkline_rpc::{Budget, CallContext};
 use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, DEADLINE_DEFAULT, PARTITIONS_MAX, POP_MESSAGES_MAX};
 
@@ -196,11 +196,12 @@ async fn recover(call: &Call, group: &str, topic: &str, error: &Status) -> Resul
     if Cause::of(error) == Cause::NotSubscribed {
         let (membership, _) = membership_of(call, group, GroupType::Share).await.map_err(|failure| {
             // Clients retry only this code in a partition.
-            Failure { code: trunkline_kafka_wire::ErrorCode::NOT_LEADER_OR_FOLLOWER, ..failure }
+            Failure { code: ErrorCode::NOT_LEADER_OR_FOLLOWER, ..failure }
         })?;
-        return subscribe(call, group, GroupSettings(&membership.settings), topic)
+        let settings = GroupSettings(&membership.settings);
+        return subscribe(call, group, settings, topic)
             .await
-            .map_err(|error| call.fail(&error, Operation::Read));
+            .map_err(|error| subscription_failure(call, settings, &error));
     }
     match status::throttle_delay(error) {
         Some(delay) => call.throttle(delay),
@@ -208,6 +209,21 @@ async fn recover(call: &Call, group: &str, topic: &str, error: &Status) -> Resul
         None => return Err(call.fail(error, Operation::Read)),
     }
     Ok(())
+}
+
+/// Converts the error of [`subscribe`]. Clients would silently retry the usual codes of a dead-letter topic that is
+/// compacted or missing.
+fn subscription_failure(call: &Call, settings: GroupSettings<'_>, error: &Status) -> Failure {
+    let failure = call.fail(error, Operation::Read);
+    let is_refused = status::reason_of(error).as_deref() == Some(reason::REFUSED);
+    // The Pop has just found the subscription's own topic.
+    let is_permanent =
+        error.code() == Code::NotFound || (error.code() == Code::FailedPrecondition && is_refused);
+    if !is_permanent || settings.value(DEAD_LETTER_TOPIC).is_empty() {
+        return failure;
+    }
+    let message = format!("the group's setting {DEAD_LETTER_TOPIC} cannot be used: {}", failure.message);
+    Failure::new(ErrorCode::INVALID_CONFIG, message)
 }
 
 /// Creates the subscription of a share group to `topic`, unless it exists.
@@ -220,7 +236,7 @@ pub(super) async fn subscribe(
     let request = v1::SubscribeRequest {
         topic: topic.to_owned(),
         consumer: share_groups::consumer_name(group)?,
-        options: Some(share_groups::options(settings, call.backend.process.wall_clock_ms())),
+        options: Some(share_groups::options(settings, topic, call.backend.process.wall_clock_ms())),
         require_topic: true,
         compare_mask: Some(prost_types::FieldMask::default()),
     };

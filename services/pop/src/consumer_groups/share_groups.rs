@@ -35,10 +35,11 @@ impl ShareSubscriptions {
         }
         let mut updates = Vec::new();
         for v1::Subscription { topic, consumer, .. } in self.list(context, name).await? {
+            let options = Some(share_groups::options(GroupSettings(settings), &topic, 0));
             let request = v1::UpdateSubscriptionRequest {
                 topic,
                 consumer,
-                options: Some(share_groups::options(GroupSettings(settings), 0)),
+                options,
                 update_mask: Some(prost_types::FieldMask { paths: paths.clone() }),
                 ..Default::default()
             };
