@@ -153,6 +153,7 @@ async fn update(
         update_mask,
         filter_from,
         take_ownership,
+        ..UpdateSubscriptionRequest::default()
     };
     let client = context.client(connection)?;
     let updated = client.update_subscription(&request).await?;

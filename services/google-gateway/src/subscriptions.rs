@@ -107,6 +107,8 @@ impl Subscriptions {
             require_topic: true,
             // This call fails if the subscription exists, so it must not state a destination, which can resume a webhook.
             compare_mask: Some(prost_types::FieldMask::default()),
+            required_retention: required_retention(&subscription),
+            ..Default::default()
         };
         match self.native.call(&context, pop_service::SUBSCRIBE, request).await {
             Ok(response) if response.created => {
@@ -237,8 +239,16 @@ impl Subscriptions {
         let paths = differences(&self.to_options(&shown)?, &options);
         let options = (!paths.is_empty()).then_some(options);
         let update_mask = Some(prost_types::FieldMask { paths });
-        let update =
-            v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, ..Default::default() };
+        let required_retention =
+            required_retention(&merged).filter(|new| required_retention(&shown) != Some(*new));
+        let update = v1::UpdateSubscriptionRequest {
+            topic,
+            consumer,
+            options,
+            update_mask,
+            required_retention,
+            ..Default::default()
+        };
         let response = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await?;
         self.bindings.on_changed(&new.name);
         Ok(self.with_state(&context, response.subscription.unwrap_or_default()).await)
@@ -296,6 +306,7 @@ impl Subscriptions {
             ("cloud_storage_config", subscription.cloud_storage_config.is_some()),
             ("message_transforms", !subscription.message_transforms.is_empty()),
             ("detached", subscription.detached),
+            ("tags", !subscription.tags.is_empty()),
         ])?;
         let dead_letter = |policy: &pubsub::DeadLetterPolicy| {
             let attempts = u32::try_from(policy.max_delivery_attempts);
@@ -410,6 +421,14 @@ fn to_retry(policy: pubsub::RetryPolicy) -> Result<v1::RetryPolicy, Status> {
     Ok(v1::RetryPolicy { min: Some(min), max: Some(max) })
 }
 
+/// Returns the retention that the topic must have. The default needs none, because tools such as Terraform always send it.
+fn required_retention(subscription: &pubsub::Subscription) -> Option<v1::RetentionRequirement> {
+    let age = subscription.message_retention_duration.unwrap_or(RETENTION_DEFAULT);
+    let acknowledged = subscription.retain_acked_messages;
+    (acknowledged || age != RETENTION_DEFAULT)
+        .then_some(v1::RetentionRequirement { age: Some(age), acknowledged })
+}
+
 /// Returns whether `time` is a valid `message_retention_duration`.
 fn is_retention(time: &prost_types::Duration) -> bool {
     to_std(*time).is_some() && time.seconds <= EXPIRATION_DEFAULT.seconds
@@ -478,7 +497,8 @@ fn copy_field(path: &str, from: &pubsub::Subscription, to: &mut pubsub::Subscrip
         ("bigtable_config", _) => to.bigtable_config = from.bigtable_config,
         ("cloud_storage_config", _) => to.cloud_storage_config = from.cloud_storage_config,
         ("message_transforms", _) => to.message_transforms.clone_from(&from.message_transforms),
-        ("filter", "") | ("tags", _) => {}
+        ("tags", _) => to.tags.clone_from(&from.tags),
+        ("filter", "") => {}
         _ => return Err(not_updatable(path)),
     }
     Ok(())

@@ -21,8 +21,6 @@ use crate::native::{
 
 /// The label that selects the ack level of `Publish`.
 const ACK_LEVEL_LABEL: &str = "trunkline-ack-level";
-/// The label that stores `message_storage_policy`, as a JSON array of its two fields.
-const STORAGE_POLICY_LABEL: &str = "pubsub/message-storage-policy";
 /// The longest time for which a subscription at Google keeps an unacknowledged message: 31 days.
 const BACKLOG_SECONDS_MAX: i64 = 31 * 86_400;
 /// The time within which a dispatcher commits an acknowledgement after `Acknowledge` has returned.
@@ -154,9 +152,8 @@ impl Topics {
                     changes.labels.clone_from(&new.labels);
                     paths.push("labels".to_owned());
                 }
-                "message_storage_policy" if path == "message_storage_policy" => {
-                    changes.message_storage_policy.clone_from(&new.message_storage_policy);
-                    paths.push(format!("labels.{STORAGE_POLICY_LABEL}"));
+                "message_storage_policy" => {
+                    changes.message_storage_policy.clone_from(&new.message_storage_policy)
                 }
                 "message_retention_duration" if path == "message_retention_duration" => {
                     changes.message_retention_duration = new.message_retention_duration;
@@ -171,7 +168,7 @@ impl Topics {
                     changes.ingestion_data_source_settings = new.ingestion_data_source_settings;
                 }
                 "message_transforms" => changes.message_transforms.clone_from(&new.message_transforms),
-                "tags" => {}
+                "tags" => changes.tags.clone_from(&new.tags),
                 _ => return Err(not_updatable(&path)),
             }
         }
@@ -207,16 +204,10 @@ impl Topics {
 
     fn to_resource(&self, topic: v1::Topic) -> pubsub::Topic {
         let mut options = topic.options.unwrap_or_default();
-        // The native API can store any text in this label.
-        let policy: Option<(Vec<String>, bool)> =
-            options.labels.get(STORAGE_POLICY_LABEL).and_then(|text| serde_json::from_str(text).ok());
         options.labels.retain(|name, _| !name.starts_with(LABEL_PREFIX));
         pubsub::Topic {
             name: self.names.topic_resource(&topic.name).unwrap_or(topic.name),
             labels: options.labels,
-            message_storage_policy: policy.map(|(allowed_persistence_regions, enforce_in_transit)| {
-                pubsub::MessageStoragePolicy { allowed_persistence_regions, enforce_in_transit }
-            }),
             message_retention_duration: shown_retention(options.retention_age),
             ..pubsub::Topic::default()
         }
@@ -249,18 +240,16 @@ fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
         ("schema_settings", topic.schema_settings.is_some()),
         ("ingestion_data_source_settings", topic.ingestion_data_source_settings.is_some()),
         ("message_transforms", !topic.message_transforms.is_empty()),
+        ("tags", !topic.tags.is_empty()),
     ])?;
+    if topic.message_storage_policy.as_ref().is_some_and(|policy| *policy != Default::default()) {
+        let problem = "message_storage_policy is not supported by Trunkline, because every datacenter stores every message";
+        return Err(status::not_stored(&Status::unimplemented(problem)));
+    }
     if topic.labels.get(ACK_LEVEL_LABEL).is_some_and(|value| ack_level(value).is_none()) {
         return Err(invalid(format!("labels[{ACK_LEVEL_LABEL}]"), "must be local, ordered or everywhere"));
     }
     check_labels(&topic.labels)?;
-    let mut labels = topic.labels.clone();
-    if let Some(policy) = &topic.message_storage_policy
-        && *policy != pubsub::MessageStoragePolicy::default()
-    {
-        let fields = serde_json::json!([policy.allowed_persistence_regions, policy.enforce_in_transit]);
-        labels.insert(STORAGE_POLICY_LABEL.to_owned(), fields.to_string());
-    }
     // At Google, the retention of a topic does not limit the backlog of its subscriptions.
     let short_age = topic.message_retention_duration.filter(|age| age.seconds < BACKLOG_SECONDS_MAX);
     let backlog = |age: prost_types::Duration| {
@@ -269,7 +258,7 @@ fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
         )
     };
     Ok(v1::TopicOptions {
-        labels,
+        labels: topic.labels.clone(),
         message_bytes_max: PUBSUB_DATA_BYTES_MAX,
         retention_age: topic.message_retention_duration,
         retain_until_acknowledged: short_age.map(backlog),

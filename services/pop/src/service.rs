@@ -196,6 +196,7 @@ impl PopService for PopServer {
             self.subscriptions.dispatch.webhooks().check(&context.caller, &topic, webhook)?;
         }
         let deadline = validate::deadline(&context);
+        self.shared.check_retention(&topic, request.required_retention, deadline).await?;
         self.subscriptions
             .subscribe(&context.caller, &topic, &consumer, &options, request.require_topic, deadline)
             .await
@@ -403,6 +404,7 @@ impl PopService for PopServer {
         )?;
         let (changes, deadline) = (OptionsUpdate::from_request(&request)?, validate::deadline(&context));
         self.shared.access.check(&context.caller, Permission::Manage, &topic)?;
+        self.shared.check_retention(&topic, request.required_retention, deadline).await?;
         let subscription =
             self.administration.update(&context.caller, &topic, &consumer, &changes, deadline).await?;
         Ok(v1::UpdateSubscriptionResponse { subscription: Some(subscription) })

@@ -177,15 +177,23 @@ def test_topic_retention_does_not_limit_the_backlog(pubsub, nyc):
     assert pubsub.publisher.update_topic(topic={"name": topic}, update_mask={"paths": ["message_storage_policy"]}) == updated
 
 
-def test_storage_policy_and_labels_change_separately(pubsub, remote):
-    wanted = types.Topic(name=pubsub.topic_path(), labels={"a": "b"}, message_storage_policy={"allowed_persistence_regions": ["us-east1"]})
-    assert pubsub.publisher.create_topic(wanted) == wanted
-    changes = [("labels", {"c": "d"}), ("message_storage_policy", {"enforce_in_transit": True}), ("message_storage_policy", None)]
-    for client, (field, value) in zip((remote, pubsub, remote), changes):
-        setattr(wanted, field, value)
-        assert client.publisher.update_topic(topic={"name": wanted.name, field: value}, update_mask={"paths": [field]}) == wanted
-    with pytest.raises(exceptions.InvalidArgument, match="^400 labels "):
-        pubsub.topic(labels={"pubsub/message-storage-policy": "x"})
+def test_storage_policy_and_tags_are_refused(pubsub):
+    topic, policy = pubsub.topic(), {"allowed_persistence_regions": ["us-east1"]}
+    for field, value in [("message_storage_policy", policy), ("tags", {"env": "prod"})]:
+        with pytest.raises(exceptions.MethodNotImplemented, match=field):
+            pubsub.topic(**{field: value})
+        with pytest.raises(exceptions.MethodNotImplemented, match=field):
+            pubsub.publisher.update_topic(topic={"name": topic, field: value}, update_mask={"paths": [field]})
+
+
+def test_subscription_cannot_promise_more_retention_than_its_topic_has(pubsub):
+    topic = pubsub.topic(message_retention_duration=DAY)
+    with pytest.raises(exceptions.FailedPrecondition, match="keeps acknowledged messages for 1 day"):
+        pubsub.subscription(topic, retain_acked_messages=True)
+    pubsub.subscription(topic, retain_acked_messages=True, message_retention_duration=DAY)
+    backlog = pubsub.subscription(topic, message_retention_duration=20 * DAY)
+    with pytest.raises(exceptions.FailedPrecondition, match="needs 20 days"):
+        pubsub.subscriber.update_subscription(subscription={"name": backlog, "retain_acked_messages": True}, update_mask={"paths": ["retain_acked_messages"]})
 
 
 @pytest.mark.parametrize(

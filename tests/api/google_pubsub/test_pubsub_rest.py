@@ -27,7 +27,7 @@ def rest(cluster_of_client):
 def test_every_method(rest):
     topic, subscription = f"topics/{unique('t')}", f"subscriptions/{unique('s')}"
     name = {"topic": f"projects/trunkline/{topic}"}
-    assert rest.ok("PUT", topic, {"labels": {"a": "b"}, "messageStoragePolicy": {"enforceInTransit": True}})["labels"] == {"a": "b"}
+    assert rest.ok("PUT", topic, {"labels": {"a": "b"}, "messageStoragePolicy": {}})["labels"] == {"a": "b"}
     changes = {"topic": {"messageRetentionDuration": "600s"}, "updateMask": "messageRetentionDuration"}
     assert rest.ok("PATCH", topic, changes)["messageRetentionDuration"] == "600s" == rest.ok("GET", topic)["messageRetentionDuration"]
     assert rest.ok("PUT", subscription + "?alt=json", name)["ackDeadlineSeconds"] == 10

@@ -239,6 +239,8 @@ pub(super) async fn subscribe(
         options: Some(share_groups::options(settings, topic, call.backend.process.wall_clock_ms())),
         require_topic: true,
         compare_mask: Some(prost_types::FieldMask::default()),
+        use_timestamps: true,
+        ..Default::default()
     };
     call.native(pop_service::SUBSCRIBE, request).await.map(drop)
 }
