@@ -8,7 +8,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 pub(crate) use trunkline_client::StartAt;
 use trunkline_client::api::{AckLevel, Compression};
-use trunkline_client::{Credentials, Endpoints, InvalidEndpoints, InvalidStartAt};
+use trunkline_client::{Client, Credentials, Endpoints, InvalidEndpoints, InvalidStartAt};
 use trunkline_types::limits::PARTITIONS_MAX;
 use trunkline_types::{Partition, PartitionCount, PartitionedId, ProducerId};
 
@@ -268,6 +268,21 @@ impl FromStr for Position {
             }
             _ => Self { partition: None, at: text.parse()? },
         })
+    }
+}
+
+/// The flag that selects the meaning of a time in a position.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct TimeArgs {
+    /// Compare a time only with the time at which a message got its ID, also if the message has an earlier timestamp
+    #[arg(long)]
+    ignore_timestamps: bool,
+}
+
+impl TimeArgs {
+    /// Returns a client whose positions by time have the selected meaning.
+    pub(crate) fn apply(self, client: Client) -> Client {
+        if self.ignore_timestamps { client } else { client.by_timestamps() }
     }
 }
 

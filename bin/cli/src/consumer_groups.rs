@@ -286,6 +286,7 @@ async fn reset(args: ResetArgs, context: &mut Context) -> Result<(), Failure> {
         to: Some(args.to.map_or(by_offset, |to| to.at).start(context.process.wall_clock_ms())),
         partition: named_partition(args.partition, &[args.to])?.map(Partition::get),
         dry_run: true,
+        ..ResetOffsetsRequest::default()
     };
     let client = context.client(&args.connection)?;
     let previous = client.offsets(&args.consumer_group, &args.topic).await?;

@@ -84,7 +84,7 @@ pub struct Args {
     /// without a value is null
     #[arg(long = "header", value_name = "NAME[=VALUE]")]
     headers: Vec<String>,
-    /// The producer's timestamp, in the form of --at. Order, retention and seeks do not depend on it
+    /// The producer's timestamp, in the form of --at. Order and retention do not depend on it
     #[arg(long, value_name = "TIME", value_parser = time)]
     timestamp: Option<SystemTime>,
     /// The time to live: subscriptions skip the message once this time has passed [default: the topic's default TTL]

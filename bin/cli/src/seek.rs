@@ -4,7 +4,7 @@ use trunkline_client::api::SeekResponse;
 use trunkline_json::to_json;
 use trunkline_types::{Partition, PartitionCount};
 
-use crate::args::{Connection, Position, named_partition, partition};
+use crate::args::{Connection, Position, TimeArgs, named_partition, partition};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -37,13 +37,15 @@ pub struct Args {
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
+    time: TimeArgs,
+    #[command(flatten)]
     connection: Connection,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let to = args.to.at.start(context.process.wall_clock_ms());
     let partition = named_partition(args.partition, &[Some(args.to)])?;
-    let client = context.client(&args.connection)?.in_partition(partition);
+    let client = args.time.apply(context.client(&args.connection)?).in_partition(partition);
     let (topic, consumer) = (args.topic.as_str(), args.consumer.as_str());
     if args.confirm.is_needed() {
         args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, partition, to).await?)?;

@@ -5,7 +5,7 @@ use trunkline_api::cause::Cause;
 use trunkline_client::api::{Subscription, SubscriptionOptions};
 use trunkline_json::to_json;
 
-use crate::args::Connection;
+use crate::args::{Connection, TimeArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::subscription_options::CreateFlags;
@@ -35,11 +35,13 @@ pub struct Args {
     #[command(flatten)]
     options: Box<CreateFlags>,
     #[command(flatten)]
+    time: TimeArgs,
+    #[command(flatten)]
     connection: Connection,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let client = context.client(&args.connection)?;
+    let client = args.time.apply(context.client(&args.connection)?);
     let starts_at_age = args.options.starts_at_age();
     let options = args.options.into_options(context.process.wall_clock_ms());
     let subscription = match client.subscribe(&args.topic, &args.consumer, options.clone()).await {

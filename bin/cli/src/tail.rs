@@ -7,7 +7,7 @@ use trunkline_api::v1::GetTopicResponse;
 use trunkline_client::{Client, MessageFilter, Search, SearchOrder, SearchPage, Status, TopicSearch};
 use trunkline_types::{Partition, PartitionCount};
 
-use crate::args::{Connection, Position, StartAt, named_partition, partition};
+use crate::args::{Connection, Position, StartAt, TimeArgs, named_partition, partition};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::messages;
@@ -59,6 +59,8 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
     #[command(flatten)]
+    time: TimeArgs,
+    #[command(flatten)]
     connection: Connection,
 }
 
@@ -79,7 +81,7 @@ impl Reader {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let partition = named_partition(args.partition, &[args.from, args.until])?;
-    let client = context.client(&args.connection)?.in_partition(partition);
+    let client = args.time.apply(context.client(&args.connection)?).in_partition(partition);
     // With an ID but no partition, the calls fail if the topic has several.
     let has_id =
         [args.from, args.until].iter().flatten().any(|position| matches!(position.at, StartAt::MessageId(_)));

@@ -77,6 +77,8 @@ pub struct Client {
     pub(crate) requires_topic: bool,
     /// See [`Client::in_partition`].
     pub(crate) partition: Option<Partition>,
+    /// See [`Client::by_timestamps`].
+    pub(crate) uses_timestamps: bool,
 }
 
 /// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
@@ -117,6 +119,7 @@ impl Client {
             assigns_producer_ids: options.producers,
             requires_topic: false,
             partition: None,
+            uses_timestamps: false,
         }
     }
 
@@ -215,6 +218,13 @@ impl Client {
     #[must_use]
     pub fn in_partition(&self, partition: impl Into<Option<Partition>>) -> Self {
         Self { partition: partition.into(), ..self.clone() }
+    }
+
+    /// Returns a client for whose reads, seeks and new subscriptions a message counts as old as its timestamp, if that is
+    /// earlier than the time at which it got its ID. A time then also finds messages that were copied from another system.
+    #[must_use]
+    pub fn by_timestamps(&self) -> Self {
+        Self { uses_timestamps: true, ..self.clone() }
     }
 
     /// Returns the value for the field `partition` of a request.

@@ -42,7 +42,13 @@ impl Client {
         options: SubscriptionOptions,
     ) -> Result<Subscription, Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-        let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
+        let request = SubscribeRequest {
+            topic,
+            consumer,
+            options: Some(options),
+            use_timestamps: self.uses_timestamps,
+            ..Default::default()
+        };
         let response = self.call_idempotent(pop_service::SUBSCRIBE, &request).await?;
         response.subscription.ok_or_else(missing_subscription)
     }
@@ -69,14 +75,36 @@ impl Client {
         consumer: &str,
         to: StartPosition,
     ) -> Result<(Subscription, u64), Status> {
+        let (partition, use_timestamps) = (self.partition_number(), self.uses_timestamps);
+        let request = SeekRequest { to: Some(to), partition, use_timestamps, ..SeekRequest::default() };
+        self.send_seek(topic, consumer, request).await
+    }
+
+    /// Like [`Client::seek_and_count_delayed`], but moves each partition in `message_ids` to its own ID, all at once.
+    ///
+    /// # Errors
+    /// Fails like [`Client::seek`].
+    pub async fn seek_partitions(
+        &self,
+        topic: &str,
+        consumer: &str,
+        message_ids: std::collections::BTreeMap<u32, u64>,
+    ) -> Result<(Subscription, u64), Status> {
+        self.send_seek(topic, consumer, SeekRequest { message_ids, ..SeekRequest::default() }).await
+    }
+
+    async fn send_seek(
+        &self,
+        topic: &str,
+        consumer: &str,
+        target: SeekRequest,
+    ) -> Result<(Subscription, u64), Status> {
         let random = || self.inner.process.random();
         let request = SeekRequest {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
-            to: Some(to),
             seek_id: format!("{:016x}{:016x}", random(), random()),
-            partition: self.partition_number(),
-            ..SeekRequest::default()
+            ..target
         };
         let response = self.call_idempotent(pop_service::SEEK, &request).await?;
         Ok((response.subscription.ok_or_else(missing_subscription)?, response.delayed_messages))
@@ -272,7 +300,17 @@ impl Client {
         wait: Duration,
     ) -> Result<ReadResponse, Status> {
         let (topic, from_time) = (topic.to_owned(), Some(time));
-        self.send_read(ReadRequest { topic, from_time, max_messages, ..ReadRequest::default() }, wait).await
+        self.send_read(
+            ReadRequest {
+                topic,
+                from_time,
+                max_messages,
+                use_timestamps: self.uses_timestamps,
+                ..ReadRequest::default()
+            },
+            wait,
+        )
+        .await
     }
 
     pub(crate) async fn send_read(

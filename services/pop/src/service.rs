@@ -38,6 +38,7 @@ use crate::shared::calls::pacing::{Pacer, Poller};
 use crate::shared::calls::{AckCall, AckOp, PopCall, validate};
 use crate::shared::ownership::{Unanswered, forwarded_deadline};
 use crate::shared::positions::{SubscriptionChange, SubscriptionKey};
+use crate::shared::starts::MessageTime;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
 use crate::subscriptions::consuming::stream::ConsumeHandler;
 use crate::subscriptions::consuming::{DeliveryHandler, Subscriber, record_reads};
@@ -189,7 +190,8 @@ impl PopService for PopServer {
         request: v1::SubscribeRequest,
     ) -> Result<v1::SubscribeResponse, PopError> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        let options = RequestedOptions::new(request.options.unwrap_or_default(), request.compare_mask)?;
+        let mut options = RequestedOptions::new(request.options.unwrap_or_default(), request.compare_mask)?;
+        options.start_time = MessageTime::requested(request.use_timestamps);
         validate::distinct_dead_letter_topic(&topic, options.all())?;
         self.shared.access.check(&context.caller, Permission::Consume, &topic)?;
         if let Some(webhook) = &options.all().webhook {
@@ -387,7 +389,9 @@ impl PopService for PopServer {
         let (topic, consumer, targets) = validate::seek(&request)?;
         let seek_id = numeric_seek_id(&request.seek_id, || self.shared.ctx.process.random());
         let deadline = validate::deadline(&context);
-        let subscription = self.administration.seek(&topic, &consumer, &targets, seek_id, deadline).await?;
+        let time = MessageTime::requested(request.use_timestamps);
+        let subscription =
+            self.administration.seek(&topic, &consumer, &targets, time, seek_id, deadline).await?;
         let delayed_messages = self.delayed.count(&topic, deadline).await;
         Ok(v1::SeekResponse { subscription: Some(subscription), delayed_messages })
     }

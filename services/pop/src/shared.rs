@@ -3,7 +3,7 @@
 //! - `calls` validates requests, checks permissions and quotas, slows down polls under overload, and queues responses.
 //! - `ownership` runs a call at the one pop server that owns its subscription or consumer group.
 //! - `stores` and `positions` are the clients of the message stores and of the position groups.
-//! - `partitions` and `starts` look up IDs in the partitions of a topic.
+//! - `partitions`, `starts` and `timestamps` look up IDs in the partitions of a topic.
 
 pub(crate) mod calls;
 pub(crate) mod ownership;
@@ -11,6 +11,7 @@ pub(crate) mod partitions;
 pub(crate) mod positions;
 pub(crate) mod starts;
 pub(crate) mod stores;
+pub(crate) mod timestamps;
 
 use std::sync::Arc;
 

@@ -47,7 +47,7 @@ use crate::shared::calls::access::{holder_names, owned_by};
 use crate::shared::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, SubscriptionKey, dead_letter_topic, position,
 };
-use crate::shared::starts::{Start, StartResolver};
+use crate::shared::starts::{Point, Start, StartResolver};
 use crate::shared::{Shared, partitions};
 use backlog::{OldestTimes, PartitionLag, TotalLag, subtract_gaps};
 use lag_scan::{LagScans, SubscriptionLag};
@@ -200,7 +200,7 @@ impl SubscriptionHandler {
                     self.shared.topics.find_or_create(name, caller, deadline).await?
                 }
             };
-            let partitions = self.resolve_start(name, topic, is_new, &options, deadline).await?;
+            let partitions = self.resolve_start(name, topic, is_new, requested, deadline).await?;
             if let Some(to) = topic_to_create {
                 self.shared.topics.find_or_create(&to, caller, deadline).await?;
                 reject_compacted(&self.shared.topics, &to, caller, deadline).await?;
@@ -236,22 +236,23 @@ impl SubscriptionHandler {
         reject_compacted(&self.shared.topics, &to, caller, deadline).await
     }
 
-    /// Returns the value of [`NewSubscription::partitions`] for the start position in `options`. The default is `Latest`.
+    /// Returns the value of [`NewSubscription::partitions`] for the `requested` start position. The default is `Latest`.
     async fn resolve_start(
         &self,
         name: &TopicName,
         topic: TopicId,
         is_new_topic: bool,
-        options: &v1::SubscriptionOptions,
+        requested: &RequestedOptions,
         deadline: Instant,
     ) -> Result<Vec<(MessageId, History)>, PopError> {
-        let at = options.start.as_ref().and_then(|start| start.at);
+        let at = requested.all().start.as_ref().and_then(|start| start.at);
         let at = at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}));
         let replayed = if is_new_topic {
             let start = StartResolver::resolve_in_new_topic(&at, "options.start")?;
             Vec::from_iter(std::iter::once(start..start))
         } else {
-            let starts = self.shared.starts.resolve(name, topic, 1, &at, "options.start", deadline).await?;
+            let point = Point { at, time: requested.start_time };
+            let starts = self.shared.starts.resolve(name, topic, 1, point, "options.start", deadline).await?;
             starts.iter().map(Start::replayed).collect()
         };
         Ok(replayed.into_iter().map(|ids| (ids.start, History::new(ids))).collect())

@@ -159,9 +159,8 @@ def test_compacted_dead_letter_topic_is_reported(shared, queue, topic, join):
     assert queue.create(dead, settings={"cleanup.policy": "compact"}) == "NONE"
     assert queue.alter(topic, {DEAD_LETTER_TOPIC: dead}, kind=GROUP_RESOURCE) == "INVALID_CONFIG"
     member = join(shared)
-    with contextlib.suppress(AssertionError):
-        member.fetch()
-    [partition] = member.response.responses[0].partitions
+    assert member.fetch() == []
+    [partition] = member.results
     assert partition.error_code == "INVALID_CONFIG" and "compacted" in partition.error_message
 
 

@@ -147,7 +147,7 @@ impl Subscription<'_> {
             consumer,
             options: Some(options),
             require_topic: true,
-            compare_mask: None,
+            ..Default::default()
         };
         client.call_with_timeout(CALL_TIMEOUT, pop_service::SUBSCRIBE, &request).await.map(drop)
     }

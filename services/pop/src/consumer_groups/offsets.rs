@@ -30,6 +30,7 @@ use crate::shared::Shared;
 use crate::shared::calls::access::principal_tag;
 use crate::shared::calls::validate;
 use crate::shared::partitions::{CONCURRENCY_MAX, try_all};
+use crate::shared::starts::{MessageTime, Point};
 use crate::subscriptions::backlog::{PartitionLag, offset_lag};
 use crate::subscriptions::lag_scan::{LagMeter, Measured};
 
@@ -209,7 +210,17 @@ impl OffsetHandler {
         // The read is linearizable, so that a partition which was added in another datacenter is included.
         let id = self.shared.topics.confirm(&topic, deadline).await?;
         let id = id.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
-        let starts = self.shared.starts.resolve_seek(&topic, id, request.partition, 0, &to, deadline).await?;
+        let targets = if request.message_ids.is_empty() {
+            vec![(request.partition, to)]
+        } else {
+            validate::seek_targets(&request.message_ids)?
+        };
+        let mut lookups = Vec::new();
+        for (partition, at) in targets {
+            let to = Point { at, time: MessageTime::Timestamp };
+            lookups.push(self.shared.starts.resolve_seek(&topic, id, partition, 0, to, deadline));
+        }
+        let starts = try_all(lookups).await?.concat();
         let offsets = Vec::from_iter(starts.into_iter().map(|(partition, ids)| CommittedOffset {
             topic: request.topic.clone(),
             partition: partition.get(),

@@ -25,6 +25,7 @@ use crate::shared::calls::access::received_amount;
 use crate::shared::calls::unless_cut_off;
 use crate::shared::calls::validate::{self, ReadStart};
 use crate::shared::partitions::stable_end;
+use crate::shared::starts::MessageTime;
 use crate::shared::stores::batches::message_sizes;
 use crate::shared::stores::memory::CachedMessage;
 use crate::shared::stores::{ReadBatch, ReadError, ReadRange};
@@ -153,7 +154,10 @@ impl ReadHandler {
                 topics.partition_id(&name, topic, "partition", request.partition, deadline).await?;
             let from = match begin {
                 ReadStart::Id(id) => id,
-                ReadStart::Time(at_ms) => self.shared.starts.at_time(partition, at_ms, deadline).await?,
+                ReadStart::Time(at_ms) => {
+                    let time = MessageTime::requested(request.use_timestamps);
+                    Box::pin(self.shared.starts.at_time(partition, at_ms, time, deadline)).await?
+                }
             };
             // Resolve a time only once, so that messages that arrive during the wait are included.
             begin = ReadStart::Id(from);

@@ -17,7 +17,9 @@ use trunkline_wire::internal::PartitionRange;
 
 use super::calls::validate::invalid_time;
 use super::partitions::{self, try_all};
+use super::stores::memory::CachedMessage;
 use super::stores::{Bounds, Isolation, ReadError, ReadRange, StoreClient};
+use super::timestamps::TimestampSearch;
 use crate::error::PopError;
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
@@ -27,6 +29,32 @@ const PUSH_TIME_SKEW_MS: u64 = 1_000;
 const PROBE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum wait for the end of a topic in a call that must also work without a quorum.
 const END_WAIT: Duration = Duration::from_secs(1);
+
+/// The time of a message that a position by time refers to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum MessageTime {
+    /// The time at which it got its ID.
+    #[default]
+    Commit,
+    /// The same, or its producer's timestamp if that is earlier.
+    Origin,
+    /// Its timestamp, as in Kafka.
+    Timestamp,
+}
+
+impl MessageTime {
+    /// Converts the field `use_timestamps` of a request.
+    pub(crate) fn requested(use_timestamps: bool) -> Self {
+        if use_timestamps { Self::Origin } else { Self::Commit }
+    }
+}
+
+/// A start position, and the meaning of a time in it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Point {
+    pub(crate) at: At,
+    pub(crate) time: MessageTime,
+}
 
 /// The result of a search by time if the ordering group cannot confirm the end of the topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,11 +69,13 @@ enum WithoutQuorum {
 struct ConfirmedEnds {
     without_quorum: WithoutQuorum,
     next_ids: OnceCell<Result<Vec<MessageId>, Status>>,
+    /// The ends before open transactions, for searches by timestamp.
+    stable_ids: OnceCell<Result<Vec<MessageId>, Status>>,
 }
 
 impl ConfirmedEnds {
     fn new(without_quorum: WithoutQuorum) -> Self {
-        Self { without_quorum, next_ids: OnceCell::new() }
+        Self { without_quorum, next_ids: OnceCell::new(), stable_ids: OnceCell::new() }
     }
 }
 
@@ -86,14 +116,14 @@ impl StartResolver {
         topic: TopicId,
         partition: Option<u32>,
         known: usize,
-        to: &At,
+        to: Point,
         deadline: Instant,
     ) -> Result<Vec<(Partition, Range<MessageId>)>, PopError> {
         let ids = match partition {
             Some(_) => vec![self.topics.partition_id(name, topic, "partition", partition, deadline).await?],
             None => partitions::ids(&self.topics, name, topic, known, deadline).await?,
         };
-        if matches!(to, At::Latest(_)) {
+        if matches!(to.at, At::Latest(_)) {
             // The ordering group may have more partitions than `ids`.
             let next_ids = self.ends(topic, partitions::stable_end, deadline).await?;
             let ends = PartitionCount::MAX.partitions().zip(next_ids);
@@ -115,23 +145,23 @@ impl StartResolver {
         name: &TopicName,
         topic: TopicId,
         known: usize,
-        at: &At,
+        point: Point,
         field: &'static str,
         deadline: Instant,
     ) -> Result<Vec<Start>, PopError> {
         let ids = partitions::ids(&self.topics, name, topic, known, deadline).await?;
-        self.resolve_with(&ids, at, field, WithoutQuorum::UseStore, deadline).await
+        self.resolve_with(&ids, point, field, WithoutQuorum::UseStore, deadline).await
     }
 
     async fn resolve_with(
         &self,
         ids: &[TopicId],
-        at: &At,
+        point: Point,
         field: &'static str,
         without_quorum: WithoutQuorum,
         deadline: Instant,
     ) -> Result<Vec<Start>, PopError> {
-        if matches!(at, At::MessageId(_)) && ids.len() > 1 {
+        if matches!(point.at, At::MessageId(_)) && ids.len() > 1 {
             let count =
                 u32::try_from(ids.len()).ok().and_then(PartitionCount::new).unwrap_or(PartitionCount::MAX);
             let problem = format!(
@@ -144,7 +174,7 @@ impl StartResolver {
         let ends = ConfirmedEnds::new(without_quorum);
         let mut calls = Vec::new();
         for (&partition, bounds) in ids.iter().zip(bounds) {
-            calls.push(self.resolve_in(partition, bounds, at, field, &ends, deadline));
+            calls.push(self.resolve_in(partition, bounds, point, field, &ends, deadline));
         }
         try_all(calls).await
     }
@@ -153,12 +183,12 @@ impl StartResolver {
         &self,
         partition: TopicId,
         bounds: Bounds,
-        at: &At,
+        point: Point,
         field: &'static str,
         ends: &ConfirmedEnds,
         deadline: Instant,
     ) -> Result<Start, PopError> {
-        let id = match at {
+        let id = match &point.at {
             At::Latest(_) => bounds.watermark + 1,
             At::Earliest(_) => bounds.earliest.max(MessageId::FIRST),
             At::MessageId(id) => {
@@ -174,7 +204,7 @@ impl StartResolver {
             }
             At::Time(time) => {
                 let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
-                let found = Box::pin(self.search(partition, at_ms, ends, deadline)).await?;
+                let found = Box::pin(self.search(partition, at_ms, point.time, ends, deadline)).await?;
                 // No time is later than `Latest`.
                 if bounds.open_from > MessageId(0) { found.min(bounds.open_from) } else { found }
             }
@@ -182,20 +212,67 @@ impl StartResolver {
         Ok(Start { id, bounds })
     }
 
-    /// Returns the first ID that was assigned at `at_ms` or later, or the next ID if there is none.
-    ///
-    /// If the push time of the preceding message shows that the commit clock was behind, push times are
-    /// searched instead.
+    /// Returns the first ID whose `time` is `at_ms` or later, or the next ID if there is none.
     pub(crate) async fn at_time(
         &self,
         topic: TopicId,
         at_ms: u64,
+        time: MessageTime,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
-        self.search(topic, at_ms, &ConfirmedEnds::new(WithoutQuorum::UseStore), deadline).await
+        self.search(topic, at_ms, time, &ConfirmedEnds::new(WithoutQuorum::UseStore), deadline).await
     }
 
     async fn search(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        time: MessageTime,
+        ends: &ConfirmedEnds,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        if time == MessageTime::Timestamp {
+            let earliest = self.stores.bounds(topic, deadline).await?.earliest.max(MessageId::FIRST);
+            let stable =
+                ends.stable_ids.get_or_init(|| self.ends(topic, partitions::stable_end, deadline)).await;
+            let end = stable.as_ref().map_err(Status::clone)?.get(topic.partition().index()).copied();
+            return self.first_stamped_since(topic, earliest..end.unwrap_or(earliest), at_ms, deadline).await;
+        }
+        let first = self.search_commits(topic, at_ms, ends, deadline).await?;
+        if time == MessageTime::Commit {
+            return Ok(first);
+        }
+        let end = self.stores.bounds(topic, deadline).await?.watermark + 1;
+        if first >= end {
+            return Ok(first);
+        }
+        // Without a timestamp, the search would use the push time, which is before the commit time.
+        let message = self.probe(topic, first, deadline).await?.and_then(|found| found.received().message);
+        if message.is_some_and(|message| message.timestamp.is_none()) {
+            return Ok(first);
+        }
+        self.first_stamped_since(topic, first..end, at_ms, deadline).await
+    }
+
+    /// Returns the first of `ids` whose timestamp is `at_ms` or later, or else their end.
+    async fn first_stamped_since(
+        &self,
+        topic: TopicId,
+        ids: Range<MessageId>,
+        at_ms: u64,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        let search =
+            TimestampSearch { stores: &self.stores, payer: None, isolation: Isolation::Committed, deadline };
+        let found = search.first_at(topic, ids.clone(), at_ms).await?;
+        Ok(found.map_or(ids.end, |(id, _)| id))
+    }
+
+    /// Returns the first ID that was assigned at `at_ms` or later, or the next ID if there is none.
+    ///
+    /// If the push time of the preceding message shows that the commit clock was behind, push times are
+    /// searched instead.
+    async fn search_commits(
         &self,
         topic: TopicId,
         at_ms: u64,
@@ -269,23 +346,32 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<bool, PopError> {
-        let range = ReadRange::one(topic, None, id, PROBE_WAIT, deadline);
-        let range = ReadRange { isolation: Isolation::Uncommitted, ..range };
-        let batch = loop {
-            match timeout_at(deadline, self.stores.read(range)).await {
-                // Treating the message as older would skip it.
-                Ok(Ok(batch)) if batch.is_deferred => {}
-                Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
-                Ok(batch) => break batch?,
-                Err(_) => return Err(PopError::StoresUnreadable),
-            }
-        };
-        let message = batch.messages.first().filter(|message| message.id() == id);
+        let message = self.probe(topic, id, deadline).await?.filter(|message| message.id() == id);
         // A delayed message joins the topic when it is due, which can be long after its push.
-        let time_ms = message.map(|message| message.properties()).map(|properties| {
+        let time_ms = message.as_ref().map(CachedMessage::properties).map(|properties| {
             if properties.due_ms > 0 { properties.due_ms } else { properties.push_time_ms }
         });
         Ok(time_ms >= Some(at_ms))
+    }
+
+    /// Returns the first message from `id` on, unless it is unreadable.
+    async fn probe(
+        &self,
+        topic: TopicId,
+        id: MessageId,
+        deadline: Instant,
+    ) -> Result<Option<CachedMessage>, PopError> {
+        let range = ReadRange::one(topic, None, id, PROBE_WAIT, deadline);
+        let range = ReadRange { isolation: Isolation::Uncommitted, ..range };
+        loop {
+            match timeout_at(deadline, self.stores.read(range)).await {
+                // Treating the message as older would skip it.
+                Ok(Ok(batch)) if batch.is_deferred => {}
+                Ok(Err(ReadError::Corrupt(_))) => return Ok(None),
+                Ok(batch) => return Ok(batch?.messages.into_iter().next()),
+                Err(_) => return Err(PopError::StoresUnreadable),
+            }
+        }
     }
 
     /// Returns the first ID to deliver in a topic that was just created on first use, and so has one empty partition.

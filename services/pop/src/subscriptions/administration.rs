@@ -28,6 +28,7 @@ use crate::shared::partitions::try_all;
 use crate::shared::positions::{
     ChangeOutcome, Owners, SubscriptionChange, SubscriptionKey, history, position,
 };
+use crate::shared::starts::{MessageTime, Point};
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
@@ -49,6 +50,7 @@ impl SubscriptionAdmin {
         name: &TopicName,
         consumer: &ConsumerName,
         targets: &[validate::SeekTarget],
+        time: MessageTime,
         seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
@@ -56,6 +58,7 @@ impl SubscriptionAdmin {
         let known = seen.partitions.len();
         let mut lookups = Vec::new();
         for (partition, to) in targets {
+            let to = Point { at: *to, time };
             lookups.push(self.shared.starts.resolve_seek(name, key.topic, *partition, known, to, deadline));
         }
         let moved = try_all(lookups).await?.concat();
@@ -174,7 +177,8 @@ impl SubscriptionAdmin {
         let (topic, at) =
             (TopicId(seen.topic_id), changes.filter_from().unwrap_or(At::Latest(v1::Latest {})));
         let known = seen.partitions.len();
-        let starts = self.shared.starts.resolve(name, topic, known, &at, "filter_from", deadline).await?;
+        let point = Point { at, time: MessageTime::Commit };
+        let starts = self.shared.starts.resolve(name, topic, known, point, "filter_from", deadline).await?;
         // Going back to expired messages would report them as expired, although they were acknowledged.
         let from = Vec::from_iter(starts.iter().map(|start| start.id.max(start.bounds.earliest)));
         let filters_max = HistoryLimits::new(from.len()).filters;

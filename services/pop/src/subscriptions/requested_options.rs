@@ -15,6 +15,7 @@ use trunkline_wire::update_mask::{Options as _, differences, is_policy, merge, n
 
 use crate::error::{PopError, invalid};
 use crate::shared::calls::validate;
+use crate::shared::starts::MessageTime;
 
 /// An option, and one of its fields if the option is a policy such as `dead_letter`.
 type Path = (FieldDescriptor, Option<FieldDescriptor>);
@@ -26,6 +27,8 @@ pub(crate) struct RequestedOptions {
     all: v1::SubscriptionOptions,
     /// The options that the caller has stated, by name.
     stated: BTreeMap<String, Path>,
+    /// The meaning of a time in the option `start`.
+    pub(crate) start_time: MessageTime,
 }
 
 impl RequestedOptions {
@@ -49,7 +52,7 @@ impl RequestedOptions {
                 stated.insert(format!("{}.{}", option.name(), field.name()), (option.clone(), Some(field)));
             }
         }
-        Ok(Self { all, stated })
+        Ok(Self { all, stated, start_time: MessageTime::Commit })
     }
 
     /// Returns the options of a new subscription.

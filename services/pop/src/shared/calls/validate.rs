@@ -1,5 +1,6 @@
 //! Validation of client requests. Errors name the field and the limit.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,19 +234,23 @@ pub(crate) fn seek(
 ) -> Result<(TopicName, ConsumerName, Vec<SeekTarget>), PopError> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
-    at_most("message_ids", request.message_ids.len(), PARTITIONS_MAX as usize, "entries")?;
     if request.message_ids.is_empty() {
         return Ok((topic, consumer, vec![(request.partition, seek_target(request.to)?)]));
     }
-    if request.to.is_some() || request.partition.is_some() || request.message_ids.values().any(|id| *id == 0)
-    {
-        return Err(invalid(
-            "message_ids",
-            "must be at least 1, and cannot be combined with to or partition",
-        ));
+    if request.to.is_some() || request.partition.is_some() {
+        return Err(invalid("message_ids", "cannot be combined with to or partition"));
+    }
+    Ok((topic, consumer, seek_targets(&request.message_ids)?))
+}
+
+/// Validates the field `message_ids` of a Seek or a ResetOffsets.
+pub(crate) fn seek_targets(message_ids: &BTreeMap<u32, u64>) -> Result<Vec<SeekTarget>, PopError> {
+    at_most("message_ids", message_ids.len(), PARTITIONS_MAX as usize, "entries")?;
+    if message_ids.values().any(|id| *id == 0) {
+        return Err(invalid("message_ids", "must be at least 1"));
     }
     let target = |(partition, id): (&u32, &u64)| (Some(*partition), v1::start_position::At::MessageId(*id));
-    Ok((topic, consumer, request.message_ids.iter().map(target).collect()))
+    Ok(message_ids.iter().map(target).collect())
 }
 
 /// Validates the field `to` of a Seek or a ResetOffsets.
@@ -482,7 +487,7 @@ mod tests {
             (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
             (
                 v1::SeekRequest { message_ids: [(0, 1)].into(), ..request(Some(latest()), "") },
-                "message_ids must be at least 1, and cannot be combined with to or partition",
+                "message_ids cannot be combined with to or partition",
             ),
             (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
         ] {

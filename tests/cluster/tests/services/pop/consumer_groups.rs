@@ -44,8 +44,8 @@ async fn reset(cluster: &TestCluster, to: At, dry_run: bool) -> Result<v1::Reset
         consumer_group: "g".to_owned(),
         topic: "t".to_owned(),
         to: Some(v1::StartPosition { at: Some(to) }),
-        partition: None,
         dry_run,
+        ..Default::default()
     };
     cluster.call("nyc", service::RESET_OFFSETS, &request, TIMEOUT).await
 }
