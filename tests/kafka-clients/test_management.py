@@ -20,9 +20,9 @@ def test_acls(secured, topic):
 
     def granted():
         rows = re.findall(rf"^{topic}\s.*\n", secured.cli("acl", "list").stdout, re.MULTILINE)
-        return set(re.findall(r"\b(push|consume|manage|group|transaction)\b", "".join(rows)))
+        return set(re.findall(r"\b(push|consume|create|manage|group|transaction)\b", "".join(rows)))
 
-    for arguments, permissions, operation in [(producer, {"push", "transaction"}, "WRITE"), (consumer, {"consume", "group"}, "READ")]:
+    for arguments, permissions, operation in [(producer, {"push", "create", "transaction"}, "WRITE"), (consumer, {"consume", "group"}, "READ")]:
         tools("AclCommand", f"--add {arguments}")
         assert granted() == permissions
         assert f"operation={operation}" in tools("AclCommand", f"--list --topic {topic}")

@@ -126,10 +126,14 @@ pub enum PermissionArg {
     Push,
     /// Subscribe, receive and acknowledge messages, and read without a subscription
     Consume,
+    /// Create topics
+    Create,
     /// Create, update and delete topics; seek, update and delete subscriptions; list and cancel delayed messages
     Manage,
-    /// Join, describe, reset and delete Kafka's consumer groups, and commit their offsets
+    /// Join, describe and reset Kafka's consumer groups, and commit their offsets. With manage on their topics, also delete them
     Group,
+    /// Delete Kafka's consumer groups and their offsets
+    DeleteGroup,
     /// Run, describe and abort Kafka's transactions
     Transaction,
     /// Read the status, the metrics, and all names, options and lags, but no message
@@ -148,7 +152,9 @@ impl From<PermissionArg> for Permission {
             PermissionArg::Push => Self::Push,
             PermissionArg::Consume => Self::Consume,
             PermissionArg::Manage => Self::Manage,
+            PermissionArg::Create => Self::Create,
             PermissionArg::Group => Self::Group,
+            PermissionArg::DeleteGroup => Self::DeleteGroup,
             PermissionArg::Transaction => Self::Transaction,
             PermissionArg::Monitor => Self::Monitor,
             PermissionArg::Backup => Self::Backup,
@@ -173,7 +179,14 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let GrantRequest { permissions, prefix, exact, .. } =
                 if all { GrantRequest::default() } else { grant_request(&principal, &permissions, &names)? };
             let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix, exact) };
-            let request = RevokeRequest { principal: principal.to_string(), permissions, prefix, all, exact };
+            let request = RevokeRequest {
+                principal: principal.to_string(),
+                permissions,
+                prefix,
+                all,
+                exact,
+                kafka_acls: Vec::new(),
+            };
             let response = call(context, &connection, access_service::REVOKE, &request).await?;
             let text = match response.changed {
                 true => format!("{principal} no longer has {grants}"),
@@ -206,16 +219,17 @@ fn grant_request(
 ) -> Result<GrantRequest, Failure> {
     let usage = |problem: &str| Failure::Usage(problem.to_owned());
     let permissions = Vec::from_iter(permissions.iter().copied().map(Permission::from));
-    let has_group = permissions.contains(&Permission::Group);
+    let is_on_groups = |one: &Permission| matches!(one, Permission::Group | Permission::DeleteGroup);
+    let has_group = permissions.iter().any(is_on_groups);
     let has_transaction = permissions.contains(&Permission::Transaction);
     // Each of these flags names only one kind, but the request would apply it to all.
     let selects_ids = names.all_transactional_ids || names.transactional_id.is_some();
     let selects_groups = names.all_groups || names.consumer_group.is_some();
     let selects_topics = names.topic.is_some() || names.topics.prefix() == Some("");
-    if (selects_groups && permissions != [Permission::Group]) || (selects_topics && has_group) {
+    if (selects_groups && !permissions.iter().all(is_on_groups)) || (selects_topics && has_group) {
         return Err(usage(
-            "--consumer-group and --all-groups apply only to group, and --topic and --all-topics only to push, consume \
-             and manage; use a command for each",
+            "--consumer-group and --all-groups apply only to group and delete-group, and --topic and --all-topics only \
+             to push, consume, create and manage; use a command for each",
         ));
     }
     let name = [&names.topic, &names.consumer_group, &names.transactional_id].into_iter().flatten().next();
@@ -247,6 +261,7 @@ fn grant_request(
         permissions: permissions.into_iter().map(|one| internal::Permission::from(one).into()).collect(),
         prefix: prefix.to_owned(),
         exact: name.is_some(),
+        kafka_acls: Vec::new(),
     })
 }
 

@@ -91,8 +91,15 @@ fn describe_grant(grantee: &Grantee, Grant { permission, prefix, exact }: &Grant
 /// Returns a phrase for each entry of `policy`.
 fn describe(policy: &AccessPolicy) -> Vec<String> {
     // Without `..`, a new part of the policy cannot escape the review.
-    let AccessPolicy { version: _, grants, default_quota, principal_quotas, prefix_quotas, revocations } =
-        policy;
+    let AccessPolicy {
+        version: _,
+        grants,
+        default_quota,
+        principal_quotas,
+        prefix_quotas,
+        revocations,
+        kafka_acls: _,
+    } = policy;
     let mut entries = Vec::new();
     if *default_quota != PrincipalQuota::default() {
         entries.push(format!("the default quota {}", json(default_quota)));

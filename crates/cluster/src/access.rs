@@ -79,6 +79,29 @@ impl Authorizer {
         self.check_name(caller, Permission::Group, "consumer_group", name.as_str())
     }
 
+    /// Checks that `caller` may delete a consumer group, or its offsets in `topics`. Without the permission for that, it
+    /// needs the group permission, and must be able to delete those topics themselves, or some topic if there are none.
+    ///
+    /// # Errors
+    /// Like [`Self::check_consumer_group`].
+    pub fn check_group_deletion(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        topics: &[&str],
+    ) -> Result<(), Status> {
+        let manages_any = |principal: &Principal| {
+            self.map.borrow().policy.allows_somewhere(principal, &[Permission::Manage])
+        };
+        if self.allows(caller, Permission::Group, name.as_str())
+            && caller.principal().is_some_and(|principal| manages_any(principal))
+            && topics.iter().all(|topic| self.allows(caller, Permission::Manage, topic))
+        {
+            return Ok(());
+        }
+        self.check_name(caller, Permission::DeleteGroup, "consumer_group", name.as_str())
+    }
+
     /// Checks that `caller` has the transaction permission on a transactional ID.
     ///
     /// # Errors

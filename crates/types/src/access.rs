@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::BACKUP_STATUS_TOPIC;
+use crate::features::FeatureVersion;
 use crate::ids::{ProducerId, ProducerOwner};
 use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName, string_conversions};
@@ -240,7 +241,7 @@ pub enum Permission {
     Manage,
     /// Make every call, including restores and changes of grants and quotas.
     Admin,
-    /// Join, describe and delete consumer groups, and use their offsets. Its prefix applies to their names, not to topics.
+    /// Join and describe consumer groups, and use their offsets. Its prefix applies to their names, not to topics.
     Group,
     /// Read the status of the cluster, all metrics, and the names, options and lag of all topics, subscriptions and consumer
     /// groups. It reveals no message.
@@ -251,6 +252,10 @@ pub enum Permission {
     Operate,
     /// Run, describe and abort Kafka's transactions. Its prefix applies to transactional IDs, not to topics.
     Transaction,
+    /// Create topics. `Manage` includes it.
+    Create,
+    /// Delete consumer groups and their offsets. Its prefix applies to their names.
+    DeleteGroup,
 }
 
 impl Permission {
@@ -265,7 +270,17 @@ impl Permission {
         Self::Backup,
         Self::Operate,
         Self::Transaction,
+        Self::Create,
+        Self::DeleteGroup,
     ];
+
+    /// Returns the first feature version in which the permission can be granted.
+    pub fn feature_version(self) -> FeatureVersion {
+        match self {
+            Self::Create | Self::DeleteGroup => FeatureVersion::SECOND,
+            _ => FeatureVersion::FIRST,
+        }
+    }
 
     /// Returns whether the permission applies to the whole cluster, so that its grant has no name or prefix.
     pub fn is_cluster_wide(self) -> bool {
@@ -275,8 +290,8 @@ impl Permission {
     /// Returns the noun for the things to which the permission applies.
     pub fn resource(self) -> &'static str {
         match self {
-            Self::Push | Self::Consume | Self::Manage => "topic",
-            Self::Group => "consumer group",
+            Self::Push | Self::Consume | Self::Manage | Self::Create => "topic",
+            Self::Group | Self::DeleteGroup => "consumer group",
             Self::Transaction => "transactional ID",
             Self::Admin | Self::Monitor | Self::Backup | Self::Operate => "cluster",
         }
@@ -285,7 +300,12 @@ impl Permission {
     /// Returns whether this permission allows all that `other` allows.
     pub fn includes(self, other: Self) -> bool {
         self == other
-            || matches!((self, other), (Self::Admin, _) | (Self::Backup | Self::Operate, Self::Monitor))
+            || matches!(
+                (self, other),
+                (Self::Admin, _)
+                    | (Self::Manage, Self::Create)
+                    | (Self::Backup | Self::Operate, Self::Monitor)
+            )
     }
 }
 
@@ -301,6 +321,8 @@ impl fmt::Display for Permission {
             Self::Backup => "backup",
             Self::Operate => "operate",
             Self::Transaction => "transaction",
+            Self::Create => "create",
+            Self::DeleteGroup => "delete-group",
         })
     }
 }
@@ -323,6 +345,25 @@ impl Grant {
     fn matches(&self, name: &str) -> bool {
         is_match(self.prefix.as_str(), self.exact, name)
     }
+}
+
+/// An ACL as Kafka's tools have created it. It allows nothing, and only selects how they list the grants with its name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct KafkaAcl {
+    /// Kafka's code for the type of the resource.
+    pub resource_type: i8,
+    /// As in [`Grant`].
+    pub prefix: TopicPrefix,
+    /// As in [`Grant`].
+    pub exact: bool,
+    /// Kafka's code for the operation.
+    pub operation: i8,
+}
+
+impl KafkaAcl {
+    /// The resource type of the cluster. Its ACLs belong to no grant.
+    pub const CLUSTER: i8 = 4;
 }
 
 /// One name, or all names with a prefix. The default matches every name.
@@ -432,6 +473,9 @@ pub struct AccessPolicy {
     pub prefix_quotas: BTreeMap<TopicPrefix, PrefixQuota>,
     /// The credentials that listeners reject, also those of superusers.
     pub revocations: Revocations,
+    /// The ACLs of each grantee that has any. Needs feature version 2.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kafka_acls: BTreeMap<Grantee, BTreeSet<KafkaAcl>>,
 }
 
 impl AccessPolicy {

@@ -37,6 +37,7 @@ use trunkline_api::status::{self, code_name, reason};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Handler, Limits, Needs, Process, Router};
+use trunkline_types::access::Permission;
 
 use acks::Acks;
 use names::Names;
@@ -113,7 +114,7 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
     let router = unary_methods! {
         publisher::GET_TOPIC => topics.get, Limits::SHORT, Needs::Handler, Audit::Denials;
         publisher::LIST_TOPICS => topics.list, Limits::BULK_READ, Needs::Handler, Audit::Denials;
-        publisher::CREATE_TOPIC => topics.create, Limits::SHORT, Needs::MANAGE,
+        publisher::CREATE_TOPIC => topics.create, Limits::SHORT, Needs::OneOf(&[Permission::Create]),
             Audit::Target(|r| target("name", &r.name));
         publisher::UPDATE_TOPIC => topics.update, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| r.topic.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());

@@ -3,7 +3,7 @@
 //! The certificate of a push or pop node may not change grants. The gateway therefore calls an admin listener as a client,
 //! with the token of its own client. That listener checks the permission and writes the audit record.
 //!
-//! A creation succeeds if the ACL is listed afterward, and a deletion if it is not.
+//! A creation succeeds if the operation is allowed afterward, and a deletion if the ACL is no longer listed.
 
 mod mapping;
 #[cfg(test)]
@@ -24,9 +24,7 @@ use trunkline_rpc::{Network, Peer, TrafficClass};
 use trunkline_types::access::Permission;
 use trunkline_wire::internal::{GrantRequest, ListGrantsRequest, RevokeRequest, access_service};
 
-use self::mapping::{
-    ALL_HOSTS, ALLOW, ANY, Acls, DESCRIBE, DESCRIBE_CONFIGS, Grants, Scope, contains, matching,
-};
+use self::mapping::{ALL_HOSTS, ALLOW, ANY, Acls, Entry, Policy, Scope, contains, matching};
 use crate::admin::error_fields;
 use crate::call::{Call, run_all};
 use crate::error::{Failure, Operation};
@@ -80,13 +78,13 @@ impl<'a> AccessClient<'a> {
     }
 
     /// Returns the committed grants. With outdated ones, a deletion could miss a grant.
-    async fn grants(&self) -> Result<Grants, Failure> {
+    async fn policy(&self) -> Result<Policy, Failure> {
         let listed = self.send(access_service::LIST_GRANTS, ListGrantsRequest::default()).await?;
         if listed.stale {
             let message = "no quorum has confirmed the grants; retry, and check that kafka.admin names a message-id process";
             return Err(fail(self.call, &status::unavailable(reason::NO_QUORUM, message)));
         }
-        Ok(mapping::decode(listed.grants))
+        Ok(Policy::decode(listed))
     }
 
     async fn grant(&self, request: GrantRequest) -> Result<(), Failure> {
@@ -96,9 +94,9 @@ impl<'a> AccessClient<'a> {
 
     /// Fails also if a datacenter may still allow the access.
     async fn revoke(&self, granted: GrantRequest) -> Result<(), Failure> {
-        let GrantRequest { principal, permissions, prefix, exact } = granted;
+        let GrantRequest { principal, permissions, prefix, exact, kafka_acls } = granted;
         self.call.context.caller.add_to_record(|| target("principal", &principal));
-        let request = RevokeRequest { principal, permissions, prefix, exact, all: false };
+        let request = RevokeRequest { principal, permissions, prefix, exact, kafka_acls, all: false };
         let late = self.send(access_service::REVOKE, request).await?.unconfirmed_datacenters.join(", ");
         if late.is_empty() {
             return Ok(());
@@ -115,6 +113,7 @@ fn fail(call: &Call, error: &Status) -> Failure {
         Code::PermissionDenied | Code::Unauthenticated => {
             Failure { code: ErrorCode::CLUSTER_AUTHORIZATION_FAILED, ..failure }
         }
+        Code::FailedPrecondition => Failure { code: ErrorCode::INVALID_REQUEST, ..failure },
         _ => failure,
     }
 }
@@ -134,47 +133,62 @@ fn check_filter(call: &Call, filter: &AclFilter) -> Result<(), Failure> {
 }
 
 /// Starts a request that changes grants, and has `entries` ACLs or filters.
-async fn start_change(call: &Call, entries: usize) -> Result<(AccessClient<'_>, Grants), Failure> {
+async fn start_change(call: &Call, entries: usize) -> Result<(AccessClient<'_>, Policy), Failure> {
     let client = AccessClient::new(call, Permission::Admin)?;
     if entries > ENTRIES_MAX {
         return Err(invalid(call, &format!("a request can have at most {ENTRIES_MAX} entries")));
     }
-    let grants = client.grants().await?;
-    Ok((client, grants))
+    let policy = client.policy().await?;
+    Ok((client, policy))
 }
 
 /// The state after the changes of one request.
 struct Changed {
+    policy: Policy,
     acls: Acls,
     /// The scopes whose change has failed, or has an unknown outcome.
     failures: BTreeMap<Scope, Failure>,
 }
 
 impl Changed {
-    /// Grants or revokes the permissions that `named` selects, with one call for each scope.
-    async fn apply(client: &AccessClient<'_>, mut grants: Grants, named: &Acls, is_creation: bool) -> Self {
-        let changes = Vec::from_iter(mapping::select(named));
-        let requests = changes.iter().map(|(scope, permissions)| scope.request(permissions)).collect();
+    /// Creates or deletes the `named` ACLs, with one call for each scope. Then reads the policy again, because a concurrent
+    /// request can have changed the same grants.
+    async fn apply(
+        client: &AccessClient<'_>,
+        before: &Policy,
+        named: &Acls,
+        is_creation: bool,
+    ) -> Result<Self, Failure> {
+        let mut changes = Vec::new();
+        for (scope, operations) in named {
+            let change = if is_creation {
+                before.creation(scope, operations)
+            } else {
+                before.deletion(scope, operations)
+            };
+            if change != Entry::default() {
+                changes.push((scope, change));
+            }
+        }
+        let requests = changes.iter().map(|(scope, change)| scope.request(change)).collect();
         let results = run_all(requests, move |request: GrantRequest| async move {
             if is_creation { client.grant(request).await } else { client.revoke(request).await }
         })
         .await;
-        let mut failures = BTreeMap::new();
-        for ((scope, permissions), result) in changes.into_iter().zip(results) {
-            match result {
-                Ok(()) if is_creation => grants.entry(scope).or_default().extend(permissions),
-                Ok(()) => grants.entry(scope).or_default().retain(|held| !permissions.contains(held)),
-                Err(failure) => drop(failures.insert(scope, failure)),
-            }
-        }
-        Self { acls: mapping::list(&grants), failures }
+        let failed = changes.into_iter().zip(results);
+        let failures =
+            failed.filter_map(|((scope, _), result)| Some((scope.clone(), result.err()?))).collect();
+        let policy = client.policy().await?;
+        Ok(Self { acls: policy.list(), policy, failures })
     }
 
-    /// Checks that an ACL is now listed if `is_wanted`, and otherwise that it is not.
+    /// Checks that an operation is now allowed if `is_wanted`, and otherwise that its ACL is not listed.
     fn check(&self, call: &Call, scope: &Scope, operation: i8, is_wanted: bool) -> Result<(), Failure> {
+        let is_listed = contains(&self.acls, scope, operation);
+        let is_done = if is_wanted { is_listed || self.policy.allows(scope, operation) } else { !is_listed };
         match self.failures.get(scope) {
             Some(failure) => Err(failure.clone()),
-            None if contains(&self.acls, scope, operation) == is_wanted => Ok(()),
+            None if is_done => Ok(()),
             None => Err(invalid(call, mapping::inseparable(scope, operation))),
         }
     }
@@ -190,7 +204,7 @@ pub(crate) async fn describe_acls(call: &Call, filter: AclFilter) -> DescribeAcl
 async fn describe(call: &Call, filter: &AclFilter) -> Result<Vec<ResourceAcls>, Failure> {
     let client = AccessClient::new(call, Permission::Backup)?;
     check_filter(call, filter)?;
-    let acls = mapping::list(&client.grants().await?);
+    let acls = client.policy().await?.list();
     let mut patterns = BTreeMap::<_, Vec<AclEntry>>::new();
     for (scope, operation) in matching(&acls, filter) {
         let (principal, host) = (scope.principal.clone(), ALL_HOSTS.to_owned());
@@ -217,7 +231,7 @@ pub(crate) async fn create_acls(call: &Call, request: CreateAclsRequest) -> Crea
 }
 
 async fn create(call: &Call, creations: &[NewAcl]) -> Result<Vec<Result<(), Failure>>, Failure> {
-    let (client, grants) = start_change(call, creations.len()).await?;
+    let (client, policy) = start_change(call, creations.len()).await?;
     // The other ACLs would allow what a denial was meant to exclude, so none is created.
     if let Some(denial) = creations.iter().find(|acl| acl.permission_type != ALLOW) {
         Scope::of(denial).map_err(|why| invalid(call, &format!("no ACL was created, because {why}")))?;
@@ -228,14 +242,8 @@ async fn create(call: &Call, creations: &[NewAcl]) -> Result<Vec<Result<(), Fail
             requested.entry(scope).or_default().insert(acl.operation);
         }
     }
-    let changed = Changed::apply(&client, grants, &requested, true).await;
+    let changed = Changed::apply(&client, &policy, &requested, true).await?;
     let results = creations.iter().map(|acl| match Scope::of(acl) {
-        Ok(scope)
-            if mapping::is_ignored(&requested, &scope, acl.operation)
-                && !changed.failures.contains_key(&scope) =>
-        {
-            Ok(())
-        }
         Ok(scope) => changed.check(call, &scope, acl.operation, true),
         Err(why) => Err(invalid(call, why)),
     });
@@ -255,8 +263,8 @@ pub(crate) async fn delete_acls(call: &Call, request: DeleteAclsRequest) -> Dele
 }
 
 async fn delete(call: &Call, filters: &[AclFilter]) -> Result<Vec<AclFilterResult>, Failure> {
-    let (client, grants) = start_change(call, filters.len()).await?;
-    let before = mapping::list(&grants);
+    let (client, policy) = start_change(call, filters.len()).await?;
+    let before = policy.list();
     let (mut matched, mut count) = (Acls::new(), 0);
     for filter in filters {
         check_filter(call, filter)?;
@@ -271,12 +279,11 @@ async fn delete(call: &Call, filters: &[AclFilter]) -> Result<Vec<AclFilterResul
             ));
         }
     }
-    let changed = Changed::apply(&client, grants, &matched, false).await;
+    let changed = Changed::apply(&client, &policy, &matched, false).await?;
     Ok(report_deletion(call, filters, &before, matched, &changed))
 }
 
-/// Returns the result of each filter. It also lists the other ACLs that are gone with the same grants, except those that
-/// only describe, which Kafka implies too.
+/// Returns the result of each filter. It also lists the other ACLs that are gone with the same grants.
 fn report_deletion(
     call: &Call,
     filters: &[AclFilter],
@@ -306,8 +313,7 @@ fn report_deletion(
         for (scope, operation) in matching(before, filter) {
             acls.push(entry(scope, operation));
             for &other in &before[scope] {
-                if ![DESCRIBE, DESCRIBE_CONFIGS].contains(&other)
-                    && !contains(&changed.acls, scope, other)
+                if !contains(&changed.acls, scope, other)
                     && reported.entry(scope.clone()).or_default().insert(other)
                 {
                     acls.push(entry(scope, other));

@@ -188,7 +188,7 @@ async fn create_topic(
     new: &NewTopic,
     validate_only: bool,
 ) -> Result<v1::Topic, AdminError> {
-    managed_name(call, &new.name)?;
+    topics::creatable_name(call, &new.name)?;
     check_new_name(&new.name)?;
     let exists = || AdminError::from(already_exists(format!("Topic '{}' already exists.", new.name)));
     let options = new_options(new, topics.default_partitions, call.view.default_replication_factor);
@@ -200,7 +200,10 @@ async fn create_topic(
     if validate_only {
         return match options_to_change(call, &new.name).await {
             Ok(_) => Err(exists()),
-            Err(error) if error.code() == Code::NotFound => Ok(v1::Topic { options, ..Default::default() }),
+            // A client that may only create cannot look the topic up.
+            Err(error) if matches!(error.code(), Code::NotFound | Code::PermissionDenied) => {
+                Ok(v1::Topic { options, ..Default::default() })
+            }
             Err(error) => Err(error.into()),
         };
     }

@@ -21,9 +21,10 @@ use crate::topics::{self, LOOKUP_TIMEOUT, TopicSummary, Topics};
 
 /// The first version that can ask for a topic by its ID.
 const TOPIC_ID_VERSION: i16 = 12;
-/// The codes of Kafka's ACL operations that each permission allows (KIP-430). All include DESCRIBE (8) and
-/// DESCRIBE_CONFIGS (10).
-const OPERATIONS: [(Permission, &[u8]); 4] = [
+/// The codes of Kafka's ACL operations that each permission allows (KIP-430). Those that show the topic include DESCRIBE (8)
+/// and DESCRIBE_CONFIGS (10).
+const OPERATIONS: [(Permission, &[u8]); 5] = [
+    (Permission::Create, &[5]),
     (Permission::Monitor, &[8, 10]),
     (Permission::Consume, &[3, 8, 10]),
     (Permission::Push, &[4, 8, 10]),
@@ -141,7 +142,7 @@ async fn find_or_create(
     let is_missing = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
     if is_missing && let Err(error) = check_new_name(&name) {
         found = Err(error);
-    } else if is_missing && may_create && topics::managed_name(call, &name).is_ok() {
+    } else if is_missing && may_create && topics::creatable_name(call, &name).is_ok() {
         found = match create(call, &name, topics.default_partitions, deadline).await {
             Ok(()) => topics.load(call, &name, deadline).await,
             Err(error) => Err(error),

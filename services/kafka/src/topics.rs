@@ -235,6 +235,11 @@ pub(crate) fn managed_name(call: &Call, name: &str) -> Result<(), Status> {
     check_name(call, name, &[Permission::Manage], "manage")
 }
 
+/// Like [`managed_name`], for the create permission.
+pub(crate) fn creatable_name(call: &Call, name: &str) -> Result<(), Status> {
+    check_name(call, name, &[Permission::Create], "create or manage")
+}
+
 fn visible_name(call: &Call, name: &str) -> Result<(), Status> {
     check_name(call, name, &VISIBLE_WITH, "push, consume or manage")
 }

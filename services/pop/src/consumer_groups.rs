@@ -225,6 +225,10 @@ const fn group<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
     Declaration::new(limits, Needs::GROUP, audit)
 }
 
+const fn deleting<Q>(audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::new(Limits::SHORT, Needs::OneOf(&[Permission::Group, Permission::DeleteGroup]), audit)
+}
+
 const fn reading<Q>() -> Declaration<Q> {
     Declaration::new(
         Limits::BULK_READ,
@@ -253,13 +257,13 @@ impl ConsumerGroupService for ConsumerGroupServer {
     const RESET_OFFSETS: Declaration<v1::ResetOffsetsRequest> =
         group(Limits::SHORT, Audit::Target(reset_target));
     const DELETE_OFFSETS: Declaration<v1::DeleteOffsetsRequest> =
-        group(Limits::SHORT, Audit::Target(delete_offsets_target));
+        deleting(Audit::Target(delete_offsets_target));
     const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> = reading();
     const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> = reading();
     const UPDATE_CONSUMER_GROUP: Declaration<v1::UpdateConsumerGroupRequest> =
         group(Limits::SHORT, Audit::Target(update_target));
     const DELETE_CONSUMER_GROUP: Declaration<v1::DeleteConsumerGroupRequest> =
-        group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
+        deleting(Audit::Target(|r| target("consumer_group", &r.consumer_group)));
 
     async fn join_consumer_group(
         &self,
@@ -399,7 +403,9 @@ impl ConsumerGroupService for ConsumerGroupServer {
         context: CallContext,
         request: v1::DeleteOffsetsRequest,
     ) -> Result<v1::DeleteOffsetsResponse, PopError> {
-        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        let name = validate::consumer_group("consumer_group", &request.consumer_group)?;
+        let topics = Vec::from_iter(request.topics.iter().map(|one| one.topic.as_str()));
+        self.shared.access.check_group_deletion(&context.caller, &name, &topics)?;
         self.offsets.delete(&context.caller, &name, request, deadline(&context)).await
     }
 
@@ -448,10 +454,14 @@ impl ConsumerGroupService for ConsumerGroupServer {
         context: CallContext,
         request: v1::DeleteConsumerGroupRequest,
     ) -> Result<v1::DeleteConsumerGroupResponse, PopError> {
-        let name = self.authorize(&context.caller, &request.consumer_group)?;
-        let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
-        let found = self.shared.offsets.find(&name, query, deadline(&context)).await?;
-        let summary = found.and_then(|stored| stored.summary).unwrap_or_default();
+        let name = validate::consumer_group("consumer_group", &request.consumer_group)?;
+        self.shared.access.check_group_deletion(&context.caller, &name, &[])?;
+        let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
+        let stored = self.shared.offsets.find(&name, query, deadline(&context)).await?.unwrap_or_default();
+        let offsets = stored.offsets.iter().filter_map(|stored| stored.committed.as_ref());
+        let topics = Vec::from_iter(offsets.map(|offset| offset.topic.as_str()));
+        self.shared.access.check_group_deletion(&context.caller, &name, &topics)?;
+        let summary = stored.summary.unwrap_or_default();
         if summary.group_type() == GroupType::Share && summary.members == 0 {
             self.share_groups.delete(&context, &name).await?;
         }

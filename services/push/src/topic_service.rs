@@ -79,7 +79,7 @@ impl TopicService for TopicHandlers {
         Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
     const CREATE_TOPIC: Declaration<CreateTopicRequest> = Declaration::new(
         Limits::SHORT,
-        Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
+        Needs::Topic(Permission::Create, |r| validate::topic(r.topic.clone())),
         Audit::Target(|r| target_with_partitions(&r.topic, r.options.as_ref())),
     );
     const UPDATE_TOPIC: Declaration<UpdateTopicRequest> = Declaration::new(

@@ -46,15 +46,18 @@ def error_of(future):
 
 def test_acls_change_the_grants(secured, topic):
     acls = Acls(secured, topic)
-    secured.client(topic=topic).CreateTopic()
     wanted = [acls.binding(operation) for operation in ("DESCRIBE", "READ", "WRITE", "CREATE")]
     assert acls.create(*wanted, acls.binding("READ", "GROUP")) == [None] * 5
-    assert acls.operations() == {"READ", "WRITE", "DESCRIBE", "DESCRIBE_CONFIGS"}
+    assert acls.operations() == {"READ", "WRITE", "DESCRIBE", "CREATE"} and acls.operations("GROUP") == {"READ"}
     secured.change_policy()
     with connect(secured, credential=secured.principal(topic)) as app:
+        assert app.create(topic) == "NONE"
         assert app.produce(topic, batch([b"x"])).error_code == app.commit(topic, topic, 1) == "NONE"
         assert app.delete(topic) == "TOPIC_AUTHORIZATION_FAILED"
-    assert acls.delete("DESCRIBE").startswith("INVALID_REQUEST")
+        removal = app.OffsetDelete(group_id=topic, topics=[{"name": topic, "partitions": [{"partition_index": 0}]}])
+        assert app.delete_group(topic) == removal.error_code == "GROUP_AUTHORIZATION_FAILED"
+        assert acls.create(acls.binding("DELETE", "GROUP")) == [None]
+        wait_until(lambda: app.delete_group(topic) == "NONE")
     with connect(secured, credential=secured.principal(topic)) as app:
         # The error for a revocation that a slow node has not confirmed does not recur.
         wait_until(lambda: acls.delete("ANY") is None)

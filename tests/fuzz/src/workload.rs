@@ -438,6 +438,7 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 17] {
         permissions: push.into(),
         prefix: TOPIC.into(),
         exact: true,
+        kafka_acls: Vec::new(),
     };
     let revoke = internal::RevokeRequest { principal: shop.into(), all: true, ..Default::default() };
     let limit = Some(internal::LimitUpdate { value: Some(1 << 20) });

@@ -206,7 +206,13 @@ impl Cluster for RemoteCluster {
         for (principal, grants) in &policy.grants {
             for grant in grants {
                 let AccessGrant { principal, permission, prefix, exact } = AccessGrant::new(principal, grant);
-                let request = GrantRequest { principal, permissions: vec![permission], prefix, exact };
+                let request = GrantRequest {
+                    principal,
+                    permissions: vec![permission],
+                    prefix,
+                    exact,
+                    ..Default::default()
+                };
                 self.call_admin(access_service::GRANT, &request).await?;
             }
         }

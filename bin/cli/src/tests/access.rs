@@ -91,7 +91,12 @@ async fn grant_notes_where_it_is_not_enforced() {
     let permissions = vec![Permission::Push.into(), Permission::Manage.into()];
     assert_eq!(
         request,
-        GrantRequest { principal: "shop".to_owned(), permissions, prefix: "a.".to_owned(), exact: false }
+        GrantRequest {
+            principal: "shop".to_owned(),
+            permissions,
+            prefix: "a.".to_owned(),
+            ..Default::default()
+        }
     );
     assert_eq!(out, "shop now has push, manage on the topics that start with \"a.\"\n");
     assert!(err.contains("not confirmed in sea") && err.contains("plaintext"), "{err}");
@@ -176,7 +181,7 @@ async fn list_prefers_an_address_with_a_quorum() {
     let fixture = Fixture::new();
     for (address, stale) in [("127.0.0.1:8120", true), ("127.0.0.1:8220", false)] {
         let grants = if stale { Vec::new() } else { vec![push_everywhere()] };
-        let response = ListGrantsResponse { grants, policy_version: 1, stale };
+        let response = ListGrantsResponse { grants, policy_version: 1, stale, ..Default::default() };
         let router = Router::new()
             .unary(access_service::LIST_GRANTS, move |_, _| std::future::ready(Ok(response.clone())));
         fixture.network.listen(&fixture.server.process, address, router);
@@ -188,7 +193,12 @@ async fn list_prefers_an_address_with_a_quorum() {
 #[tokio::test(start_paused = true)]
 async fn lists_are_tables() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let grants = ListGrantsResponse { grants: vec![push_everywhere()], policy_version: 1, stale: true };
+    let grants = ListGrantsResponse {
+        grants: vec![push_everywhere()],
+        policy_version: 1,
+        stale: true,
+        ..Default::default()
+    };
     let (_, out, err) = exchange("acl list", access_service::LIST_GRANTS, grants).await;
     assert_eq!(words(&out), "PRINCIPAL PERMISSION APPLIES TO shop push (all topics)");
     assert!(err.contains("may be outdated"), "{err}");

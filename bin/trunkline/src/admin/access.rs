@@ -23,14 +23,14 @@ use trunkline_types::access::{
     TopicPrefix,
 };
 use trunkline_types::limits::REVOCATIONS_MAX;
-use trunkline_types::{ClusterMap, Role};
+use trunkline_types::{ClusterMap, FeatureVersion, Role};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::node_service::AWAIT_POLICY;
 use trunkline_wire::internal::{
     AccessChangeResponse, AccessGrant, AddRevocationRequest, AwaitPolicyRequest, ChangePolicyRequest,
     DeleteRevocationRequest, DescribeCallerRequest, DescribeCallerResponse, GetPolicyRequest, GrantRequest,
-    LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
+    KafkaAcl, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
     ListRevocationsRequest, ListRevocationsResponse, MeasureStorageResponse, PrefixQuota, PrincipalQuota,
     Revocation, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
 };
@@ -114,7 +114,8 @@ impl AccessService for AdminState {
         request: GrantRequest,
     ) -> Result<AccessChangeResponse, Status> {
         let grants = grants(&request.permissions, &request.prefix, request.exact)?;
-        submit(self, &context, PolicyChange::Grant(parse("principal", &request.principal)?, grants)).await
+        let change = PolicyChange::Grant(parse("principal", &request.principal)?, grants);
+        submit_grants(self, &context, change, &request.kafka_acls).await
     }
 
     async fn revoke(
@@ -122,7 +123,7 @@ impl AccessService for AdminState {
         context: CallContext,
         request: RevokeRequest,
     ) -> Result<AccessChangeResponse, Status> {
-        submit(self, &context, revocation(&request)?).await
+        submit_grants(self, &context, revocation(&request)?, &request.kafka_acls).await
     }
 
     async fn list_grants(
@@ -133,11 +134,14 @@ impl AccessService for AdminState {
         let only: Option<Grantee> =
             (!request.principal.is_empty()).then(|| parse("principal", &request.principal)).transpose()?;
         let (policy, stale) = read(self, &context).await;
-        let selected =
-            policy.grants.iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
+        let is_selected = |name: &Grantee| only.as_ref().is_none_or(|only| only == name);
+        let acls = policy.kafka_acls.iter().filter(|(name, _)| is_selected(name));
+        let kafka_acls =
+            acls.flat_map(|(name, acls)| acls.iter().map(move |acl| KafkaAcl::new(name, acl))).collect();
+        let selected = policy.grants.iter().filter(|(name, _)| is_selected(name));
         let grants =
             selected.flat_map(|(name, grants)| grants.iter().map(move |grant| AccessGrant::new(name, grant)));
-        Ok(ListGrantsResponse { grants: grants.collect(), policy_version: policy.version, stale })
+        Ok(ListGrantsResponse { grants: grants.collect(), policy_version: policy.version, stale, kafka_acls })
     }
 
     async fn describe_caller(
@@ -362,10 +366,55 @@ fn grants(permissions: &[i32], prefix: &str, exact: bool) -> Result<BTreeSet<Gra
         Some(permission) => Ok(Grant { permission, prefix: prefix.clone(), exact }),
         None => Err(status::invalid(
             "permissions",
-            "must be push, consume, manage, group, transaction, monitor, backup, operate or admin",
+            "must be push, consume, create, manage, group, delete-group, transaction, monitor, backup, operate or admin",
         )),
     };
     permissions.iter().map(grant).collect()
+}
+
+/// Commits a change of grants together with `acls`.
+async fn submit_grants(
+    state: &AdminState,
+    context: &CallContext,
+    change: PolicyChange,
+    acls: &[KafkaAcl],
+) -> Result<AccessChangeResponse, Status> {
+    let active = state.map.borrow().features.active;
+    match with_acls(change, acls, active)? {
+        Some(change) => submit(state, context, change).await,
+        None => Ok(AccessChangeResponse::default()),
+    }
+}
+
+/// Adds `acls` to `change`, if the `active` feature version stores them. Returns `None` if nothing is left to change.
+fn with_acls(
+    change: PolicyChange,
+    acls: &[KafkaAcl],
+    active: FeatureVersion,
+) -> Result<Option<PolicyChange>, Status> {
+    if let PolicyChange::Grant(_, grants) | PolicyChange::Revoke(_, grants) = &change {
+        if let Some(Grant { permission, .. }) =
+            grants.iter().find(|one| one.permission.feature_version() > active)
+        {
+            let problem = format!(
+                "the permission {permission} needs feature version 2; see `trunkline upgrade finalize`"
+            );
+            return Err(status::failed_precondition(status::reason::REFUSED, problem));
+        }
+        if active < FeatureVersion::SECOND && grants.is_empty() && !acls.is_empty() {
+            return Ok(None);
+        }
+    }
+    if acls.is_empty() || active < FeatureVersion::SECOND {
+        return Ok(Some(change));
+    }
+    let acls = acls.iter().map(KafkaAcl::parse).collect::<Option<_>>();
+    let acls = acls.ok_or_else(|| status::invalid("kafka_acls", "has an invalid entry"))?;
+    Ok(Some(match change {
+        PolicyChange::Grant(grantee, grants) => PolicyChange::CreateAcls(grantee, grants, acls),
+        PolicyChange::Revoke(grantee, grants) => PolicyChange::DeleteAcls(grantee, grants, acls),
+        other => other,
+    }))
 }
 
 fn revocation(request: &RevokeRequest) -> Result<PolicyChange, Status> {
@@ -510,5 +559,19 @@ mod tests {
             stored_bytes: LimitChange::Keep,
         };
         assert_eq!(prefix_quota_change(&request).unwrap(), expected);
+    }
+
+    #[test]
+    fn feature_version_1_gets_neither_acls_nor_new_permissions() {
+        let acls = [KafkaAcl { resource_type: 2, operation: 3, ..KafkaAcl::default() }];
+        let grant = |permissions: &[Permission]| {
+            let one = |&permission| Grant { permission, prefix: TopicPrefix::default(), exact: false };
+            PolicyChange::Grant("a".parse().unwrap(), permissions.iter().map(one).collect())
+        };
+        let first = |change| with_acls(change, &acls, FeatureVersion::FIRST).ok();
+        assert_eq!(first(grant(&[Permission::Consume])), Some(Some(grant(&[Permission::Consume]))));
+        assert_eq!((first(grant(&[])), first(grant(&[Permission::Create]))), (Some(None), None));
+        let second = with_acls(grant(&[Permission::Create]), &acls, FeatureVersion::SECOND).unwrap();
+        assert!(matches!(second, Some(PolicyChange::CreateAcls(..))));
     }
 }

@@ -128,8 +128,8 @@ pub enum LookupError {
     NotFound(TopicName),
     /// The topic does not exist, and the caller may not create it.
     #[error(
-        "topic {topic} does not exist, and creating it needs the manage permission, which {caller} does not have; \
-         see `trunkline acl grant`"
+        "topic {topic} does not exist, and creating it needs the manage permission or the create permission, which {caller} \
+         does not have; see `trunkline acl grant`"
     )]
     CreationDenied {
         /// The identity of the caller.
@@ -529,7 +529,7 @@ impl TopicResolver {
 
     /// Returns whether a push by `caller` creates the topic `name` if it is missing.
     pub fn may_create(&self, name: &TopicName, caller: &Caller) -> bool {
-        self.auto_create && self.authorizer.check(caller, Permission::Manage, name).is_ok()
+        self.auto_create && self.authorizer.check(caller, Permission::Create, name).is_ok()
     }
 
     /// Returns the error for a missing topic that `caller` may not create.

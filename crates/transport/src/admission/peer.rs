@@ -409,7 +409,7 @@ fn describe_lack(principal: &Principal, permissions: &[Permission]) -> String {
             format!("a permission on any topic, nor do its identity groups ({}{more})", names.join(", "))
         }
         Some(first) if on_topics.is_empty() => format!("the {first} permission"),
-        Some(first @ (Permission::Group | Permission::Transaction)) if on_topics.len() == 1 => {
+        Some(first @ (Permission::Group | Permission::Transaction)) => {
             format!("the {first} permission on any {}", first.resource())
         }
         Some(_) => format!("the {} permission on any topic", on_topics.join(" or ")),

@@ -1,6 +1,6 @@
 //! Changes of the access policy, and the limits that a policy must satisfy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AccessPolicy, Grant, Grantee, IssuedCredential, PrefixQuota, Principal, PrincipalName, PrincipalQuota,
-    Revocation, TopicPrefix, UNIX_SECONDS_MAX,
+    AccessPolicy, Grant, Grantee, IssuedCredential, KafkaAcl, PrefixQuota, Principal, PrincipalName,
+    PrincipalQuota, Revocation, TopicPrefix, UNIX_SECONDS_MAX,
 };
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
@@ -98,6 +98,10 @@ pub enum PolicyChange {
     KeepRevocation(super::CredentialId),
     /// Deletes a revocation, whatever its time. Its credentials are valid again.
     DeleteRevocation(Revocation),
+    /// Like `Grant`, and also adds these ACLs. The grants can be empty. Needs feature version 2.
+    CreateAcls(Grantee, BTreeSet<Grant>, BTreeSet<KafkaAcl>),
+    /// Like `Revoke`, and also removes these ACLs. The grants can be empty. Needs feature version 2.
+    DeleteAcls(Grantee, BTreeSet<Grant>, BTreeSet<KafkaAcl>),
 }
 
 /// The principal that requests a [`PolicyChange`], and the credential that it has presented.
@@ -169,12 +173,20 @@ impl AccessPolicy {
     pub fn apply(&mut self, change: &PolicyChange) -> bool {
         let is_changed = match change {
             PolicyChange::Grant(grantee, grants) => {
-                self.edit_grants(grantee, |held| held.extend(grants.iter().cloned()))
+                edit_set(&mut self.grants, grantee, |held| held.extend(grants.iter().cloned()))
             }
-            PolicyChange::Revoke(grantee, grants) => {
-                self.edit_grants(grantee, |held| held.retain(|grant| !grants.contains(grant)))
+            PolicyChange::Revoke(grantee, grants) => self.revoke(grantee, grants, &BTreeSet::new()),
+            PolicyChange::RevokeAll(grantee) => {
+                let had_acls = self.kafka_acls.remove(grantee).is_some();
+                self.grants.remove(grantee).is_some() || had_acls
             }
-            PolicyChange::RevokeAll(grantee) => self.edit_grants(grantee, BTreeSet::clear),
+            PolicyChange::CreateAcls(grantee, grants, acls) => {
+                let has_new_acls =
+                    edit_set(&mut self.kafka_acls, grantee, |held| held.extend(acls.iter().cloned()));
+                edit_set(&mut self.grants, grantee, |held| held.extend(grants.iter().cloned()))
+                    || has_new_acls
+            }
+            PolicyChange::DeleteAcls(grantee, grants, acls) => self.revoke(grantee, grants, acls),
             PolicyChange::SetPrincipalQuota {
                 principal,
                 bytes_per_second,
@@ -235,16 +247,17 @@ impl AccessPolicy {
         is_changed
     }
 
-    /// Calls `edit`, which must either add or remove grants, and returns whether it did.
-    fn edit_grants(&mut self, grantee: &Grantee, edit: impl FnOnce(&mut BTreeSet<Grant>)) -> bool {
-        let mut grants = self.grants.remove(grantee).unwrap_or_default();
-        let count_before = grants.len();
-        edit(&mut grants);
-        let is_changed = grants.len() != count_before;
-        if !grants.is_empty() {
-            self.grants.insert(grantee.clone(), grants);
-        }
-        is_changed
+    /// Removes `grants` and `acls`, and the ACLs whose name then has no grant. Returns whether that has changed anything.
+    fn revoke(&mut self, grantee: &Grantee, grants: &BTreeSet<Grant>, acls: &BTreeSet<KafkaAcl>) -> bool {
+        let is_revoked =
+            edit_set(&mut self.grants, grantee, |held| held.retain(|grant| !grants.contains(grant)));
+        let remaining = self.grants.get(grantee).into_iter().flatten();
+        let names = BTreeSet::from_iter(remaining.map(|grant| (grant.prefix.as_str(), grant.exact)));
+        let is_kept = |acl: &KafkaAcl| {
+            let has_grant = names.contains(&(acl.prefix.as_str(), acl.exact));
+            !acls.contains(acl) && (has_grant || acl.resource_type == KafkaAcl::CLUSTER)
+        };
+        edit_set(&mut self.kafka_acls, grantee, |held| held.retain(is_kept)) || is_revoked
     }
 
     /// Returns the grants of `grantee` that give one of the `revoked` permissions on some topics of its prefix.
@@ -309,6 +322,22 @@ impl AccessPolicy {
     }
 }
 
+/// Calls `edit`, which must either add or remove entries of `grantee`, and returns whether it did.
+fn edit_set<T>(
+    sets: &mut BTreeMap<Grantee, BTreeSet<T>>,
+    grantee: &Grantee,
+    edit: impl FnOnce(&mut BTreeSet<T>),
+) -> bool {
+    let mut set = sets.remove(grantee).unwrap_or_default();
+    let count_before = set.len();
+    edit(&mut set);
+    let is_changed = set.len() != count_before;
+    if !set.is_empty() {
+        sets.insert(grantee.clone(), set);
+    }
+    is_changed
+}
+
 fn validate_grant(grant: &Grant) -> Result<(), InvalidPolicy> {
     let is_empty = grant.prefix.as_str().is_empty();
     let rule = "must be empty for admin, monitor, backup and operate, which apply to the whole cluster";
@@ -325,6 +354,26 @@ mod tests {
     use super::LimitChange::{Keep, Set, Unlimited};
     use super::*;
     use crate::access::Permission::{self, Admin, Backup, Consume, Push};
+
+    #[test]
+    fn acls_end_with_the_last_grant_on_their_name() {
+        let (grantee, prefix): (Grantee, TopicPrefix) = ("a".parse().unwrap(), "t".parse().unwrap());
+        let grant = |permission| Grant { permission, prefix: prefix.clone(), exact: true };
+        let acls = BTreeSet::from([KafkaAcl {
+            resource_type: 2,
+            prefix: prefix.clone(),
+            exact: true,
+            operation: 2,
+        }]);
+        let mut policy = AccessPolicy::default();
+        assert!(!serde_json::to_string(&policy).unwrap().contains("kafka"));
+        let create = PolicyChange::CreateAcls(grantee.clone(), [grant(Push), grant(Consume)].into(), acls);
+        assert!(policy.apply(&create) && !policy.apply(&create));
+        for (permission, count) in [(Push, 1), (Consume, 0)] {
+            assert!(policy.apply(&PolicyChange::Revoke(grantee.clone(), [grant(permission)].into())));
+            assert_eq!(policy.kafka_acls.len(), count);
+        }
+    }
 
     fn alice() -> PrincipalName {
         "alice".parse().unwrap()

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use trunkline_api::{Status, status};
 use trunkline_types::access::{
-    CredentialId, Grant, Grantee, Permission, PrincipalName, PrincipalQuota, Revocation, UNIX_SECONDS_MAX,
+    CredentialId, Grant, Grantee, KafkaAcl, Permission, PrincipalName, PrincipalQuota, Revocation,
+    UNIX_SECONDS_MAX,
 };
 
 use crate::internal::{self, AccessGrant};
@@ -22,6 +23,8 @@ impl From<Permission> for internal::Permission {
             Permission::Backup => Self::Backup,
             Permission::Operate => Self::Operate,
             Permission::Transaction => Self::Transaction,
+            Permission::Create => Self::Create,
+            Permission::DeleteGroup => Self::DeleteGroup,
         }
     }
 }
@@ -39,6 +42,8 @@ pub fn permission(number: i32) -> Option<Permission> {
         internal::Permission::Backup => Some(Permission::Backup),
         internal::Permission::Operate => Some(Permission::Operate),
         internal::Permission::Transaction => Some(Permission::Transaction),
+        internal::Permission::Create => Some(Permission::Create),
+        internal::Permission::DeleteGroup => Some(Permission::DeleteGroup),
     }
 }
 
@@ -80,6 +85,29 @@ impl AccessGrant {
             prefix: grant.prefix.to_string(),
             exact: grant.exact,
         }
+    }
+}
+
+impl internal::KafkaAcl {
+    /// Encodes one ACL of `grantee`.
+    pub fn new(grantee: &Grantee, acl: &KafkaAcl) -> Self {
+        Self {
+            principal: grantee.to_string(),
+            resource_type: acl.resource_type.into(),
+            prefix: acl.prefix.to_string(),
+            exact: acl.exact,
+            operation: acl.operation.into(),
+        }
+    }
+
+    /// Reverses [`Self::new`]. Returns `None` if a field is invalid.
+    pub fn parse(&self) -> Option<KafkaAcl> {
+        Some(KafkaAcl {
+            resource_type: self.resource_type.try_into().ok()?,
+            prefix: self.prefix.parse().ok()?,
+            exact: self.exact,
+            operation: self.operation.try_into().ok()?,
+        })
     }
 }
 

@@ -115,9 +115,10 @@ fn limit(limit: Option<u64>, show: impl Fn(u64) -> String) -> Markup {
 }
 
 fn grant_cells(grant: &AccessGrant) -> Markup {
-    let name = grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase();
+    let name =
+        grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase().replace('_', "-");
     let all = match permission(grant.permission) {
-        Some(Permission::Group) => "all consumer groups",
+        Some(Permission::Group | Permission::DeleteGroup) => "all consumer groups",
         Some(Permission::Transaction) => "all transactional IDs",
         Some(granted) if granted.is_cluster_wide() => "the cluster",
         _ => "all topics",

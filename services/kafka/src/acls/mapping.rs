@@ -1,13 +1,16 @@
 //! Converts between grants and Kafka's ACLs.
 //!
-//! ACLs are not stored. [`list`] derives them from the grants, and [`select`] finds the grants that a request names.
+//! Only grants allow anything. The policy also records the ACLs that were created, because several sets of ACLs give the
+//! same grants, and a tool that finds another set than its own deletes the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_kafka_wire::messages::{AclFilter, NewAcl};
-use trunkline_types::access::{Grantee, IDENTITY_GROUP_MARKER, Permission, PrincipalName, TopicPrefix};
+use trunkline_types::access::{
+    Grantee, IDENTITY_GROUP_MARKER, KafkaAcl, Permission, PrincipalName, TopicPrefix,
+};
 use trunkline_wire::convert::permission;
-use trunkline_wire::internal::{self, AccessGrant, GrantRequest};
+use trunkline_wire::internal::{self, GrantRequest, ListGrantsResponse};
 
 /// In a filter, this code matches every value of its field.
 pub(super) const ANY: i8 = 1;
@@ -18,7 +21,7 @@ pub(super) const ALLOW: i8 = 3;
 // Resource types.
 pub(super) const TOPIC: i8 = 2;
 pub(super) const GROUP: i8 = 3;
-pub(super) const CLUSTER: i8 = 4;
+pub(super) const CLUSTER: i8 = KafkaAcl::CLUSTER;
 pub(super) const TRANSACTIONAL_ID: i8 = 5;
 
 // Pattern types. In a filter, `MATCH` selects every pattern that applies to a name.
@@ -46,11 +49,13 @@ const CLUSTER_NAME: &str = "kafka-cluster";
 type Rule = (Permission, i8, &'static [i8], &'static [i8]);
 
 /// Cluster-wide permissions have no rule, because they allow far more than any ACL on the cluster suggests.
-const RULES: [Rule; 5] = [
+const RULES: [Rule; 7] = [
     (Permission::Consume, TOPIC, &[READ], &[DESCRIBE, DESCRIBE_CONFIGS]),
     (Permission::Push, TOPIC, &[WRITE], &[DESCRIBE, DESCRIBE_CONFIGS]),
     (Permission::Manage, TOPIC, &[CREATE, DELETE, ALTER, ALTER_CONFIGS], &[DESCRIBE, DESCRIBE_CONFIGS]),
-    (Permission::Group, GROUP, &[READ], &[DESCRIBE, DELETE]),
+    (Permission::Create, TOPIC, &[CREATE], &[]),
+    (Permission::Group, GROUP, &[READ], &[DESCRIBE]),
+    (Permission::DeleteGroup, GROUP, &[DELETE], &[]),
     (Permission::Transaction, TRANSACTIONAL_ID, &[WRITE], &[DESCRIBE]),
 ];
 
@@ -63,14 +68,31 @@ pub(super) struct Scope {
     pub(super) principal: String,
 }
 
-/// The permissions in each scope.
-pub(super) type Grants = BTreeMap<Scope, BTreeSet<Permission>>;
+pub(super) type Permissions = BTreeSet<Permission>;
+pub(super) type Operations = BTreeSet<i8>;
 /// The operations in each scope.
-pub(super) type Acls = BTreeMap<Scope, BTreeSet<i8>>;
+pub(super) type Acls = BTreeMap<Scope, Operations>;
+
+/// The permissions and the recorded operations of one scope, or a change of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) permissions: Permissions,
+    pub(super) operations: Operations,
+}
 
 impl Scope {
-    fn cluster(principal: String) -> Self {
-        Self { resource_type: CLUSTER, name: CLUSTER_NAME.to_owned(), pattern_type: LITERAL, principal }
+    /// Converts the fields of a grant or of a recorded ACL.
+    fn of_grant(resource_type: i8, grantee: &str, prefix: String, exact: bool) -> Self {
+        let principal = match grantee.strip_prefix(IDENTITY_GROUP_MARKER) {
+            Some(group) => format!("Group:{group}"),
+            None => format!("User:{grantee}"),
+        };
+        let (name, pattern_type) = match resource_type {
+            CLUSTER => (CLUSTER_NAME.to_owned(), LITERAL),
+            _ if prefix.is_empty() => (WILDCARD.to_owned(), LITERAL),
+            _ => (prefix, if exact { LITERAL } else { PREFIXED }),
+        };
+        Self { resource_type, name, pattern_type, principal }
     }
 
     /// Returns the scope of `acl`, or the reason why no grant can have it.
@@ -90,6 +112,8 @@ impl Scope {
             Err("the principal must be User:NAME or Group:ISSUER:NAME; no grant applies to all users")
         } else if ![TOPIC, GROUP, CLUSTER, TRANSACTIONAL_ID].contains(&resource_type) {
             Err("the resource must be a topic, a group, a transactional ID or the cluster")
+        } else if resource_type == CLUSTER && (name.as_str(), pattern_type) != (CLUSTER_NAME, LITERAL) {
+            Err("the name of the cluster must be the literal kafka-cluster")
         } else if !(pattern_type == LITERAL && (is_name || name == WILDCARD)
             || pattern_type == PREFIXED && is_name)
         {
@@ -101,19 +125,26 @@ impl Scope {
         }
     }
 
-    /// Returns the request that grants `permissions` in this scope.
-    pub(super) fn request(&self, permissions: &BTreeSet<Permission>) -> GrantRequest {
+    /// Returns the request that adds `change` to this scope.
+    pub(super) fn request(&self, change: &Entry) -> GrantRequest {
         let principal = match self.principal.split_once(':') {
             Some(("Group", group)) => format!("{IDENTITY_GROUP_MARKER}{group}"),
             other => other.map_or("", |(_, user)| user).to_owned(),
         };
         let is_wildcard = self.name == WILDCARD;
-        GrantRequest {
-            principal,
-            permissions: permissions.iter().map(|one| i32::from(internal::Permission::from(*one))).collect(),
-            prefix: if is_wildcard { String::new() } else { self.name.clone() },
-            exact: self.pattern_type == LITERAL && !is_wildcard,
-        }
+        let prefix = if is_wildcard { String::new() } else { self.name.clone() };
+        let exact = self.pattern_type == LITERAL && !is_wildcard;
+        let acl = |operation: &i8| internal::KafkaAcl {
+            principal: String::new(),
+            resource_type: self.resource_type.into(),
+            prefix: prefix.clone(),
+            exact,
+            operation: (*operation).into(),
+        };
+        let kafka_acls = change.operations.iter().map(acl).collect();
+        let permissions =
+            change.permissions.iter().map(|one| i32::from(internal::Permission::from(*one))).collect();
+        GrantRequest { principal, permissions, prefix, exact, kafka_acls }
     }
 
     fn matches(&self, filter: &AclFilter) -> bool {
@@ -134,68 +165,117 @@ impl Scope {
     fn rules(&self) -> impl Iterator<Item = Rule> {
         RULES.into_iter().filter(move |rule| rule.1 == self.resource_type)
     }
+
+    /// Returns the permissions that `operations` grant, without those that another of them includes.
+    fn select(&self, operations: &Operations) -> Permissions {
+        let is_named =
+            |needed: &[i8]| operations.contains(&ALL) || needed.iter().all(|one| operations.contains(one));
+        let all = Permissions::from_iter(self.rules().filter(|rule| is_named(rule.2)).map(|rule| rule.0));
+        let is_included = |one: &Permission| all.iter().any(|other| other != one && other.includes(*one));
+        all.iter().copied().filter(|one| !is_included(one)).collect()
+    }
+
+    /// Returns the operations that a principal with `permissions` can perform.
+    fn allowed(&self, permissions: &Permissions) -> Operations {
+        if self.resource_type == CLUSTER {
+            // Idempotent writes need no permission of their own.
+            return [IDEMPOTENT_WRITE].into();
+        }
+        let mut operations = Operations::new();
+        for (_, _, needed, implied) in self.rules().filter(|rule| includes(permissions, rule.0)) {
+            operations.extend(needed.iter().chain(implied));
+        }
+        if self.rules().all(|rule| includes(permissions, rule.0)) {
+            operations.insert(ALL);
+        }
+        operations
+    }
+
+    /// Returns the recorded operations that are still allowed, and those that grant the other permissions.
+    fn list(&self, entry: &Entry) -> Operations {
+        let mut listed = &entry.operations & &self.allowed(&entry.permissions);
+        let explained = self.select(&listed);
+        let others = Permissions::from_iter(
+            entry.permissions.iter().copied().filter(|one| !includes(&explained, *one)),
+        );
+        if self.resource_type == TOPIC && self.allowed(&others).contains(&ALL) {
+            listed.insert(ALL);
+            return listed;
+        }
+        for permission in others {
+            match rule_of(permission) {
+                Some((_, _, needed, _)) => listed.extend(needed),
+                None => listed.extend([if permission == Permission::Admin { ALL } else { DESCRIBE }]),
+            }
+        }
+        listed
+    }
 }
 
 fn rule_of(permission: Permission) -> Option<Rule> {
     RULES.into_iter().find(|rule| rule.0 == permission)
 }
 
-/// Converts the result of `ListGrants`. Skips the permissions that only a later release knows.
-pub(super) fn decode(listed: Vec<AccessGrant>) -> Grants {
-    let mut grants = Grants::new();
-    for grant in listed {
-        let Some(permission) = permission(grant.permission) else { continue };
-        let principal = match grant.principal.strip_prefix(IDENTITY_GROUP_MARKER) {
-            Some(group) => format!("Group:{group}"),
-            None => format!("User:{}", grant.principal),
-        };
-        let scope = match rule_of(permission) {
-            Some((_, resource_type, ..)) if grant.prefix.is_empty() => {
-                Scope { resource_type, name: WILDCARD.to_owned(), pattern_type: LITERAL, principal }
-            }
-            Some((_, resource_type, ..)) => {
-                let pattern_type = if grant.exact { LITERAL } else { PREFIXED };
-                Scope { resource_type, name: grant.prefix, pattern_type, principal }
-            }
-            None => Scope::cluster(principal),
-        };
-        grants.entry(scope).or_default().insert(permission);
-    }
-    grants
+fn includes(held: &Permissions, permission: Permission) -> bool {
+    held.iter().any(|one| one.includes(permission))
 }
 
-/// Returns an ACL for each operation that `grants` allow.
-pub(super) fn list(grants: &Grants) -> Acls {
-    let mut acls = Acls::new();
-    for (scope, held) in grants.iter().filter(|(_, held)| !held.is_empty()) {
-        let operations = acls.entry(scope.clone()).or_default();
-        for permission in held {
-            match rule_of(*permission) {
-                Some((_, _, needed, implied)) => operations.extend(needed.iter().chain(implied).copied()),
-                None => operations.extend([if *permission == Permission::Admin { ALL } else { DESCRIBE }]),
-            }
-        }
-        if scope.resource_type != CLUSTER && scope.rules().all(|rule| held.contains(&rule.0)) {
-            operations.insert(ALL);
-        }
-        if held.contains(&Permission::Push) {
-            acls.entry(Scope::cluster(scope.principal.clone())).or_default().insert(IDEMPOTENT_WRITE);
-        }
-    }
-    acls
-}
+/// The grants and the recorded ACLs of a cluster.
+#[derive(Debug, Default)]
+pub(super) struct Policy(pub(super) BTreeMap<Scope, Entry>);
 
-/// Returns the grants to add or to remove for a request that names `acls`.
-pub(super) fn select(acls: &Acls) -> Grants {
-    let mut grants = Grants::new();
-    for (scope, named) in acls {
-        for (permission, _, needed, _) in scope.rules() {
-            if named.contains(&ALL) || needed.iter().all(|operation| named.contains(operation)) {
-                grants.entry(scope.clone()).or_default().insert(permission);
-            }
+impl Policy {
+    /// Converts the result of `ListGrants`. Skips the permissions that only a later release knows.
+    pub(super) fn decode(listed: ListGrantsResponse) -> Self {
+        let mut scopes = BTreeMap::<Scope, Entry>::new();
+        for grant in listed.grants {
+            let Some(permission) = permission(grant.permission) else { continue };
+            let resource_type = rule_of(permission).map_or(CLUSTER, |rule| rule.1);
+            let scope = Scope::of_grant(resource_type, &grant.principal, grant.prefix, grant.exact);
+            scopes.entry(scope).or_default().permissions.insert(permission);
         }
+        for encoded in listed.kafka_acls {
+            let Some(acl) = encoded.parse() else { continue };
+            let scope = Scope::of_grant(acl.resource_type, &encoded.principal, encoded.prefix, acl.exact);
+            scopes.entry(scope).or_default().operations.insert(acl.operation);
+        }
+        Self(scopes)
     }
-    grants
+
+    fn entry(&self, scope: &Scope) -> Entry {
+        self.0.get(scope).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn list(&self) -> Acls {
+        self.0.iter().map(|(scope, entry)| (scope.clone(), scope.list(entry))).collect()
+    }
+
+    pub(super) fn allows(&self, scope: &Scope, operation: i8) -> bool {
+        scope.allowed(&self.entry(scope).permissions).contains(&operation)
+    }
+
+    /// Returns what to add so that the `named` operations are allowed and listed, as far as that is possible.
+    pub(super) fn creation(&self, scope: &Scope, named: &Operations) -> Entry {
+        let (held, permissions) = (self.entry(scope), scope.select(named));
+        let allowed = scope.allowed(&(&held.permissions | &permissions));
+        let mut operations = named & &allowed;
+        // A new ACL must not hide one that is listed only because of its grant.
+        if !operations.is_empty() {
+            operations.extend(&scope.list(&held) & &allowed);
+        }
+        Entry { permissions, operations }
+    }
+
+    /// Returns what to remove so that the `named` operations are not listed, as far as that is possible. A permission stays
+    /// if another ACL needs it.
+    pub(super) fn deletion(&self, scope: &Scope, named: &Operations) -> Entry {
+        let held = self.entry(scope);
+        let (selected, needed) = (scope.select(named), scope.select(&(&scope.list(&held) - named)));
+        let is_revoked = |one: &Permission| includes(&selected, *one) && !includes(&needed, *one);
+        let permissions = Permissions::from_iter(held.permissions.iter().copied().filter(is_revoked));
+        let allowed = scope.allowed(&(&held.permissions - &permissions));
+        Entry { permissions, operations: &held.operations - &(&allowed - named) }
+    }
 }
 
 pub(super) fn contains(acls: &Acls, scope: &Scope, operation: i8) -> bool {
@@ -210,30 +290,17 @@ pub(super) fn matching<'a>(acls: &'a Acls, filter: &'a AclFilter) -> impl Iterat
         .filter(move |(_, operation)| [ANY, *operation].contains(&filter.operation))
 }
 
-/// Returns whether one of the `requested` ACLs succeeds although no grant results from it.
-///
-/// Idempotent writes need no permission of their own. `kafka-acls --producer` sends Create with Write, and must neither
-/// fail nor let the producer delete the topic.
-pub(super) fn is_ignored(requested: &Acls, scope: &Scope, operation: i8) -> bool {
-    match (scope.resource_type, operation) {
-        (CLUSTER, IDEMPOTENT_WRITE) => true,
-        (TOPIC, CREATE) => contains(requested, scope, WRITE),
-        _ => false,
-    }
-}
-
 /// Returns the reason why an operation cannot be granted or revoked by itself.
 pub(super) fn inseparable(scope: &Scope, operation: i8) -> &'static str {
     match (scope.resource_type, operation) {
-        (CLUSTER, IDEMPOTENT_WRITE) => "IdempotentWrite comes and goes with Write on a topic",
         (CLUSTER, _) => "permissions on the cluster can be changed only with `trunkline acl`",
         (TOPIC, CREATE | DELETE | ALTER | ALTER_CONFIGS) => {
-            "Create, Delete, Alter and AlterConfigs are one permission, manage; name all four in one request, or All"
+            "Delete, Alter and AlterConfigs are one permission, manage, which includes Create; name all four in one request, or All"
         }
         (TOPIC, _) => {
-            "a topic has no separate permission for this operation; Describe and DescribeConfigs come and go with the others"
+            "a topic has no separate permission for this operation; Describe and DescribeConfigs need Read, Write or All"
         }
-        (GROUP, _) => "a group has one permission, which includes Describe and Delete; name Read or All",
+        (GROUP, _) => "a group has no separate permission for this operation; Describe needs Read or All",
         _ => "a transactional ID has one permission, which includes Describe; name Write or All",
     }
 }

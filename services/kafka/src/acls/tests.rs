@@ -1,10 +1,12 @@
 use trunkline_rpc::Router;
-use trunkline_types::access::Permission::{Admin, Consume, Group, Manage, Push, Transaction};
-use trunkline_wire::internal::AccessGrant;
+use trunkline_types::access::Permission::{
+    Admin, Consume, Create, DeleteGroup, Group, Manage, Push, Transaction,
+};
+use trunkline_wire::internal::{AccessGrant, KafkaAcl, ListGrantsResponse};
 
 use super::mapping::{
-    ALL, ALTER, ALTER_CONFIGS, CLUSTER, CREATE, DELETE, GROUP, IDEMPOTENT_WRITE, LITERAL, MATCH, PREFIXED,
-    READ, TOPIC, TRANSACTIONAL_ID, WRITE, decode, list, select,
+    ALL, ALTER, ALTER_CONFIGS, CLUSTER, CREATE, DELETE, DESCRIBE, GROUP, IDEMPOTENT_WRITE, LITERAL, MATCH,
+    PREFIXED, READ, TOPIC, TRANSACTIONAL_ID, WRITE,
 };
 use super::*;
 
@@ -35,24 +37,77 @@ fn filter(operation: i8) -> AclFilter {
     }
 }
 
-#[test]
-fn operations_select_permissions_and_are_then_listed() {
-    for (resource_type, operations, expected) in [
-        (TOPIC, vec![READ, DESCRIBE], vec![Consume]),
-        (TOPIC, vec![ALL], vec![Push, Consume, Manage]),
-        (TOPIC, vec![CREATE, DELETE, ALTER, ALTER_CONFIGS], vec![Manage]),
-        (TOPIC, vec![CREATE, DELETE, ALTER, DESCRIBE], vec![]),
-        (GROUP, vec![READ], vec![Group]),
-        (GROUP, vec![DESCRIBE, DELETE], vec![]),
-        (TRANSACTIONAL_ID, vec![ALL], vec![Transaction]),
-        (CLUSTER, vec![ALL, ALTER], vec![]),
-    ] {
-        let scope = scope(resource_type, "x");
-        let grants = select(&Acls::from([(scope.clone(), operations.iter().copied().collect())]));
-        assert_eq!(Vec::from_iter(grants.values().flatten().copied()), expected, "{operations:?}");
-        for operation in operations {
-            assert_eq!(contains(&list(&grants), &scope, operation), !expected.is_empty());
+/// Returns a policy whose only grants, in `scope`, were not made through ACLs.
+fn granted(scope: &Scope, permissions: &[Permission]) -> Policy {
+    let entry = Entry { permissions: permissions.iter().copied().collect(), ..Entry::default() };
+    Policy([(scope.clone(), entry)].into())
+}
+
+/// Returns the permissions and the listed operations after a change of `scope`.
+fn change(
+    policy: &mut Policy,
+    scope: &Scope,
+    operations: &[i8],
+    is_creation: bool,
+) -> (Vec<Permission>, Vec<i8>) {
+    let (named, old) = (operations.iter().copied().collect(), &policy.0[scope]);
+    let new = if is_creation {
+        let added = policy.creation(scope, &named);
+        Entry {
+            permissions: &old.permissions | &added.permissions,
+            operations: &old.operations | &added.operations,
         }
+    } else {
+        let removed = policy.deletion(scope, &named);
+        Entry {
+            permissions: &old.permissions - &removed.permissions,
+            operations: &old.operations - &removed.operations,
+        }
+    };
+    let permissions = new.permissions.iter().copied().collect();
+    policy.0.insert(scope.clone(), new);
+    (permissions, policy.list()[scope].iter().copied().collect())
+}
+
+#[test]
+fn exactly_the_created_operations_are_listed_until_they_are_deleted() {
+    for (resource_type, operations, permissions) in [
+        (TOPIC, vec![READ, DESCRIBE], vec![Consume]),
+        (TOPIC, vec![WRITE, CREATE, DESCRIBE], vec![Push, Create]),
+        (TOPIC, vec![ALL], vec![Push, Consume, Manage]),
+        (TOPIC, vec![READ, WRITE, CREATE, DELETE, ALTER, ALTER_CONFIGS], vec![Push, Consume, Manage]),
+        (GROUP, vec![READ], vec![Group]),
+        (GROUP, vec![DELETE], vec![DeleteGroup]),
+        (GROUP, vec![ALL], vec![Group, DeleteGroup]),
+        (TRANSACTIONAL_ID, vec![WRITE], vec![Transaction]),
+        (TRANSACTIONAL_ID, vec![ALL], vec![Transaction]),
+        (CLUSTER, vec![IDEMPOTENT_WRITE], vec![]),
+    ] {
+        let scope = scope(resource_type, "kafka-cluster");
+        let mut policy = granted(&scope, &[]);
+        assert_eq!(change(&mut policy, &scope, &operations, true), (permissions, operations.clone()));
+        assert_eq!(change(&mut policy, &scope, &operations, false), (vec![], vec![]), "{operations:?}");
+    }
+}
+
+#[test]
+fn operation_without_a_permission_of_its_own_changes_nothing() {
+    for (resource_type, operations) in
+        [(TOPIC, vec![DELETE, ALTER, DESCRIBE]), (GROUP, vec![DESCRIBE]), (CLUSTER, vec![ALL, ALTER])]
+    {
+        let scope = scope(resource_type, "kafka-cluster");
+        assert_eq!(change(&mut granted(&scope, &[]), &scope, &operations, true), (vec![], vec![]));
+    }
+}
+
+#[test]
+fn permission_stays_while_another_acl_needs_it() {
+    let scope = scope(TOPIC, "x");
+    let all = vec![Push, Consume, Manage];
+    for (deleted, expected) in [(ALL, (vec![Consume], vec![READ])), (READ, (all.clone(), vec![ALL]))] {
+        let mut policy = granted(&scope, &[Consume]);
+        assert_eq!(change(&mut policy, &scope, &[ALL], true), (all.clone(), vec![ALL, READ]));
+        assert_eq!(change(&mut policy, &scope, &[deleted], false), expected);
     }
 }
 
@@ -67,10 +122,13 @@ fn scope_survives_the_conversion_to_a_grant() {
         ),
     ] {
         let scope = Scope::of(&new).unwrap();
-        let GrantRequest { principal, permissions, prefix, exact } = scope.request(&[Push].into());
+        let entry = Entry { permissions: [Push].into(), operations: [WRITE].into() };
+        let GrantRequest { principal, permissions, prefix, exact, kafka_acls } = scope.request(&entry);
         assert_eq!((principal.as_str(), prefix.as_str(), exact), expected);
-        let grants = decode(vec![AccessGrant { principal, permission: permissions[0], prefix, exact }]);
-        assert_eq!(grants, Grants::from([(scope, [Push].into())]));
+        let kafka_acls = vec![KafkaAcl { principal: principal.clone(), ..kafka_acls[0].clone() }];
+        let grants = vec![AccessGrant { principal, permission: permissions[0], prefix, exact }];
+        let policy = Policy::decode(ListGrantsResponse { grants, kafka_acls, ..Default::default() });
+        assert_eq!(policy.0, BTreeMap::from([(scope, entry)]));
     }
 }
 
@@ -116,22 +174,21 @@ fn filter_selects_patterns() {
 async fn deletion_reports_what_remains_and_what_else_is_gone() {
     let call = Call::for_test(Router::new(), 3);
     let (topic, cluster) = (scope(TOPIC, "x"), scope(CLUSTER, "kafka-cluster"));
-    for (held, operation, is_deleted, expected) in [
-        ((&topic, vec![Consume]), READ, true, vec![READ]),
-        ((&topic, vec![Consume]), DESCRIBE, false, vec![DESCRIBE]),
-        ((&topic, vec![Push]), IDEMPOTENT_WRITE, false, vec![IDEMPOTENT_WRITE]),
-        ((&topic, vec![Manage]), DELETE, false, vec![DELETE]),
-        ((&topic, vec![Push, Consume, Manage]), WRITE, true, vec![WRITE, ALL]),
-        ((&cluster, vec![Admin]), ANY, false, vec![ALL]),
+    for (scope, held, created, operation, is_deleted, expected) in [
+        (&topic, vec![Consume], vec![], READ, true, vec![READ]),
+        (&topic, vec![], vec![READ, DESCRIBE], DESCRIBE, true, vec![DESCRIBE]),
+        (&topic, vec![], vec![READ, DESCRIBE], READ, true, vec![READ, DESCRIBE]),
+        (&topic, vec![Manage], vec![], DELETE, false, vec![DELETE]),
+        (&topic, vec![Push, Consume, Manage], vec![], ALL, true, vec![ALL]),
+        (&cluster, vec![Admin], vec![], ANY, false, vec![ALL]),
     ] {
-        let mut grants = Grants::from([(held.0.clone(), held.1.into_iter().collect())]);
-        let (before, filters) = (list(&grants), [filter(operation)]);
-        let matched: Acls =
-            matching(&before, &filters[0]).map(|(scope, one)| (scope.clone(), [one].into())).collect();
-        for (scope, revoked) in select(&matched) {
-            grants.entry(scope).or_default().retain(|one| !revoked.contains(one));
-        }
-        let changed = Changed { acls: list(&grants), failures: BTreeMap::new() };
+        let mut policy = granted(scope, &held);
+        change(&mut policy, scope, &created, true);
+        let (before, filters) = (policy.list(), [filter(operation)]);
+        let named = Vec::from_iter(matching(&before, &filters[0]).map(|(_, one)| one));
+        change(&mut policy, scope, &named, false);
+        let matched = Acls::from([(scope.clone(), named.into_iter().collect())]);
+        let changed = Changed { acls: policy.list(), policy, failures: BTreeMap::new() };
         let results = report_deletion(&call, &filters, &before, matched, &changed);
         let listed = Vec::from_iter(results[0].acls.iter().map(|one| one.operation));
         assert_eq!((results[0].error_code == ErrorCode::NONE, listed), (is_deleted, expected));

@@ -22,9 +22,9 @@ use crate::call::{Call, run_all};
 use crate::error::{Failure, Operation};
 use crate::fetch::not_leader;
 
-/// The bits of Kafka's ACL operations that the `group` permission allows: READ, DELETE and DESCRIBE (KIP-430).
-const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
-/// The only operation that the `monitor` permission allows.
+// The bits of Kafka's ACL operations (KIP-430).
+const READ: i32 = 1 << 3;
+const DELETE: i32 = 1 << 6;
 const DESCRIBE: i32 = 1 << 8;
 /// The first version of DescribeGroups in which a missing consumer group is an error (KIP-1043).
 const NOT_FOUND_VERSION: i16 = 6;
@@ -100,10 +100,11 @@ pub(crate) async fn describe_groups(call: &Call, request: DescribeGroupsRequest)
 
 /// Returns the bits of the client's operations on a consumer group, if they are `requested`.
 pub(super) fn authorized_operations(call: &Call, name: &str, requested: bool) -> i32 {
-    match requested {
-        false => i32::MIN,
-        true if call.allows(Permission::Group, name) => OPERATIONS,
-        true => DESCRIBE,
+    let bit = |permission, bit| if call.allows(permission, name) { bit } else { 0 };
+    if requested {
+        DESCRIBE | bit(Permission::Group, READ) | bit(Permission::DeleteGroup, DELETE)
+    } else {
+        i32::MIN
     }
 }
 

@@ -126,6 +126,16 @@ impl AccessControl {
         Ok(self.authorizer.check_consumer_group(caller, name)?)
     }
 
+    /// See [`Authorizer::check_group_deletion`].
+    pub(crate) fn check_group_deletion(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        topics: &[&str],
+    ) -> Result<(), PopError> {
+        Ok(self.authorizer.check_group_deletion(caller, name, topics)?)
+    }
+
     /// Checks that `caller` has the transaction permission on a transactional ID.
     pub(crate) fn check_transactional_id(&self, caller: &Caller, name: &str) -> Result<(), PopError> {
         Ok(self.authorizer.check_transactional_id(caller, name)?)
