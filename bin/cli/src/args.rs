@@ -333,15 +333,19 @@ pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
     text.parse::<ProducerId>().map_err(String::from)
 }
 
-/// Parses a duration such as `5s`, `200ms` or `1m`; a bare number means seconds. The limit is 100 years, so
+/// Parses a duration such as `5s`, `200ms` or `1m`. Only 0 needs no unit. The limit is 100 years, so
 /// that deadlines and conversions cannot overflow.
 ///
 /// # Errors
 /// Returns a message if `text` is not a duration or exceeds the limit.
 pub fn duration(text: &str) -> Result<Duration, String> {
     const MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
-    let parsed = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
-    match parsed.map_err(|error| error.to_string())? {
+    match text.trim().parse::<u64>() {
+        Ok(0) => return Ok(Duration::ZERO),
+        Ok(number) => return Err(format!("needs a unit, such as {number}s, {number}m, {number}h or {number}d")),
+        Err(_) => {}
+    }
+    match humantime::parse_duration(text).map_err(|error| error.to_string())? {
         duration if duration <= MAX => Ok(duration),
         _ => Err("must be at most 100 years".to_owned()),
     }
@@ -397,9 +401,10 @@ mod tests {
 
     #[test]
     fn argument_values_are_parsed() {
-        assert_eq!(duration("5"), Ok(Duration::from_secs(5)));
+        assert_eq!((duration("5s"), duration("0")), (Ok(Duration::from_secs(5)), Ok(Duration::ZERO)));
+        assert!(duration("30").unwrap_err().contains("needs a unit, such as 30s"));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
-        assert!(duration("soon").is_err() && duration(&u64::MAX.to_string()).is_err());
+        assert!(duration("soon").is_err() && duration("200years").is_err());
         assert_eq!(pair("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert!(pair("a").is_err());
         let id = ProducerId(*b"billing-1\0\0\0\0\0\0\0");
