@@ -342,7 +342,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     const MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
     match text.trim().parse::<u64>() {
         Ok(0) => return Ok(Duration::ZERO),
-        Ok(number) => return Err(format!("needs a unit, such as {number}s, {number}m, {number}h or {number}d")),
+        Ok(number) => {
+            return Err(format!("needs a unit, such as {number}s, {number}m, {number}h or {number}d"));
+        }
         Err(_) => {}
     }
     match humantime::parse_duration(text).map_err(|error| error.to_string())? {

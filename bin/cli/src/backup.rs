@@ -504,6 +504,9 @@ async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
         let planned = trunkline_backup::prune(&location, &options(true)).await?;
         if !planned.removed.is_empty() {
             args.confirm.ask(context, &format!("This deletes {} for good.", describe_prune(&planned)))?;
+            // A backup that has finished meanwhile would displace another one.
+            let current = trunkline_backup::prune(&location, &options(true)).await?;
+            crate::confirm::unchanged(&planned.removed, &current.removed)?;
         }
     }
     let report =

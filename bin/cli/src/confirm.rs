@@ -18,6 +18,25 @@ impl Confirm {
         !self.yes
     }
 
+    /// Like [`Self::ask`], but the answer covers only what was shown. `subject` looks up the facts that identify it, and
+    /// runs before `consequences` is awaited and again after the answer. Neither runs if `--yes` is given.
+    ///
+    /// # Errors
+    /// Also fails if the two results of `subject` differ.
+    pub(crate) async fn ask_about<T: PartialEq, F: Future<Output = Result<T, Failure>>>(
+        self,
+        context: &mut Context,
+        subject: impl Fn() -> F,
+        consequences: impl Future<Output = Result<String, Failure>>,
+    ) -> Result<(), Failure> {
+        if self.yes {
+            return Ok(());
+        }
+        let shown = subject().await?;
+        self.ask(context, &consequences.await?)?;
+        unchanged(&shown, &subject().await?)
+    }
+
     /// Prints `consequences` to standard error, and waits for the answer. Does nothing if `--yes` is given.
     ///
     /// # Errors
@@ -44,4 +63,14 @@ impl Confirm {
             _ => Err(Failure::Failed("canceled; nothing was changed".to_owned())),
         }
     }
+}
+
+/// Fails unless the `current` subject of a confirmation is the one that was `shown`.
+pub(crate) fn unchanged<T: PartialEq>(shown: &T, current: &T) -> Result<(), Failure> {
+    if shown == current {
+        return Ok(());
+    }
+    let problem =
+        "nothing was changed, because the description is out of date; repeat the command to see the new one";
+    Err(Failure::Failed(problem.to_owned()))
 }

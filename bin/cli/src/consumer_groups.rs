@@ -15,7 +15,7 @@ use trunkline_json::{to_json, with_fields};
 use trunkline_types::Partition;
 
 use crate::args::{Connection, Position, StartAt, named_partition, partition};
-use crate::confirm::Confirm;
+use crate::confirm::{Confirm, unchanged};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::listing::ProbeTopics;
@@ -293,6 +293,10 @@ async fn reset(args: ResetArgs, context: &mut Context) -> Result<(), Failure> {
     if args.confirm.is_needed() && !args.dry_run {
         let planned = client.reset_offsets(&request).await?;
         args.confirm.ask(context, &consequences(&args, &previous, &planned))?;
+        unchanged(&previous, &client.offsets(&args.consumer_group, &args.topic).await?)?;
+        // A position such as `latest` can have moved meanwhile.
+        request.message_ids =
+            planned.iter().map(|new| (new.partition, new.offset.cast_unsigned() + 1)).collect();
     }
     request.dry_run = args.dry_run;
     let mut table = Listing::new(&["topic", "partition", "previous offset", "offset"], &[1, 2, 3]);

@@ -127,9 +127,8 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
 async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> {
     let (client, topic) = (context.client(&args.connection)?, args.topic.as_str());
     let response = if args.all {
-        if args.confirm.is_needed() {
-            args.confirm.ask(context, &losses::of_delayed(&client, topic).await?)?;
-        }
+        let subject = || losses::topic_identity(&client, topic);
+        args.confirm.ask_about(context, subject, losses::of_delayed(&client, topic)).await?;
         let cancelled = client.cancel_all_delayed_messages(topic).await?;
         CancelDelayedMessagesResponse { cancelled, not_waiting: Vec::new() }
     } else {

@@ -9,7 +9,7 @@ use trunkline_api::cause::Cause;
 use trunkline_api::status::not_found;
 use trunkline_client::api::{
     GetTopicResponse, ListConsumerGroupsRequest, ListSubscriptionsRequest, StartPosition, Subscription,
-    TopicOptions,
+    Topic, TopicOptions,
 };
 use trunkline_client::{Client, Code, StartAt};
 use trunkline_health::{
@@ -43,6 +43,33 @@ async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Fa
         Err(error) if error.code() == Code::NotFound => Err(no_such_topic(topic)),
         found => Ok(found?),
     }
+}
+
+/// Returns the ID and the options of a topic, as the subject of a confirmation.
+pub(crate) async fn topic_identity(client: &Client, topic: &str) -> Result<Option<Topic>, Failure> {
+    Ok(find_topic(client, topic).await?.topic)
+}
+
+/// Like [`topic_identity`], with the names of the subscriptions, if they can be listed.
+pub(crate) async fn topic_with_consumers(
+    client: &Client,
+    topic: &str,
+) -> Result<(Option<Topic>, Vec<String>), Failure> {
+    let subscriptions = listing::all_subscriptions(client, topic, "").await.unwrap_or_default();
+    Ok((topic_identity(client, topic).await?, subscriptions.into_iter().map(|one| one.consumer).collect()))
+}
+
+/// Returns the topic and the subscription without its progress, as the subject of a confirmation.
+pub(crate) async fn subscription_identity(
+    client: &Client,
+    topic: &str,
+    consumer: &str,
+) -> Result<(Option<Topic>, Subscription), Failure> {
+    let found = match client.subscription(topic, consumer).await {
+        Err(error) if error.code() == Code::NotFound => return Err(no_such_subscription(topic, consumer)),
+        found => found?.subscription.unwrap_or_default(),
+    };
+    Ok((topic_identity(client, topic).await?, Subscription { position: 0, ..found }))
 }
 
 /// Like [`retained_messages`], but exact for a compacted topic that has statistics.

@@ -1,6 +1,9 @@
 //! `trunkline seek`: moves a subscription's position.
 
+use std::collections::BTreeMap;
+
 use trunkline_client::api::SeekResponse;
+use trunkline_client::{Client, StartAt};
 use trunkline_json::to_json;
 use trunkline_types::{Partition, PartitionCount};
 
@@ -43,14 +46,27 @@ pub struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let to = args.to.at.start(context.process.wall_clock_ms());
+    let now_ms = context.process.wall_clock_ms();
+    let to = args.to.at.start(now_ms);
     let partition = named_partition(args.partition, &[Some(args.to)])?;
     let client = args.time.apply(context.client(&args.connection)?).in_partition(partition);
     let (topic, consumer) = (args.topic.as_str(), args.consumer.as_str());
-    if args.confirm.is_needed() {
-        args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, partition, to).await?)?;
+    // The end of the topic moves while the user reads the question, and the seek must not skip those messages too.
+    let is_after_end =
+        args.to.at == StartAt::Latest || args.to.at.at_ms(now_ms).is_some_and(|ms| ms > now_ms);
+    let mut shown_ends = BTreeMap::new();
+    if is_after_end && args.confirm.is_needed() {
+        shown_ends = ends(&client, topic, partition).await?;
     }
-    let (subscription, delayed_messages) = client.seek_and_count_delayed(topic, consumer, to).await?;
+    let subject = || losses::subscription_identity(&client, topic, consumer);
+    args.confirm
+        .ask_about(context, subject, losses::of_seek(&client, topic, consumer, partition, to))
+        .await?;
+    let (subscription, delayed_messages) = if shown_ends.is_empty() {
+        client.seek_and_count_delayed(topic, consumer, to).await?
+    } else {
+        client.seek_partitions(topic, consumer, shown_ends).await?
+    };
     let is_only_first = match partition {
         Some(partition) => partition == Partition::FIRST,
         None => client.partition_count(topic).await.unwrap_or_default() == PartitionCount::ONE,
@@ -72,4 +88,15 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
     let response = SeekResponse { subscription: Some(subscription), delayed_messages };
     Ok(context.out.print_line(to_json(&response), &text)?)
+}
+
+/// Returns the ID of the next message in `partition`, or in each partition.
+async fn ends(
+    client: &Client,
+    topic: &str,
+    partition: Option<Partition>,
+) -> Result<BTreeMap<u32, u64>, Failure> {
+    let all = client.message_ids_by_partition(topic, StartAt::Earliest, StartAt::Latest).await?;
+    let ends = (0..).zip(all).map(|(number, ids)| (number, ids.end));
+    Ok(ends.filter(|(number, _)| partition.is_none_or(|only| only.get() == *number)).collect())
 }

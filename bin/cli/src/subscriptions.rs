@@ -118,9 +118,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         }
         Command::Delete { topic, consumer, confirm, connection } => {
             let client = context.client(&connection)?;
-            if confirm.is_needed() {
-                confirm.ask(context, &losses::of_subscription(&client, &topic, &consumer).await?)?;
-            }
+            let subject = || losses::subscription_identity(&client, &topic, &consumer);
+            confirm.ask_about(context, subject, losses::of_subscription(&client, &topic, &consumer)).await?;
             if !client.delete_subscription(&topic, &consumer).await? {
                 return Err(losses::no_such_subscription(&topic, &consumer));
             }

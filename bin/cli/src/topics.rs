@@ -12,7 +12,7 @@ use trunkline_types::{ByteSize, Partition, PartitionedId};
 
 use self::options::OptionFlags;
 use crate::args::{Connection, LabelChanges, pair};
-use crate::confirm::Confirm;
+use crate::confirm::{Confirm, unchanged};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::listing::ProbeTopics;
@@ -153,10 +153,12 @@ async fn update(
         return Err(Failure::Usage("give at least one option to change".to_owned()));
     }
     let client = context.client(connection)?;
-    if confirm.is_needed()
-        && let Some(consequences) = losses::of_update(&client, topic, &options, &paths).await?
-    {
-        confirm.ask(context, &consequences)?;
+    if confirm.is_needed() {
+        let shown = losses::topic_identity(&client, topic).await?;
+        if let Some(consequences) = losses::of_update(&client, topic, &options, &paths).await? {
+            confirm.ask(context, &consequences)?;
+            unchanged(&shown, &losses::topic_identity(&client, topic).await?)?;
+        }
     }
     let topic = client.update_topic_moving_keys(topic, options, &paths).await?;
     describe(context, &topic, None)
@@ -185,7 +187,7 @@ async fn trim(
     let consequences = format!(
         "This permanently deletes the messages below {below} in partition {partition} of {topic}, even if they have not been read."
     );
-    confirm.ask(context, &consequences)?;
+    confirm.ask_about(context, || losses::topic_identity(&client, topic), async { Ok(consequences) }).await?;
     let earliest = client.trim_partition(topic, partition, below).await?;
     let line = json!({"topic": topic, "partition": partition, "earliest": earliest.to_string()});
     Ok(context
@@ -200,9 +202,8 @@ async fn delete(
     context: &mut Context,
 ) -> Result<(), Failure> {
     let client = context.client(connection)?;
-    if confirm.is_needed() {
-        confirm.ask(context, &losses::of_topic(&client, topic).await?)?;
-    }
+    let subject = || losses::topic_with_consumers(&client, topic);
+    confirm.ask_about(context, subject, losses::of_topic(&client, topic)).await?;
     if !client.delete_topic(topic).await? {
         return Err(losses::no_such_topic(topic));
     }

@@ -136,3 +136,48 @@ async fn harmless_and_confirmed_updates_do_not_ask() {
     }
     assert_eq!(changes.load(Ordering::Relaxed), 5);
 }
+
+pub(super) fn answer_yes(context: &mut Context) {
+    (context.interactive, context.stdin_is_terminal) = (true, true);
+    context.stdin = Some(Box::new(&b"y\n"[..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn answer_does_not_cover_a_topic_that_was_created_again() {
+    let (fixture, lookups) = (Fixture::new(), Arc::new(std::sync::atomic::AtomicU64::new(0)));
+    let router = Router::new().unary(topic_service::GET_TOPIC, move |_, _| {
+        let topic = Some(Topic { topic_id: lookups.fetch_add(1, Ordering::Relaxed), ..Topic::default() });
+        async { Ok(GetTopicResponse { topic, ..Default::default() }) }
+    });
+    fixture.server.add_routes(&fixture.network, router);
+    for args in ["topics delete t", "topics update t --retention-bytes 1MiB", "delayed cancel t --all"] {
+        let (exit, _, err) = fixture.run_with(args, answer_yes).await;
+        assert!(exit == Exit::Failed && err.contains("out of date"), "{args}: {err}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn confirmed_seek_to_the_end_skips_only_the_messages_that_were_shown() {
+    let (fixture, seeks) = (Fixture::new(), Arc::new(Mutex::new(Vec::new())));
+    let sink = seeks.clone();
+    let router = Router::new()
+        .unary(topic_service::GET_TOPIC, |_, _| async {
+            Ok(GetTopicResponse { earliest: 1, watermark: 110, ..Default::default() })
+        })
+        .unary(pop_service::GET_SUBSCRIPTION, |_, _| async {
+            Ok(GetSubscriptionResponse { subscription: Some(Subscription::default()), status: None })
+        })
+        .unary(pop_service::SEEK, move |_, request| {
+            sink.lock().unwrap().push((request.to, Vec::from_iter(request.message_ids)));
+            async {
+                Ok(trunkline_api::v1::SeekResponse {
+                    subscription: Some(Subscription::default()),
+                    delayed_messages: 0,
+                })
+            }
+        });
+    fixture.server.add_routes(&fixture.network, router);
+    let (exit, _, err) = fixture.run_with("seek t billing --to latest", answer_yes).await;
+    assert!(exit == Exit::Done && err.contains("skip 110 messages"), "{err}");
+    assert_eq!(*seeks.lock().unwrap(), [(None, vec![(0, 111)])]);
+}

@@ -108,6 +108,18 @@ async fn changes_need_confirmation_and_report_rejections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn confirmed_reset_commits_the_offsets_that_were_shown() {
+    let (fixture, resets) = start_server();
+    let (exit, ..) =
+        fixture.run_with("consumer-groups reset g a --to latest", super::confirming::answer_yes).await;
+    let request = resets.lock().unwrap().pop().unwrap();
+    assert_eq!(
+        (exit, request.dry_run, request.message_ids),
+        (Exit::Done, false, [(0, 21), (1, 21), (2, 21)].into())
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn offset_is_one_below_the_message_id() {
     let (fixture, resets) = start_server();
     for flags in ["--partition 2 --offset 20", "--to 2:21"] {
