@@ -110,8 +110,7 @@ async fn changes_need_confirmation_and_report_rejections() {
 #[tokio::test(start_paused = true)]
 async fn confirmed_reset_commits_the_offsets_that_were_shown() {
     let (fixture, resets) = start_server();
-    let (exit, ..) =
-        fixture.run_with("consumer-groups reset g a --to latest", super::confirming::answer_yes).await;
+    let (exit, ..) = fixture.run_with("consumer-groups reset g a --to latest", confirming::answer_yes).await;
     let request = resets.lock().unwrap().pop().unwrap();
     assert_eq!(
         (exit, request.dry_run, request.message_ids),
