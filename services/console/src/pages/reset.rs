@@ -3,13 +3,13 @@
 use axum::Form;
 use axum::extract::Query;
 use axum::response::Redirect;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
+use trunkline_api::status::invalid;
+use trunkline_client::StartAt;
 use trunkline_client::api::{CommittedOffset, ResetOffsetsRequest};
-use trunkline_client::{Client, StartAt};
-use trunkline_types::Partition;
+use trunkline_types::{Partition, PartitionedId};
 
 use super::consumer_groups::Name;
 use crate::form::{self, Input, POSITION_EXAMPLES};
@@ -17,8 +17,6 @@ use crate::format::{NONE, untrusted};
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice, table};
 use crate::session::Session;
 use crate::urls;
-
-const CONCURRENT_RESETS: usize = 16;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -34,14 +32,14 @@ pub(super) struct Reset {
 
 impl Reset {
     /// Returns the request that moves the selected partitions to the position `to`.
-    fn request(&self, name: &str, to: &str, now_ms: u64) -> Result<(ResetOffsetsRequest, StartAt), Status> {
-        let (partition, to) = form::position("Position", to, form::partition(&self.partition)?)?;
+    fn request(&self, name: &str, now_ms: u64) -> Result<(ResetOffsetsRequest, StartAt), Status> {
+        let (partition, to) = form::position("Position", &self.to, form::partition(&self.partition)?)?;
         let request = ResetOffsetsRequest {
             consumer_group: name.to_owned(),
             topic: self.topic.trim().to_owned(),
             to: Some(to.start(now_ms)),
             partition: partition.map(Partition::get),
-            dry_run: false,
+            ..ResetOffsetsRequest::default()
         };
         Ok((request, to))
     }
@@ -91,7 +89,7 @@ pub(super) async fn review(
 }
 
 async fn confirmation(session: &Session, name: &str, reset: &Reset) -> Result<Page, Status> {
-    let (mut request, to) = reset.request(name, &reset.to, session.now_ms())?;
+    let (mut request, to) = reset.request(name, session.now_ms())?;
     request.dry_run = true;
     let client = session.client()?;
     let planned = client.reset_offsets(&request).await?;
@@ -131,25 +129,12 @@ pub(super) async fn submit(
     Query(Name { name }): Query<Name>,
     Form(reset): Form<Reset>,
 ) -> Result<Redirect, Page> {
-    let positions = match reset.ids.as_str() {
-        "" => vec![reset.to.as_str()],
-        ids => Vec::from_iter(ids.split(' ')),
-    };
-    let title = match positions.len() {
-        1 => "The reset has failed",
-        _ => "The reset has failed, and may have moved only some partitions",
-    };
-    let mut requests = Vec::new();
-    for to in positions {
-        requests.push(reset.request(&name, to, session.now_ms())?.0);
+    let (mut request, _) = reset.request(&name, session.now_ms())?;
+    for text in reset.ids.split_whitespace() {
+        let id = text.parse::<PartitionedId>().map_err(|_| invalid("ids", "must be message IDs"))?;
+        request.message_ids.insert(id.partition.get(), id.id.0);
     }
-    send(&session.waiting_client()?, &requests)
-        .await
-        .map_err(|error| reset.rejected(&name, title, &error))?;
+    let result = session.waiting_client()?.reset_offsets(&request).await;
+    result.map_err(|error| reset.rejected(&name, "The reset has failed", &error))?;
     Ok(Redirect::to(&format!("{}&reset=true", urls::consumer_group("", &name))))
-}
-
-async fn send(client: &Client, requests: &[ResetOffsetsRequest]) -> Result<(), Status> {
-    let calls = Vec::from_iter(requests.iter().map(|request| client.reset_offsets(request)));
-    stream::iter(calls).buffered(CONCURRENT_RESETS).try_collect::<Vec<_>>().await.map(drop)
 }

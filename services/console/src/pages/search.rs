@@ -254,7 +254,7 @@ pub(super) async fn run(client: &Client, browse: &Browse) -> Found {
 
 async fn try_run(client: &Client, browse: &Browse) -> Result<Found, Status> {
     let Selection { partition, from, until, last } = browse.selection()?;
-    let start = from.unwrap_or(StartAt::Earliest);
+    let (start, client) = (from.unwrap_or(StartAt::Earliest), &client.by_timestamps());
     let selected = match partition {
         Some(one) => vec![client.in_partition(one).message_ids(&browse.topic, start, until).await?],
         None => client.message_ids_by_partition(&browse.topic, start, until).await?,

@@ -23,9 +23,16 @@ pub(super) struct Seek {
     /// Empty for all partitions.
     partition: String,
     to: String,
+    /// Whether `to` is the time at which `latest` was reviewed.
+    is_latest: bool,
 }
 
 impl Seek {
+    /// Returns a client for which a time has the right meaning. A timestamp must not make a new message count as old.
+    fn client(client: &Client, is_latest: bool) -> Client {
+        if is_latest { client.clone() } else { client.by_timestamps() }
+    }
+
     pub(super) fn new(topic: &str, consumer: &str) -> Self {
         Self { topic: topic.to_owned(), consumer: consumer.to_owned(), ..Self::default() }
     }
@@ -81,6 +88,8 @@ struct Preview {
 
 async fn preview(client: &Client, seek: &Seek, now_ms: u64) -> Result<Preview, Status> {
     let (Seek { topic, consumer, .. }, (selected, to)) = (seek, seek.target()?);
+    let is_latest = to == StartAt::Latest;
+    let client = &Seek::client(client, is_latest);
     let is_partitioned = client.current_topic(topic).await?.partitions.len() > 1;
     // The pages show the IDs of partition 0 without its number.
     if selected.is_some() || !is_partitioned || matches!(to, StartAt::MessageId(_)) {
@@ -96,7 +105,7 @@ async fn preview(client: &Client, seek: &Seek, now_ms: u64) -> Result<Preview, S
         });
     }
     // One seek can move all partitions to a time, but not to their own IDs.
-    let to = if to == StartAt::Latest { StartAt::Time(now_ms) } else { to };
+    let to = if is_latest { StartAt::Time(now_ms) } else { to };
     let all = client.preview_seek_partitions(topic, consumer, to.start(now_ms)).await?;
     let (to, place) = match to.at_ms(now_ms).map(timestamp::from_ms) {
         Some(time) => (time.to_string(), format!("{} UTC in each partition", format::time(Some(time)))),
@@ -119,6 +128,7 @@ pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Resul
         }
     };
     let Seek { topic, consumer, .. } = &seek;
+    let is_latest = seek.target().is_ok_and(|(_, to)| to == StartAt::Latest);
     let body = html! {
         div.narrow.stack {
             (heading("Confirm the seek", format!("Subscription {consumer} of {topic}"), ""))
@@ -128,6 +138,7 @@ pub(super) async fn confirm(session: Session, Query(seek): Query<Seek>) -> Resul
                 input type="hidden" name="consumer" value=(consumer);
                 input type="hidden" name="partition" value=(partition);
                 input type="hidden" name="to" value=(to);
+                input type="hidden" name="is_latest" value=(is_latest);
                 p {
                     "Delivery continues at " (place) ". Clients can no longer acknowledge the messages "
                     "that they hold now. Other subscriptions are not affected."
@@ -149,6 +160,7 @@ pub(super) async fn submit(session: Session, Form(seek): Form<Seek>) -> Result<R
 
 async fn move_subscription(client: &Client, seek: &Seek, now_ms: u64) -> Result<Redirect, Status> {
     let (selected, to) = seek.target()?;
+    let client = Seek::client(client, seek.is_latest);
     client.in_partition(selected).seek(&seek.topic, &seek.consumer, to.start(now_ms)).await?;
     let moved = if let StartAt::MessageId(id) = to { id } else { 0 };
     let url = urls::subscription(&seek.topic, &seek.consumer);
