@@ -110,10 +110,11 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
     let headings = ["id", "original id", "attempts", "reason", "time", "state", "key", "payload"];
     let mut table = Listing::new(&headings, &[0, 1, 2]);
     let max = args.max.unwrap_or(u64::MAX);
-    let mut remaining = max;
+    let (mut remaining, mut is_cut_off) = (max, false);
     while remaining > 0 {
         request.page_size = u32::try_from(remaining.min(PAGE_SIZE_MAX as u64)).unwrap_or(u32::MAX);
         let page = client.list_dead_letters(&request).await.map_err(failure)?;
+        is_cut_off |= page.cut_off;
         for dead_letter in page.dead_letters.iter().filter(|one| !(args.hide_redriven && one.redriven)) {
             let Some(received) = &dead_letter.message else { continue };
             remaining -= 1;
@@ -137,6 +138,7 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
             break;
         }
     }
+    context.warn_if_cut_off(is_cut_off);
     if remaining < max {
         context.out.print_listing(&table)?;
     } else {

@@ -52,6 +52,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let (mut details, mut found, mut failed, mut is_cut_off) = (Vec::new(), false, false, false);
     loop {
         let page = client.list_subscriptions(&request).await?;
+        is_cut_off |= page.cut_off;
         for (subscription, status) in page.subscriptions.into_iter().zip(page.statuses) {
             found = true;
             is_cut_off |= status.cut_off;
@@ -78,8 +79,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     details.truncate(args.top.map_or(usize::MAX, usize::from));
     context.warn_if_cut_off(is_cut_off);
     print(context, &details)?;
-    // Consumer groups cannot be listed without a quorum.
-    if args.consumer.is_empty() && !is_cut_off {
+    if args.consumer.is_empty() && is_cut_off {
+        context.note("consumer groups are left out, because they cannot be listed there");
+    } else if args.consumer.is_empty() {
         print_consumer_groups(&client, &args, context).await?;
     }
     if failed { Err(Failure::AlreadyReported) } else { Ok(()) }

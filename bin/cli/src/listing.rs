@@ -12,15 +12,25 @@ pub(crate) async fn all_subscriptions(
     topic: &str,
     consumer: &str,
 ) -> Result<Vec<Subscription>, Failure> {
+    Ok(subscriptions_and_cut_off(client, topic, consumer).await?.0)
+}
+
+/// Like [`all_subscriptions`], and also returns whether a page came from a datacenter that is cut off.
+pub(crate) async fn subscriptions_and_cut_off(
+    client: &Client,
+    topic: &str,
+    consumer: &str,
+) -> Result<(Vec<Subscription>, bool), Failure> {
     let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
     let mut request = ListSubscriptionsRequest { topic, consumer, ..ListSubscriptionsRequest::default() };
-    let mut subscriptions = Vec::new();
+    let (mut subscriptions, mut is_cut_off) = (Vec::new(), false);
     loop {
         let page = client.list_subscriptions(&request).await?;
+        is_cut_off |= page.cut_off;
         subscriptions.extend(page.subscriptions);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
-            return Ok(subscriptions);
+            return Ok((subscriptions, is_cut_off));
         }
     }
 }

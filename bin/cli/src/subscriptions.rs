@@ -90,7 +90,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     match command {
         Command::List { topic, consumer, owners, probes, connection } => {
             let client = context.client(&connection)?;
-            let subscriptions = listing::all_subscriptions(&client, &topic, &consumer).await?;
+            let (subscriptions, is_cut_off) =
+                listing::subscriptions_and_cut_off(&client, &topic, &consumer).await?;
+            context.warn_if_cut_off(is_cut_off);
             let mut table = match owners {
                 true => Listing::new(&["topic", "consumer", "destinations and owners"], &[]),
                 false => Listing::new(&["topic", "consumer", "position"], &[2]),

@@ -221,8 +221,10 @@ async fn list(
     let mut request = ListTopicsRequest { prefix, with_stats: true, ..ListTopicsRequest::default() };
     let mut table =
         Listing::new(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
+    let mut is_cut_off = false;
     loop {
         let page = client.list_topics(&request).await?;
+        is_cut_off |= page.cut_off;
         for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
             let (options, stats) = (topic.options.clone().unwrap_or_default(), page.stats.get(&topic.name));
             let mut cells = vec![topic.name.clone(), topic.topic_id.to_string(), options::level(&options)];
@@ -235,6 +237,7 @@ async fn list(
             break;
         }
     }
+    context.warn_if_cut_off(is_cut_off);
     Ok(context.out.print_listing(&table)?)
 }
 

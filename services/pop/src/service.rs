@@ -357,10 +357,15 @@ impl PopService for PopServer {
             by_severity: request.order_by_severity,
             partial_names: request.partial_names,
         };
-        if request.order_by_lag || request.order_by_severity {
-            return self.subscriptions.list_ranked(list, validate::deadline(&context)).await;
-        }
-        self.subscriptions.list(list, validate::deadline(&context)).await
+        let page = if request.order_by_lag || request.order_by_severity {
+            self.subscriptions.list_ranked(list, validate::deadline(&context)).await?
+        } else {
+            self.subscriptions.list(list, validate::deadline(&context)).await?
+        };
+        Ok(v1::ListSubscriptionsResponse {
+            cut_off: self.shared.topics.client().is_cut_off_from_any(),
+            ..page
+        })
     }
 
     async fn get_history(

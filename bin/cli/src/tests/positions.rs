@@ -85,6 +85,7 @@ fn start_server() -> (Fixture, RequestLog) {
                 next_page_token: String::new(),
                 total_size: 3,
                 omitted_without_consumer: 0,
+                cut_off: false,
                 statuses: vec![
                     status(3),
                     SubscriptionStatus { error: failed, ..Default::default() },
@@ -237,4 +238,24 @@ async fn lag_reports_partial_failures() {
     let (_, out, _) = fixture.run("lag").await;
     assert!(out.contains("6.250s") && out.contains(" ? "), "{out}");
     assert!(out.contains(" 3 (growing) ") && !out.contains("9 (growing)"), "{out}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_of_a_cut_off_datacenter_is_marked() {
+    let router = Router::new()
+        .unary(topic_service::LIST_TOPICS, |_, _| async {
+            Ok(ListTopicsResponse { cut_off: true, ..Default::default() })
+        })
+        .unary(pop_service::LIST_SUBSCRIPTIONS, |_, _| async {
+            Ok(ListSubscriptionsResponse { cut_off: true, ..Default::default() })
+        })
+        .unary(pop_service::LIST_DEAD_LETTERS, |_, _| async {
+            Ok(trunkline_api::v1::ListDeadLettersResponse { cut_off: true, ..Default::default() })
+        });
+    let fixture = Fixture::new();
+    fixture.server.add_routes(&fixture.network, router);
+    for args in ["topics list", "subscriptions list", "dead-letters list t c", "lag"] {
+        let (exit, _, err) = fixture.run(args).await;
+        assert!(exit == Exit::Done && err.contains("cut off"), "{args}: {err}");
+    }
 }

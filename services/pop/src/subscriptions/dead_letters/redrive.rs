@@ -186,6 +186,7 @@ impl RedriveHandler {
             dead_letters,
             next_page_token: next_page.map(PageToken::encode).unwrap_or_default(),
             dead_letter_topic: target.source.as_str().to_owned(),
+            cut_off: self.shared.topics.client().is_cut_off(&target.source),
         })
     }
 
