@@ -140,8 +140,11 @@ impl Client {
     /// # Errors
     /// Returns the server's or the transport's error.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
-        self.call(push_service::GET_RECEIPT, &GetReceiptRequest { receipt: receipt.to_owned(), offset: 0 })
-            .await
+        self.call(
+            push_service::GET_RECEIPT,
+            &GetReceiptRequest { receipt: receipt.to_owned(), ..Default::default() },
+        )
+        .await
     }
 
     /// Creates a topic with default options.

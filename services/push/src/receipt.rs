@@ -63,9 +63,10 @@ pub(crate) async fn get(
     }
     let topic = map.partition_layout().topic_of(receipt.topic);
     authorize(ctx, caller, topic, deadline).await?;
+    let reach = if request.local_only { Reach::Datacenter } else { Reach::Cluster };
     let check_deadline = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
     let (mut status, is_deleted) = futures::join!(
-        ctx.replicas.query(&receipt, 1, deadline),
+        ctx.replicas.query(&receipt, 1, reach, deadline),
         ctx.topics.client().is_deleted(topic, Reach::Datacenter, check_deadline)
     );
     // Stores keep reporting a record's old status until they have purged its deleted topic.
@@ -73,7 +74,12 @@ pub(crate) async fn get(
         (status.duplicate, status.expired) = (false, false);
         status.sequenced = Some(MessageId(0));
     }
-    to_response(&receipt, topic, &status)
+    // The caller wants to know whether this datacenter can still serve the record, so one replica's response is enough.
+    if request.local_only && status.responded > 0 {
+        status.queried = status.responded;
+    }
+    let cut_off = ctx.topics.client().is_id_cut_off(topic);
+    Ok(GetReceiptResponse { cut_off, ..to_response(&receipt, topic, &status)? })
 }
 
 /// Returns the receipt of the message that `request` selects. The client libraries write its offset as a suffix.
@@ -130,6 +136,7 @@ fn to_response(
         partition: receipt.topic.partition().get(),
         message_id: status.sequenced.filter(|_| !is_delayed || status.duplicate).map_or(0, |id| id.0),
         datacenters: status.datacenters(),
+        cut_off: false,
     })
 }
 
@@ -156,7 +163,8 @@ mod tests {
     #[test]
     fn offset_can_be_a_suffix() {
         let parsed = |suffix: &str, offset| {
-            parse(&GetReceiptRequest { receipt: receipt().to_text() + suffix, offset }).ok()
+            parse(&GetReceiptRequest { receipt: receipt().to_text() + suffix, offset, local_only: false })
+                .ok()
         };
         assert_eq!([parsed(".7", 0), parsed("", 7)], [Some(receipt().skip(7)); 2]);
         assert_eq!([parsed(".", 0), parsed(".x", 0)], [None; 2]);

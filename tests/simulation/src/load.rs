@@ -267,7 +267,11 @@ impl Load {
             {
                 PushOutcome::Acked(acked) if !acked.receipt.is_empty() => Some((
                     message,
-                    GetReceiptRequest { receipt: acked.receipt.clone(), offset: acked.receipt_offset },
+                    GetReceiptRequest {
+                        receipt: acked.receipt.clone(),
+                        offset: acked.receipt_offset,
+                        local_only: false,
+                    },
                 )),
                 _ => None,
             };

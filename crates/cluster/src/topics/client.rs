@@ -142,6 +142,11 @@ impl TopicClient {
         self.changes.is_cut_off_from_any()
     }
 
+    /// Like [`Self::is_cut_off`], for a topic's ID.
+    pub fn is_id_cut_off(&self, topic: TopicId) -> bool {
+        self.changes.is_cut_off(self.group_of_id(topic))
+    }
+
     /// Returns whether this server receives the changes of the topic from a voter that is up to date. Makes no call.
     pub fn is_current(&self, name: &TopicName) -> bool {
         self.changes.is_current(self.group(name))

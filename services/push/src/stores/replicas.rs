@@ -13,6 +13,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{reason, unavailable};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::access::PerPrincipal;
+use trunkline_cluster::topics::Reach;
 use trunkline_placement::{BucketRole, holders};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Caller, Peer, TrafficClass, trace};
@@ -108,12 +109,20 @@ impl Replicas {
         }
     }
 
-    /// Queries all replicas of the receipt's bucket concurrently and merges their responses. Also queries its
+    /// Queries the receipt's replicas within `reach` concurrently and merges their responses. Also queries its
     /// leavers, which may have the only copies of a record that is not ordered yet. The status can cover up to `count`
     /// records of the receipt's batch.
-    pub(crate) async fn query(&self, receipt: &Receipt, count: u32, deadline: Instant) -> RecordStatus {
+    pub(crate) async fn query(
+        &self,
+        receipt: &Receipt,
+        count: u32,
+        reach: Reach,
+        deadline: Instant,
+    ) -> RecordStatus {
         let map = self.ctx.map();
-        let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
+        let normal_end = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
+        // A client leaves a datacenter in which no replica responds, so one that is only slow gets all the time.
+        let mut until = if reach == Reach::Datacenter { deadline } else { normal_end };
         let request = ResolveRequest {
             envelope: Some(self.ctx.envelope()),
             log: Some(receipt.log.into()),
@@ -125,6 +134,7 @@ impl Replicas {
         let mut requests: FuturesUnordered<_> = holders(&map, receipt.log.bucket)
             .into_iter()
             .filter(|(_, role)| *role != BucketRole::Learner)
+            .filter(|(node, _)| reach == Reach::Cluster || node.datacenter == self.ctx.identity.datacenter)
             .map(|(node, _)| {
                 let (request, map) = (&request, &map);
                 let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
@@ -143,8 +153,9 @@ impl Replicas {
             // A replica that fails is not counted as having responded.
             let Ok((datacenter, response)) = response else { continue };
             status.merge(datacenter, &response);
+            until = until.min(normal_end);
             if status.sequenced.is_some() {
-                if status.durable_in().len() == map.datacenters.len() {
+                if reach == Reach::Datacenter || status.durable_in().len() == map.datacenters.len() {
                     break;
                 }
                 until = until.min(Instant::now() + LINGER);
@@ -207,7 +218,7 @@ impl Replicas {
         let _permit = self.polls.acquire().await.expect("never closed");
         let mut backoff = POLL_BACKOFF;
         while Instant::now() < deadline {
-            let status = self.query(&receipt, offsets.end - offsets.start, deadline).await;
+            let status = self.query(&receipt, offsets.end - offsets.start, Reach::Cluster, deadline).await;
             if let Some(outcomes) = outcomes(&status, level, self.ctx.map().datacenters.len()) {
                 let end = offsets.start + status.count;
                 return Polled { offsets: offsets.start..end, outcomes, rest: end..offsets.end };

@@ -159,7 +159,7 @@ async fn encoded_batch_is_stored_unchanged_and_has_a_result_per_range() {
         results.iter().map(|result| (result.count, result.message_id, result.duplicate)).collect();
     assert_eq!(ranges, [(3, 3, false), (2, 1, true), (4, 6, false)]);
 
-    let request = GetReceiptRequest { receipt: results[0].receipt.clone(), offset: 2 };
+    let request = GetReceiptRequest { receipt: results[0].receipt.clone(), offset: 2, local_only: false };
     let resolved = alice.call(push_service::GET_RECEIPT, request).await.expect("resolved");
     assert_eq!(resolved.message_id, 5, "two earlier messages, and then the third of the batch");
 }

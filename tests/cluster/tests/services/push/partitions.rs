@@ -87,7 +87,7 @@ async fn results_are_in_the_order_of_the_request() {
 
     let receipt =
         results.iter().find(|result| result.partition == 2).expect("a key of partition 2").receipt.clone();
-    let request = GetReceiptRequest { receipt, offset: 0 };
+    let request = GetReceiptRequest { receipt, ..Default::default() };
     let found = cluster.call(push_service::GET_RECEIPT, &request).await.expect("found");
     assert_eq!((found.topic_id, found.partition), (id_of(&cluster, 0).0, 2));
 }

@@ -118,7 +118,10 @@ async fn accepted_message_gets_its_result_after_revocation() {
 
 async fn receipt_error(session: &Session, receipt: &Receipt) -> Option<(Code, String)> {
     let response = session
-        .call(push_service::GET_RECEIPT, GetReceiptRequest { receipt: receipt.to_text(), offset: 0 })
+        .call(
+            push_service::GET_RECEIPT,
+            GetReceiptRequest { receipt: receipt.to_text(), ..Default::default() },
+        )
         .await;
     response.err().map(|error| (error.code(), error.message().to_owned()))
 }

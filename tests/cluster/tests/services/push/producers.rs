@@ -57,7 +57,7 @@ async fn duplicate_reports_original_id_and_level() {
     let everywhere = push(AckLevel::Everywhere).await.expect("pushed");
     let result = single_result(&everywhere).0;
     assert_eq!((result.duplicate, result.message_id, result.datacenters.len()), (true, 5, 3));
-    let request = GetReceiptRequest { receipt: result.receipt.clone(), offset: 0 };
+    let request = GetReceiptRequest { receipt: result.receipt.clone(), ..Default::default() };
     let response = cluster.call(push_service::GET_RECEIPT, &request).await.expect("resolved");
     assert_eq!(
         (response.state(), response.message_id, response.datacenters.len()),
