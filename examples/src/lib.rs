@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail};
 use trunkline_client::api::Message;
-use trunkline_client::{Client, ConnectError, Credentials, Delivery, Endpoints, Status};
+use trunkline_client::{Client, ConnectError, Credentials, Endpoints};
 
 /// Returns the credentials in the leading options or in the environment, and the remaining arguments.
 pub fn parse_arguments() -> (Credentials, impl Iterator<Item = String>) {
@@ -35,22 +35,6 @@ pub async fn connect(credentials: Credentials) -> Result<Client, ConnectError> {
     let endpoints =
         env::var("TRUNKLINE_ENDPOINTS").map_or_else(|_| Ok(Endpoints::dev()), |text| text.parse())?;
     Client::builder(endpoints).credentials(credentials).connect().await
-}
-
-/// Returns the message of a delivery with its payload. A payload above 1 MiB is fetched separately.
-///
-/// # Errors
-/// Fails if the payload cannot be fetched.
-pub async fn message_with_payload(
-    client: &Client,
-    topic: &str,
-    delivery: &Delivery,
-) -> Result<Message, Status> {
-    let mut message = delivery.message().clone();
-    if delivery.received().large.is_some() {
-        message.payload = client.fetch(topic, delivery.id()).partition(delivery.partition()).all().await?;
-    }
-    Ok(message)
 }
 
 /// Runs `command` with the message's payload on standard input, and its key in the environment variable `KEY`.

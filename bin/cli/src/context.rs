@@ -69,10 +69,11 @@ impl Context {
 
     /// Like [`Self::client`], for a command that makes other calls over the same `network`.
     pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
-        self.build_client(network, connection, Options::default())
+        // Only benchmarks push with this client, and a resend would hide the loss of a message from them.
+        self.build_client(network, connection, Options { resend_bytes_max: 0, ..Options::default() })
     }
 
-    /// Like [`Self::client`], but the client compresses its pushes.
+    /// Like [`Self::client`], but the client compresses its pushes, and keeps their messages until they have IDs.
     pub(crate) fn compressing_client(
         &self,
         connection: &Connection,
@@ -88,7 +89,9 @@ impl Context {
         connection: &Connection,
         options: Options,
     ) -> Result<Client, Failure> {
-        let options = Options { fail_without_server: !connection.wait_for_server, ..options };
+        // Commands stream a large payload, or show its size.
+        let options =
+            Options { fail_without_server: !connection.wait_for_server, download_payloads: false, ..options };
         // The other datacenters must not keep the client retrying. For an unknown name, `only` returns the error.
         let endpoints = connection.selected_endpoints().unwrap_or_else(|_| connection.endpoints.clone());
         let client = Client::with_network(network, self.process.clone(), &endpoints, options);

@@ -41,7 +41,11 @@ pub(crate) const EXAMPLES: &str = "Examples:
   # up to 100,000,000 bytes
   trunkline push films --file film.mkv
   # safe to repeat in any datacenter
-  trunkline push orders 'hello' --producer billing-1 --sequence 7";
+  trunkline push orders 'hello' --producer billing-1 --sequence 7
+
+At the ack level local, the command keeps its messages until they have IDs, and resends them in order if their datacenter
+fails or is cut off. It therefore waits for the IDs before it exits, for at most 30 s. It does not wait with --dc or with
+one endpoint, or if it can reach only datacenters that are cut off.";
 
 /// Maximum number of failures that are printed individually.
 const FAILURES_PRINTED_MAX: u64 = 10;
@@ -144,9 +148,19 @@ fn write_result(args: &Args, pushed: &Pushed, out: &mut dyn Write) -> io::Result
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.compressing_client(&args.connection, args.compression)?;
-    if args.lines {
-        return lines(&args, &client, context).await;
+    let result =
+        if args.lines { lines(&args, &client, context).await } else { single(&args, &client, context).await };
+    // The results must not wait for the IDs.
+    let flushed = context.out.flush();
+    if let Err(error) = client.close().await {
+        context.note(&format!("warning: {}", error.message()));
     }
+    result?;
+    Ok(flushed?)
+}
+
+/// Pushes the one message that the arguments or standard input give.
+async fn single(args: &Args, client: &Client, context: &mut Context) -> Result<(), Failure> {
     let (payload, large) = match (&args.message, &args.file) {
         (Some(text), _) => (text.clone().into_bytes(), None),
         (None, Some(file)) => {
@@ -161,19 +175,19 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     };
     let message = args.build_message(payload, 0);
     // Only a push that may not create the topic reveals that it is missing.
-    let mut outcome = push(&args, &client.without_topic_creation(), message.clone(), large.clone()).await;
+    let mut outcome = push(args, &client.without_topic_creation(), message.clone(), large.clone()).await;
     let is_missing =
         |error: &PushError| error.status.code() == Code::NotFound && is_not_stored(&error.status);
     let is_new = outcome.as_ref().is_err_and(is_missing);
     if is_new {
-        outcome = push(&args, &client, message, large).await;
+        outcome = push(args, client, message, large).await;
     }
-    if is_new && (outcome.is_ok() || exists(&client, &args.topic).await) {
+    if is_new && (outcome.is_ok() || exists(client, &args.topic).await) {
         note_creation(context, &args.topic);
     }
     let pushed = outcome.map_err(|error| ErrorLine::of_push(&error, &args.topic, None))?;
     let line = || [result_line(&args.topic, &pushed, is_new)];
-    Ok(context.out.print_with(line, |out| write_result(&args, &pushed, out))?)
+    Ok(context.out.print_with(line, |out| write_result(args, &pushed, out))?)
 }
 
 /// Pushes one message. If `large` is set, it provides the payload.

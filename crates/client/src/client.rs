@@ -23,6 +23,7 @@ use crate::inner::Inner;
 use crate::options::Options;
 use crate::ping;
 use crate::producer::{AssignmentRules, Producer};
+use crate::resend::Keeper;
 use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 use crate::traces::ContextSource;
 
@@ -53,7 +54,8 @@ const CHANGES: &[&str] = &[
 /// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or
 /// fails over when that is safe.
 ///
-/// Cloning is cheap. Clones share their latency measurements and their retry budget.
+/// Cloning is cheap. Clones share their latency measurements, their retry budget, and the messages that they
+/// [keep](Options::resend_bytes_max).
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -69,6 +71,8 @@ pub struct Client {
     retries: bool,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
+    /// The acknowledged messages that have no IDs yet. Shared between clones.
+    pub(crate) keeper: Arc<Keeper>,
     /// The trace context of calls and pushed messages. See [`Client::traced_by`].
     pub(crate) trace: ContextSource,
     /// Whether messages without a producer ID are assigned one.
@@ -115,6 +119,7 @@ impl Client {
             has_retry_budget: true,
             retries: true,
             producer: Arc::default(),
+            keeper: Arc::new(Keeper::new(options.resend_bytes_max)),
             trace: ContextSource::default(),
             assigns_producer_ids: options.producers,
             requires_topic: false,
@@ -132,7 +137,12 @@ impl Client {
         let Some(index) = datacenters.iter().position(|name| name == datacenter) else {
             return Err(UnknownDatacenter { name: datacenter.to_owned(), available: datacenters.join(", ") });
         };
-        Ok(Self { pinned_endpoint: Some(index), producer: Arc::default(), ..self.clone() })
+        let keeper = Arc::new(Keeper::new(self.inner.options.resend_bytes_max));
+        Ok(Self { producer: Arc::default(), keeper, ..self.pinned_to(index) })
+    }
+
+    pub(crate) fn pinned_to(&self, endpoint: usize) -> Self {
+        Self { pinned_endpoint: Some(endpoint), ..self.clone() }
     }
 
     /// Returns a client that stays in the datacenter that served its last call, until a call fails there. This suits a
@@ -284,6 +294,11 @@ impl Client {
         best.expect("there is an endpoint")
     }
 
+    /// Returns the endpoints that this client may use, best first.
+    pub(crate) fn usable_endpoints(&self) -> Vec<usize> {
+        self.pinned_endpoint.map_or_else(|| self.inner.ranked_endpoints(), |pinned| vec![pinned])
+    }
+
     /// Returns the parameters of an idempotent call for which the server may wait up to `wait`.
     pub(crate) fn idempotent(&self, class: TrafficClass, wait: Duration) -> CallParams {
         CallParams { class, kind: RetrySafety::Idempotent, deadline: self.deadline(wait), wait }
@@ -386,17 +401,28 @@ impl Client {
         request: &Q,
         params: CallParams,
     ) -> Result<A, Status> {
+        let response = self.attempt_at(endpoint, method, request, params).await;
+        if response.is_ok() {
+            self.inner.record_success(endpoint, self.can_fail_over());
+        }
+        response
+    }
+
+    /// Like [`Self::attempt`], for a call that the application has not made. It does not count for [`Client::failovers`].
+    pub(crate) async fn attempt_at<Q: Message, A: Message + Default>(
+        &self,
+        endpoint: usize,
+        method: Unary<Q, A>,
+        request: &Q,
+        params: CallParams,
+    ) -> Result<A, Status> {
         let attempt_deadline = Instant::now() + params.wait + ATTEMPT_TIMEOUT;
         // Abandoning a push would leave its outcome unknown, so a push gets the whole deadline.
         let uses_attempt_timeout = params.kind == RetrySafety::Idempotent && self.can_fail_over();
         let until =
             if uses_attempt_timeout { attempt_deadline.min(params.deadline) } else { params.deadline };
         let peer = self.inner.peer(endpoint, params.class);
-        let response = self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await;
-        if response.is_ok() {
-            self.inner.record_success(endpoint, self.can_fail_over());
-        }
-        response
+        self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await
     }
 
     /// Returns whether a TLS failure is final: every endpoint that the client may use has been tried, and none has ever

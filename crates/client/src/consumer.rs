@@ -2,6 +2,7 @@
 //! one.
 
 mod delivery;
+mod downloads;
 mod outcomes;
 mod outstanding;
 mod shared;
@@ -20,6 +21,7 @@ use trunkline_types::{ConsumerName, Partition, TopicName};
 use crate::client::Client;
 use crate::options::ConsumeOptions;
 pub use delivery::{Acked, Delivery};
+use downloads::Downloads;
 use outcomes::PendingAck;
 use outstanding::Next;
 use shared::Shared;
@@ -56,6 +58,7 @@ pub enum Event {
 ///   notices a seek within about half a second.
 /// - If the server delivers a message again while the application still processes it, for example after a failover, it
 ///   is not returned twice.
+/// - A payload above 1 MiB is downloaded when its message is next. If that fails, the message goes back to the server.
 ///
 /// Dropping the consumer returns its prefetched messages to the server in the background. Deliveries that the
 /// application holds stay valid. Call [`Consumer::close`] before the process exits.
@@ -66,6 +69,7 @@ pub struct Consumer {
     stopped: oneshot::Receiver<()>,
     /// The token of the last expired range returned. The next call to `next` acknowledges it.
     expired_range_token: Option<Bytes>,
+    downloads: Downloads,
 }
 
 impl Client {
@@ -81,7 +85,12 @@ impl Client {
             }
             Err(error) => shared.stop(Some(error)),
         }
-        Consumer { shared, stopped, expired_range_token: None }
+        Consumer {
+            shared,
+            stopped,
+            expired_range_token: None,
+            downloads: Downloads::new(self.clone(), topic, consumer),
+        }
     }
 }
 
@@ -99,6 +108,23 @@ impl Consumer {
     /// Returns only errors that a retry cannot fix, such as `NOT_SUBSCRIBED` or an invalid argument. The
     /// consumer stops afterwards.
     pub async fn next(&mut self) -> Option<Result<Event, Status>> {
+        loop {
+            if let Some(delivery) = self.downloads.finish().await {
+                return Some(Ok(Event::Message(delivery)));
+            }
+            match self.next_event().await {
+                Some(Ok(Event::Message(delivery))) => {
+                    if let Some(complete) = self.downloads.start_if_needed(delivery) {
+                        return Some(Ok(Event::Message(complete)));
+                    }
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// Like [`Self::next`], without the download.
+    async fn next_event(&mut self) -> Option<Result<Event, Status>> {
         let mut has_waited = false;
         loop {
             // Taking a message can also release others, and make room for more.
@@ -146,6 +172,7 @@ impl Consumer {
     /// If no server is reachable, this method gives up about 10 s after the application finished its last delivery.
     /// The unacknowledged messages are then redelivered when their ack deadlines pass.
     pub async fn close(mut self) {
+        self.downloads.cancel();
         self.shared.close();
         // The task drops the sender when it ends.
         let _ = (&mut self.stopped).await;
@@ -154,6 +181,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        self.downloads.cancel();
         self.shared.close();
     }
 }

@@ -47,8 +47,9 @@ impl std::fmt::Debug for Fetch {
 }
 
 impl Client {
-    /// Prepares to download the payload of a large message. Consumers receive such a message without its payload,
-    /// and use this method to get it. No request is sent until the first chunk is requested.
+    /// Prepares to download the payload of a large message. Other calls do that themselves, unless
+    /// [`Options::download_payloads`](crate::Options::download_payloads) is off. No request is sent until the first chunk is
+    /// requested.
     ///
     /// A rate quota slows the download down. For a message of a subscription, also call [`Fetch::for_delivery`].
     /// If the topic can have several partitions, call [`Fetch::partition`].

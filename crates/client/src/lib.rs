@@ -24,6 +24,7 @@
 //!         delivery.ack().await?;
 //!     }
 //!     consumer.close().await;
+//!     client.close().await?;
 //!     Ok(())
 //! }
 //! ```
@@ -36,13 +37,15 @@
 //! - [`Client`] makes each call at the best available endpoint, and retries failures within a retry budget.
 //!   Pushes are retried too, because the cluster deduplicates them by producer ID and sequence number. A
 //!   message without a producer ID is retried only if it was certainly not stored.
+//! - The client keeps each message that is acknowledged at `LOCAL` until it has its ID, and resends it ahead of newer ones
+//!   if its datacenter fails. Call [`Client::close`] before the process exits. See [`Options::resend_bytes_max`].
 //! - [`api::Message::delayed_by`] and [`api::Message::delayed_until`] hide a message from consumers until it is due.
 //! - [`PushStream`] pushes many messages to one topic, in order and in batches.
 //! - In a topic with several partitions, a message's key chooses one, and a subscription receives all. Other calls name one
 //!   with [`Client::in_partition`].
 //! - [`Options::compression`] compresses pushes. Consumers need no setting to receive them.
-//! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
-//!   memory or from a [`PayloadSource`].
+//! - Payloads above 1 MiB are pushed and downloaded in chunks automatically. To stream one instead, use a [`PayloadSource`]
+//!   or a [`Fetch`]; see [`Options::download_payloads`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines, keeps keys in order across tasks and reconnects
 //!   automatically.
@@ -61,6 +64,7 @@ mod builder;
 mod client;
 mod consumer;
 mod consumer_groups;
+mod download;
 mod endpoints;
 mod fetch;
 mod inner;
@@ -71,6 +75,7 @@ mod producer;
 mod push;
 mod push_stream;
 mod ranking;
+mod resend;
 mod retry;
 mod search;
 mod seek;

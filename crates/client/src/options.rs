@@ -30,6 +30,16 @@ pub struct Options {
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
+    /// The memory in bytes for copies of messages that were acknowledged at `LOCAL` and have no IDs yet. Defaults to 64 MiB.
+    /// Each copy counts 512 bytes more than its size, and the pushes in flight can exceed the bound. 0 keeps no copies.
+    ///
+    /// If their datacenter fails or is cut off, the client resends the copies to another one, in order and before any newer
+    /// message of their topic. It does so even while the application is idle.
+    ///
+    /// At the bound, pushes wait until earlier messages have IDs. If the client can reach only datacenters that are cut off,
+    /// or no copy has got an ID for 10 s, they continue without copies, and the client logs a warning. Such messages, and
+    /// those without a producer ID, depend on their datacenter. Their topic's pushes stay there for as long as it responds.
+    pub resend_bytes_max: u64,
     /// The algorithm with which the client compresses the messages of each push request together. Defaults to none. It
     /// then sends one request for each partition.
     ///
@@ -39,6 +49,12 @@ pub struct Options {
     /// The server rejects a compressed request as a whole if a message exceeds the topic's size limit. With
     /// [`StreamOptions::reopen`], a stream then sends the request again uncompressed, so that only that message fails.
     pub compression: Compression,
+    /// If true, the default, consumers, pops, reads, searches, key lookups and lists of dead letters return each message with
+    /// its payload, also above 1 MiB. A page then ends after about 16 MiB of such payloads.
+    ///
+    /// If false, such a message has an empty payload, and its field `large` is set. Use [`Client::fetch`](crate::Client::fetch)
+    /// to download it in chunks. A delayed message is always listed that way, because it cannot be downloaded yet.
+    pub download_payloads: bool,
     /// The largest payload, in bytes, that is sent inline. Larger payloads are sent in chunks. Must equal the
     /// servers' limit.
     pub inline_bytes_max: u64,
@@ -55,7 +71,9 @@ impl Default for Options {
             fail_without_server: false,
             wait_for_quota: true,
             producers: true,
+            resend_bytes_max: 64 << 20,
             compression: Compression::Unspecified,
+            download_payloads: true,
             inline_bytes_max: PAYLOAD_INLINE_BYTES_MAX as u64,
             chunk_bytes: PAYLOAD_CHUNK_BYTES,
         }
@@ -84,8 +102,8 @@ pub struct StreamOptions {
     ///
     /// A stream also fails when its token expires. With this option, it continues if the token file has a newer token.
     ///
-    /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be
-    /// ordered after one sent on the new stream. After `CUT_OFF` that is certain, so such a stream ends instead.
+    /// With or without this option, the client [resends](Options::resend_bytes_max) acknowledged messages that have no IDs
+    /// before it uses another datacenter. If it has no copies of them, `CUT_OFF` ends the stream.
     /// Defaults to false, which leaves the decision to the caller.
     pub reopen: bool,
 }

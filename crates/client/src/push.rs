@@ -20,6 +20,7 @@ use crate::client::{CallParams, Client, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
 use crate::producer::{Outgoing, assumed_partitions};
+use crate::resend::Place;
 use crate::retry::{RetryDecision, RetrySafety, is_conflict, mark_maybe_stored, retry_decision};
 
 /// The maximum number of times that a push assigns partitions and deduplication keys to its messages.
@@ -85,8 +86,7 @@ impl std::error::Error for PushError {}
 
 /// One message of a unary push.
 struct Push {
-    /// The position of the message in the push.
-    index: usize,
+    place: Place,
     outgoing: Outgoing,
     /// The outcome of the last attempt.
     outcome: Option<PushOutcome>,
@@ -129,6 +129,9 @@ impl Client {
     /// retries create no duplicates. If the topic has reached its limit on producers, the client pushes without
     /// such IDs. A message without a producer ID is retried only if it was certainly not stored.
     ///
+    /// A message that is acknowledged at `LOCAL` is [kept](crate::Options::resend_bytes_max) until it has its ID. The
+    /// client's later pushes do not overtake it, even after a failover.
+    ///
     /// # Errors
     /// Returns `INVALID_ARGUMENT` without sending anything if a limit is exceeded. Returns the call's status
     /// if no message was stored, or if the call failed with an unknown outcome.
@@ -146,9 +149,12 @@ impl Client {
             require_topic: self.requires_topic,
             ..PushRequest::default()
         };
-        let mut done = Vec::with_capacity(messages.len());
+        if self.lacks_room(level) {
+            self.keeper.wait_for_room().await;
+        }
+        let (mut done, call) = (Vec::with_capacity(messages.len()), self.keeper.next_call());
         let mut pending = Vec::from_iter(messages.into_iter().enumerate().map(|(index, message)| Push {
-            index,
+            place: Place { call, index },
             outgoing: Outgoing::new(message, self.partition),
             outcome: None,
             has_call_failed: false,
@@ -166,7 +172,7 @@ impl Client {
             }
         }
         done.append(&mut pending);
-        done.sort_unstable_by_key(|push| push.index);
+        done.sort_unstable_by_key(|push| push.place);
         if done.iter().all(|push| push.has_call_failed) {
             // The error may claim that nothing was stored only if that holds for every message.
             let failed = done.into_iter().max_by_key(|push| push.outgoing.maybe_stored);
@@ -227,11 +233,21 @@ impl Client {
                 batch::pack(messages, self.inner.options.compression, &self.inner.process);
             let assumed_partitions = assumed_partitions(pushes.iter().map(|push| &push.outgoing));
             let request = PushRequest { messages, batch, assumed_partitions, ..header.clone() };
-            let endpoint = self.select_endpoint(&attempts, deadline).await;
-            let params = CallParams { class: TrafficClass::Records, kind, deadline, wait: Duration::ZERO };
-            let response = self.attempt(endpoint, push_service::PUSH, &request, params).await;
+            let client = self.for_pushes_to(&header.topic);
+            let endpoint = client.select_endpoint(&attempts, deadline).await;
+            let response = match self.prepare_push(&header.topic, endpoint).await {
+                Ok(spent) => {
+                    deadline += spent;
+                    let params =
+                        CallParams { class: TrafficClass::Records, kind, deadline, wait: Duration::ZERO };
+                    self.attempt(endpoint, push_service::PUSH, &request, params).await
+                }
+                Err(error) => Err(error),
+            };
             match response.and_then(|response| single_results(response, pushes.len())) {
-                Ok(results) => done.extend(self.record_results(&header.topic, &mut pushes, results, kind)),
+                Ok(results) => {
+                    done.extend(self.record_results(&header.topic, endpoint, &mut pushes, results, kind))
+                }
                 Err(error) => pushes.iter_mut().for_each(|push| push.record(Err(error.clone().into()), true)),
             }
             let Some(error) = pushes.first().and_then(Push::error).cloned() else { return done };
@@ -239,6 +255,7 @@ impl Client {
                 deadline = self.deadline(Duration::ZERO);
                 continue;
             }
+            self.record_push_failure(&header.topic, endpoint, &error);
             attempts[endpoint] += u32::from(!is_conflict(&error));
             let decision = retry_decision(kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {
@@ -246,7 +263,7 @@ impl Client {
                 // endpoint.
                 self.inner.record_failure(endpoint);
             }
-            if !self.wait_for_retry(decision, endpoint, &attempts, deadline).await {
+            if !client.wait_for_retry(decision, endpoint, &attempts, deadline).await {
                 done.append(&mut pushes);
                 return done;
             }
@@ -258,6 +275,7 @@ impl Client {
     fn record_results(
         &self,
         topic: &str,
+        endpoint: usize,
         pushes: &mut Vec<Push>,
         results: Vec<PushResult>,
         kind: RetrySafety,
@@ -275,16 +293,24 @@ impl Client {
         let mut done = Vec::with_capacity(pushes.len());
         for (mut push, result) in std::mem::take(pushes).into_iter().zip(results) {
             let is_settled = settled.contains(&result.partition);
-            push.record(to_outcome(result), false);
+            let outcome = to_outcome(result);
+            if let Ok(pushed) = &outcome {
+                self.keep(
+                    topic,
+                    endpoint,
+                    push.place,
+                    std::mem::take(&mut push.outgoing.message),
+                    None,
+                    pushed,
+                );
+            }
+            push.record(outcome, false);
             if is_settled { done.push(push) } else { pushes.push(push) }
         }
         done
     }
 
     /// Pushes one message of any size, and waits until it reaches the ack level `level`.
-    ///
-    /// A payload above 1 MiB is sent on a separate stream, so the message may be ordered out of sequence with the
-    /// caller's other pushes. To keep the order, use level `ORDERED` or above, or set the message's producer ID.
     ///
     /// # Errors
     /// Fails like [`Client::push`], or with the error of the message itself.
@@ -319,13 +345,13 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
-        let request = GetReceiptRequest { receipt: receipt.to_owned(), offset: 0 };
+        let request = GetReceiptRequest { receipt: receipt.to_owned(), ..GetReceiptRequest::default() };
         self.call_idempotent(push_service::GET_RECEIPT, &request).await
     }
 }
 
 /// Returns one result for each of the `count` messages of a request.
-fn single_results(response: PushResponse, count: usize) -> Result<Vec<PushResult>, Status> {
+pub(crate) fn single_results(response: PushResponse, count: usize) -> Result<Vec<PushResult>, Status> {
     let results = Vec::from_iter(response.results.into_iter().flat_map(batch::expand_result));
     if results.len() != count {
         return Err(Status::internal("the server did not return one result per message"));

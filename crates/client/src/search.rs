@@ -12,12 +12,13 @@ use tokio::time::sleep;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{reason, unavailable};
 use trunkline_api::tombstones::TombstoneWatch;
-use trunkline_api::v1::{ExpiredRange, Message, ReceivedMessage, StartPosition};
+use trunkline_api::v1::{ExpiredRange, Message, ReadRequest, ReceivedMessage, StartPosition};
 use trunkline_api::{Status, check};
 use trunkline_types::PartitionCount;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
 use crate::client::Client;
+use crate::download::set_payload;
 use crate::seek::StartAt;
 use crate::topics::retained_ids;
 
@@ -289,7 +290,8 @@ impl Search {
 
     /// Examines further messages, and returns up to `matches_max` that match. Returns `None` after the last message.
     ///
-    /// One call makes at most one read, of up to 1,000 messages or 3 MiB, and downloads at most one large payload.
+    /// One call makes at most one read, of up to 1,000 messages or 3 MiB, and downloads the payload of at most one large
+    /// message.
     ///
     /// # Errors
     /// Returns the status of the failed call. A further call continues the search.
@@ -306,12 +308,20 @@ impl Search {
         {
             let (message, text) = (received.message.as_ref(), self.filter.text.as_bytes());
             let is_candidate = message.is_some_and(|message| self.filter.matches_metadata(message));
-            let needs_download = is_candidate && received.large.is_some() && !text.is_empty();
-            let is_match = if needs_download {
-                // A download gets a step of its own, so that its failure discards no result.
-                if !page.messages.is_empty() || !page.expired.is_empty() {
-                    break;
-                }
+            let download = self.client.download_of(&self.topic, received).filter(|_| is_candidate);
+            let needs_download =
+                download.is_some() || (is_candidate && received.large.is_some() && !text.is_empty());
+            // A download gets a step of its own, so that its failure discards no result.
+            if needs_download && (!page.messages.is_empty() || !page.expired.is_empty()) {
+                break;
+            }
+            let is_match = if let Some(fetch) = download {
+                let payload = fetch.all().await?;
+                page.bytes_read += payload.len() as u64;
+                let has_text = memmem::find(&payload, text).is_some();
+                set_payload(&mut self.buffer[0], payload);
+                has_text
+            } else if needs_download {
                 self.large_payload_has_text(received.message_id, &mut page.bytes_read).await?
             } else {
                 is_candidate && message.is_some_and(|message| memmem::find(&message.payload, text).is_some())
@@ -334,8 +344,9 @@ impl Search {
         let from =
             if is_forward { start } else { end.saturating_sub(count.saturating_mul(self.stride)).max(start) };
         let wait = if end == u64::MAX { FOLLOW_WAIT } else { ARRIVAL_WAIT };
-        let mut response =
-            self.client.read(&self.topic, from, u32::try_from(count).unwrap_or(u32::MAX), wait).await?;
+        let max_messages = u32::try_from(count).unwrap_or(u32::MAX);
+        let request = ReadRequest { topic: self.topic.clone(), from, max_messages, ..ReadRequest::default() };
+        let mut response = self.client.read_without_downloads(request, wait).await?;
         if response.next <= from && end != u64::MAX {
             return Err(Status::unavailable(format!(
                 "message {from} has not reached this datacenter yet; retry"

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use trunkline_api::Status;
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{PopRequest, PopResponse, pop_service};
+use trunkline_api::v1::{Delivery, PopRequest, PopResponse, pop_service};
 use trunkline_rpc::TrafficClass;
 use trunkline_types::limits::TOKENS_MAX;
 
 use crate::client::Client;
+use crate::download::set_payload;
 use crate::subscriptions::{WAIT_MAX, wait_to_proto};
 
 /// A polling client of one subscription.
@@ -97,7 +98,7 @@ impl Subscriber {
             ..Default::default()
         };
         let params = self.client.idempotent(TrafficClass::Records, wait);
-        let response = loop {
+        let mut response = loop {
             match self.client.call(pop_service::POP, &request, params).await {
                 // An earlier attempt of this subscriber reached the server late, and replaced the current one.
                 // No other client can cause this error, because the client ID is random.
@@ -105,11 +106,51 @@ impl Subscriber {
                 result => break result?,
             }
         };
+        // A pop that fails or is cancelled during a download must not acknowledge anything later.
+        self.forget_previous();
+        self.download(&mut response).await?;
         // Copy the tokens, because a slice would keep the whole response buffer alive.
         let copy = |token: &Bytes| Bytes::copy_from_slice(token);
         self.previous = response.deliveries.iter().map(|delivery| copy(&delivery.token)).collect();
         self.expired_range_tokens = response.expired.iter().map(|range| copy(&range.token)).collect();
         Ok(response)
+    }
+
+    /// Downloads the large payloads. Removes and releases the deliveries from the first one on that does not fit into the
+    /// page, or whose download fails. Fails if that is the first.
+    async fn download(&self, response: &mut PopResponse) -> Result<(), Status> {
+        // In the mode IMMEDIATE, a message that is left out is lost.
+        let can_release = !response.terms.as_ref().is_some_and(|terms| terms.acknowledged);
+        let mut len = response.deliveries.len();
+        if can_release {
+            len = self.client.page_len(response.deliveries.iter().map(|delivery| delivery.message.as_ref()));
+        }
+        let (mut index, mut failure) = (0, None);
+        while index < len {
+            match self.download_one(&mut response.deliveries[index]).await {
+                Ok(()) => index += 1,
+                Err(error) if can_release => (len, failure) = (index, Some(error)),
+                Err(error) => {
+                    tracing::warn!(topic = self.topic.as_str(), %error, "an acknowledged message cannot be downloaded");
+                    response.deliveries.remove(index);
+                    (len, failure) = (len - 1, Some(error));
+                }
+            }
+        }
+        let rest = Vec::from_iter(response.deliveries.drain(len..).map(|delivery| delivery.token));
+        if !rest.is_empty() {
+            // If this fails, the next pop or the ack deadline returns them.
+            let _ = self.client.release(&self.topic, &self.consumer, rest).await;
+        }
+        failure.filter(|_| len == 0).map_or(Ok(()), Err)
+    }
+
+    async fn download_one(&self, delivery: &mut Delivery) -> Result<(), Status> {
+        let Some(received) = &mut delivery.message else { return Ok(()) };
+        if let Some(fetch) = self.client.download_of(&self.topic, received) {
+            set_payload(received, fetch.for_delivery(&self.consumer, delivery.token.clone()).all().await?);
+        }
+        Ok(())
     }
 
     /// Acknowledges the messages of the last pop, and returns when the acknowledgement is committed.

@@ -313,7 +313,14 @@ impl Client {
         .await
     }
 
-    pub(crate) async fn send_read(
+    async fn send_read(&self, request: ReadRequest, wait: Duration) -> Result<ReadResponse, Status> {
+        let topic = request.topic.clone();
+        let mut page = self.read_without_downloads(request, wait).await?;
+        self.download_page(&topic, &mut page).await?;
+        Ok(page)
+    }
+
+    pub(crate) async fn read_without_downloads(
         &self,
         request: ReadRequest,
         wait: Duration,
@@ -330,6 +337,24 @@ impl Client {
     /// Returns the status of the failed call: `NOT_FOUND` if the topic, the subscription or the dead-letter topic does
     /// not exist.
     pub async fn list_dead_letters(
+        &self,
+        request: &ListDeadLettersRequest,
+    ) -> Result<ListDeadLettersResponse, Status> {
+        let mut page = self.send_list_dead_letters(request).await?;
+        let len = self.page_len(page.dead_letters.iter().map(|one| one.message.as_ref()));
+        if len < page.dead_letters.len() {
+            // Only the server can make the token of a shorter page.
+            let page_size = u32::try_from(len).unwrap_or(u32::MAX);
+            page =
+                self.send_list_dead_letters(&ListDeadLettersRequest { page_size, ..request.clone() }).await?;
+        }
+        for received in page.dead_letters.iter_mut().filter_map(|one| one.message.as_mut()) {
+            self.download(&page.dead_letter_topic, received).await?;
+        }
+        Ok(page)
+    }
+
+    async fn send_list_dead_letters(
         &self,
         request: &ListDeadLettersRequest,
     ) -> Result<ListDeadLettersResponse, Status> {

@@ -87,7 +87,11 @@ impl Client {
     ) -> Result<Option<ReceivedMessage>, Status> {
         let request =
             GetKeyRequest { topic: topic.to_owned(), key, partition: self.partition_number(), consistent };
-        Ok(self.call_idempotent(pop_service::GET_KEY, &request).await?.message)
+        let mut found = self.call_idempotent(pop_service::GET_KEY, &request).await?.message;
+        if let Some(received) = &mut found {
+            self.download(topic, received).await?;
+        }
+        Ok(found)
     }
 
     /// Starts to load all partitions of a compacted topic into memory. Needs the `consume` permission, and no subscription.

@@ -9,6 +9,7 @@ mod credentials;
 mod large;
 mod partitions;
 mod producers;
+mod resending;
 mod searching;
 mod streams;
 

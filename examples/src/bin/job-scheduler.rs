@@ -17,7 +17,7 @@ use trunkline_client::api::{
     start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{connect, message_with_payload, parse_arguments, run_command};
+use trunkline_examples::{connect, parse_arguments, run_command};
 
 const TOPIC: &str = "jobs";
 const LATENESS_MAX: Duration = Duration::from_secs(3_600);
@@ -75,9 +75,7 @@ async fn work(client: &Client, kind: &str, command: &[String]) -> anyhow::Result
             eprintln!("retention has removed some jobs before they ran");
             continue;
         };
-        let outcome =
-            async { run_command(command.to_vec(), message_with_payload(client, TOPIC, &job).await?).await };
-        if let Err(error) = outcome.await {
+        if let Err(error) = run_command(command.to_vec(), job.message().clone()).await {
             eprintln!("job {}, attempt {}: {error:#}", job.id(), job.attempt());
             job.nack_with_error(format!("{error:#}"));
         } else if let Err(error) = job.ack().await {

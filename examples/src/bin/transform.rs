@@ -19,7 +19,7 @@ use trunkline_client::api::{
     AckLevel, AckMode, Earliest, Message, StartPosition, SubscriptionOptions, start_position,
 };
 use trunkline_client::{ConsumeOptions, Event, Partition, StreamOptions};
-use trunkline_examples::{connect, message_with_payload, parse_arguments};
+use trunkline_examples::{connect, parse_arguments};
 
 /// The start of the producer ID. Each program that pushes to the output topic needs its own prefix.
 const PRODUCER_PREFIX: [u8; 4] = *b"caps";
@@ -59,7 +59,7 @@ async fn main() -> anyhow::Result<()> {
                         producer_sequence: source.id(),
                         // Each partition deduplicates separately, so a repeated output must go to the same one.
                         partition: Some(0),
-                        ..transform(&message_with_payload(&client, &from, &source).await?)
+                        ..transform(source.message())
                     };
                     let pending = output.send(message).await?;
                     in_flight.push_back(async { (source, pending.outcome().await) });

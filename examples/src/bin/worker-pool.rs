@@ -18,7 +18,7 @@ use trunkline_client::api::{
     AckMode, DeadLetterPolicy, Earliest, RetryPolicy, StartPosition, SubscriptionOptions, start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{connect, message_with_payload, parse_arguments, run_command};
+use trunkline_examples::{connect, parse_arguments, run_command};
 
 /// The consumer name. Pools with the same name share the work.
 const CONSUMER: &str = "worker-pool";
@@ -77,10 +77,7 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
             }
         };
         let id = delivery.partitioned_id();
-        let outcome = async {
-            run_command(command.clone(), message_with_payload(&client, &topic, &delivery).await?).await
-        };
-        match outcome.await {
+        match run_command(command.clone(), delivery.message().clone()).await {
             Ok(()) => {
                 if let Err(error) = delivery.ack().await {
                     eprintln!("message {id} is done, but may be delivered again: {}", error.message());

@@ -103,6 +103,7 @@ impl Session {
             deadline: CALL_TIMEOUT,
             prefer_configured_order: true,
             wait_for_quota,
+            download_payloads: false,
             ..trunkline_client::Options::default()
         };
         let network = self.backend.network(self.token.as_deref())?;

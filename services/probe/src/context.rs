@@ -75,7 +75,14 @@ impl ProbeConfig {
 
     /// The client uses only the first partition, because the checks need one order even if partitions are added to a topic.
     pub(crate) fn client(&self) -> Client {
-        let options = Options { deadline: DEADLINE, wait_for_quota: false, ..Options::default() };
+        // A resend would hide the loss of a message.
+        let options = Options {
+            deadline: DEADLINE,
+            wait_for_quota: false,
+            resend_bytes_max: 0,
+            download_payloads: false,
+            ..Options::default()
+        };
         Client::with_network(self.network.clone(), self.process.clone(), &self.endpoints, options)
             .in_partition(Partition::FIRST)
     }

@@ -137,7 +137,7 @@ fn failover_client(load: &LoadSpec, context: &Context, network: &Network, datace
     endpoints.sort_by_key(|endpoint| endpoint.datacenter != datacenter);
     let endpoints = Endpoints::new(endpoints).expect("the same ones in another order");
     // Keep the configured order, because on one machine all endpoints are equally near.
-    let options = Options { prefer_configured_order: true, ..Options::default() };
+    let options = Options { prefer_configured_order: true, resend_bytes_max: 0, ..Options::default() };
     Client::with_network(network.clone(), context.process.clone(), &endpoints, options)
 }
 

@@ -15,6 +15,7 @@ use trunkline_types::{Partition, PartitionedId};
 
 use super::outstanding::{Outcome, Started};
 use super::shared::Shared;
+use crate::download::set_payload;
 use crate::subscriptions::{nack_delay, nack_error};
 
 /// The error texts of the nack that dropping a delivery causes.
@@ -56,6 +57,10 @@ impl Delivery {
         Self { received, attempt: delivery.attempt, nacks: delivery.nacks, started: Some(started), consumer }
     }
 
+    pub(super) fn set_payload(&mut self, payload: Bytes) {
+        set_payload(&mut self.received, payload);
+    }
+
     /// Returns the ID of the message in its partition.
     pub fn id(&self) -> u64 {
         self.received.message_id
@@ -71,15 +76,15 @@ impl Delivery {
         self.received.partitioned_id()
     }
 
-    /// Returns the message. A large message arrives with an empty payload, which must be downloaded with
-    /// [`Client::fetch`](crate::Client::fetch). The field `large` of [`Delivery::received`] is set in that case.
+    /// Returns the message. It has its whole payload, unless [`Options::download_payloads`](crate::Options::download_payloads)
+    /// is off.
     pub fn message(&self) -> &Message {
         static EMPTY: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
         self.received.message.as_ref().unwrap_or(&EMPTY)
     }
 
     /// Returns the message together with its metadata: its ID, its push time, the end of its TTL and, for a large
-    /// payload that must be downloaded separately, a reference to that payload.
+    /// payload that was not downloaded, a reference to that payload.
     pub fn received(&self) -> &ReceivedMessage {
         &self.received
     }

@@ -24,7 +24,8 @@ use crate::client::{Client, await_or_forever, sleep_until_or_forever};
 use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
 use crate::producer::{AssignmentRules, Outgoing, Producer, assumed_partitions};
-use crate::push::{self, PushError, PushOutcome, is_producer_limit};
+use crate::push::{self, PushError, PushOutcome, Pushed, is_producer_limit};
+use crate::resend::Place;
 use crate::retry::{RetryDecision, RetrySafety, is_conflict, retry_decision};
 
 /// The extra time, beyond the server's deadline for a message, after which the stream is considered dead.
@@ -52,10 +53,8 @@ struct PendingMessage {
     large: Option<SharedPayload>,
     reply: oneshot::Sender<PushOutcome>,
     _permit: Option<OwnedSemaphorePermit>,
-    /// Identifies the call with which the application sent the message. The messages of a group share a request.
-    group: u64,
-    /// The message's position in its group.
-    position: usize,
+    /// The messages of one call of the application form a group, and share a request.
+    place: Place,
     /// False if the client does not compress the message, or after the server has rejected it as invalid.
     may_compress: bool,
     /// The time at which the worker received the message.
@@ -86,7 +85,6 @@ pub(super) struct Worker {
     options: StreamOptions,
     producer: Producer,
     queue: mpsc::Receiver<Vec<QueuedPush>>,
-    last_group: u64,
     /// The messages that wait to be sent, oldest first.
     batch: VecDeque<PendingMessage>,
     batch_bytes: usize,
@@ -95,7 +93,7 @@ pub(super) struct Worker {
     finished: bool,
     /// Whether any sent message may have been stored. Messages sent on a new stream could overtake it.
     maybe_stored_any: bool,
-    /// Whether any message was acknowledged without an ID. A datacenter that is cut off cannot give it one.
+    /// Whether a message was acknowledged without an ID, and is not kept. A stream to another datacenter could overtake it.
     acked_without_id: bool,
     /// Whether a result has reported the number of partitions. All later messages name their partition, so that growth
     /// does not end the stream.
@@ -108,6 +106,7 @@ pub(super) struct Worker {
 
 /// An open `PushStream` call and its in-flight messages.
 struct OpenStream {
+    endpoint: usize,
     sender: Sender<PushStreamRequest>,
     receiver: Receiver<PushStreamResponse>,
     sending: Option<BoxFuture<'static, Result<(), SendError>>>,
@@ -122,6 +121,15 @@ struct OpenStream {
     awaits_result: bool,
     /// Set after a write conflict. The stream then sends nothing more, and ends when every message has its result.
     conflict: Option<Status>,
+}
+
+/// The reason why the worker stops using a stream.
+enum Stop {
+    /// The handle was dropped, and every message has its result.
+    Finished,
+    /// The topic's kept messages have moved to another endpoint. No message is in flight.
+    Moved,
+    Failed(Status),
 }
 
 /// The status and in-flight messages of a stream that has ended.
@@ -148,7 +156,6 @@ impl Worker {
             options,
             producer: Producer::default(),
             queue,
-            last_group: 0,
             batch,
             batch_bytes: 0,
             batch_since: now,
@@ -163,27 +170,26 @@ impl Worker {
 
     /// Runs one stream after another, until all messages have results or an error is final.
     pub(super) async fn run(mut self) {
-        let mut attempts = self.client.new_attempt_counts();
-        let mut retry_deadline = self.client.deadline(Duration::ZERO);
+        let (mut attempts, mut retry_deadline) = self.new_retries();
         loop {
             if self.batch.is_empty() {
                 if !self.wait_for_first().await {
                     return;
                 }
-                (attempts, retry_deadline) =
-                    (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+                (attempts, retry_deadline) = self.new_retries();
             }
-            let endpoint = self.client.select_endpoint(&attempts, retry_deadline).await;
-            let end = match self.open(endpoint, retry_deadline).await {
-                Ok(mut stream) => {
-                    let Some(status) = self.serve(&mut stream).await else { return };
-                    StreamEnd {
-                        status,
-                        in_flight: stream.in_flight,
-                        sent_count: stream.next_index,
-                        large: stream.large,
+            let client = self.client.for_pushes_to(&self.topic).into_owned();
+            let endpoint = client.select_endpoint(&attempts, retry_deadline).await;
+            let end = match self.open(endpoint, &mut retry_deadline).await {
+                Ok(mut stream) => match self.serve(&mut stream).await {
+                    Stop::Finished => return,
+                    Stop::Moved => {
+                        self.maybe_stored_any |= stream.next_index > 0;
+                        (attempts, retry_deadline) = self.new_retries();
+                        continue;
                     }
-                }
+                    Stop::Failed(status) => stream.into_end(status),
+                },
                 Err(status) => StreamEnd {
                     status: not_stored(&status),
                     in_flight: BTreeMap::new(),
@@ -191,6 +197,7 @@ impl Worker {
                     large: None,
                 },
             };
+            self.client.record_push_failure(&self.topic, endpoint, &end.status);
             if let Cause::WrongPartition(count) = Cause::of(&end.status) {
                 let status = end.status.clone();
                 self.requeue_or_fail(end);
@@ -206,15 +213,13 @@ impl Worker {
             if (self.options.reopen || keeps_order) && self.client.wait_for_quota(&end.status).await {
                 self.throttled_at = Some(Instant::now());
                 self.requeue_or_fail(end);
-                (attempts, retry_deadline) =
-                    (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+                (attempts, retry_deadline) = self.new_retries();
                 continue;
             }
             if has_results || end.large.is_some() {
                 // A result or a partial upload shows that this endpoint worked, so treat this as a new
                 // failure.
-                (attempts, retry_deadline) =
-                    (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+                (attempts, retry_deadline) = self.new_retries();
             }
             attempts[endpoint] += u32::from(!is_conflict(&end.status));
             let status = end.status.clone();
@@ -223,10 +228,15 @@ impl Worker {
             let would_overtake = self.acked_without_id && Cause::of(&status) == Cause::CutOff;
             let may_reopen = (self.options.reopen && !would_overtake) || !self.maybe_stored_any;
             let decision = if may_reopen { reopen_decision(&status) } else { RetryDecision::Final };
-            if !self.client.wait_for_retry(decision, endpoint, &attempts, retry_deadline).await {
+            if !client.wait_for_retry(decision, endpoint, &attempts, retry_deadline).await {
                 return self.fail_all(&status);
             }
         }
+    }
+
+    /// Returns the attempt counts and the deadline for the retries after a new failure.
+    fn new_retries(&self) -> (Vec<u32>, Instant) {
+        (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO))
     }
 
     /// Corrects the partitions that the client has chosen for the waiting messages, because the topic has `count`
@@ -269,9 +279,17 @@ impl Worker {
 
     /// Returns a message to its place among the waiting ones, which may include earlier messages that were rejected.
     fn requeue(&mut self, pending: PendingMessage) {
-        let place = |message: &PendingMessage| (message.group, message.position);
         self.batch_bytes += size(&pending.outgoing.message);
-        self.batch.insert(self.batch.partition_point(|waiting| place(waiting) < place(&pending)), pending);
+        self.batch.insert(self.batch.partition_point(|waiting| waiting.place < pending.place), pending);
+    }
+
+    fn succeed(&mut self, endpoint: usize, mut pending: PendingMessage, pushed: Pushed) {
+        let message = std::mem::take(&mut pending.outgoing.message);
+        let large = pending.large.take().map(SharedPayload::into_sent);
+        let is_kept = self.client.keep(&self.topic, endpoint, pending.place, message, large, &pushed);
+        self.acked_without_id |=
+            !is_kept && pushed.message_id.is_none() && pushed.reached < AckLevel::Ordered;
+        pending.complete(Ok(pushed));
     }
 
     fn fail(&mut self, pending: PendingMessage, failure: PushError) {
@@ -306,18 +324,17 @@ impl Worker {
         if self.batch.is_empty() {
             self.batch_since = now;
         }
-        self.last_group += 1;
-        for (position, QueuedPush { message, large, reply, permit }) in group.into_iter().enumerate() {
+        let (call, may_keep) = (self.client.keeper.next_call(), self.client.may_keep(self.options.level));
+        for (index, QueuedPush { message, large, reply, permit }) in group.into_iter().enumerate() {
             self.batch_bytes += size(&message);
             let may_compress =
                 large.is_none() && self.client.inner.options.compression != Compression::Unspecified;
             self.batch.push_back(PendingMessage {
                 outgoing: Outgoing::new(message, self.client.partition),
-                large,
+                large: if may_keep { large.map(SharedPayload::recording) } else { large },
                 reply,
                 _permit: permit,
-                group: self.last_group,
-                position,
+                place: Place { call, index },
                 may_compress,
                 queued_at: now,
                 retries: 0,
@@ -326,10 +343,15 @@ impl Worker {
         }
     }
 
-    async fn open(&self, endpoint: usize, deadline: Instant) -> Result<OpenStream, Status> {
+    /// Opens a stream behind the topic's kept messages. The time for resending them extends `deadline`.
+    async fn open(&mut self, endpoint: usize, deadline: &mut Instant) -> Result<OpenStream, Status> {
+        let spent = self.client.prepare_push(&self.topic, endpoint).await?;
+        *deadline += spent;
+        self.batch.iter_mut().for_each(|pending| pending.queued_at += spent);
         let (sender, receiver) =
-            self.client.open(endpoint, TrafficClass::Records, push_service::PUSH_STREAM, deadline).await?;
+            self.client.open(endpoint, TrafficClass::Records, push_service::PUSH_STREAM, *deadline).await?;
         Ok(OpenStream {
+            endpoint,
             sender,
             receiver,
             sending: None,
@@ -342,23 +364,31 @@ impl Worker {
         })
     }
 
-    /// Runs the stream until it fails, and returns the error. Returns `None` once the handle is dropped and
-    /// every message has a result.
-    async fn serve(&mut self, stream: &mut OpenStream) -> Option<Status> {
+    /// Sends messages on the stream and reports their results, for as long as the stream can be used.
+    async fn serve(&mut self, stream: &mut OpenStream) -> Stop {
+        let keeper = self.client.keeper.clone();
         loop {
             let full = self.batch.len() >= BATCH_MESSAGES_MAX || self.batch_bytes >= self.options.batch_bytes;
             let due = full || self.finished || self.options.linger.is_zero();
             let paused = Instant::now() < self.paused_until;
+            let (mut has_moved, mut lacks_room) = (false, false);
             if stream.is_ready() && !self.batch.is_empty() && !paused && (due || self.lingered()) {
-                self.take_ready();
-                self.send(stream);
+                has_moved = !keeper.is_held_by(&self.topic, stream.endpoint);
+                lacks_room = self.client.lacks_room(self.options.level);
+                if has_moved && stream.in_flight.is_empty() {
+                    return Stop::Moved;
+                }
+                if !has_moved && !lacks_room {
+                    self.take_ready();
+                    self.send(stream);
+                }
             }
             let idle = self.batch.is_empty() && stream.sending.is_none() && stream.in_flight.is_empty();
             // Wait until the stream is idle, because rejected messages are sent again on the same stream.
             if self.finished && idle {
-                return None;
+                return Stop::Finished;
             }
-            let linger = (!self.batch.is_empty() && stream.is_ready())
+            let linger = (!self.batch.is_empty() && stream.is_ready() && !has_moved && !lacks_room)
                 .then(|| (self.batch_since + self.options.linger).max(self.paused_until));
             let result_deadline = stream.in_flight.values().next().map(|&(_, until)| {
                 self.throttled_at.map_or(until, |at| until.max(at + DEADLINE_MAX + GRACE))
@@ -368,18 +398,18 @@ impl Worker {
                 response = stream.receiver.next() => match response {
                     Ok(Some(response)) => {
                         if let Some(error) = self.handle_response(stream, response) {
-                            return Some(error);
+                            return Stop::Failed(error);
                         }
                     }
-                    Ok(None) => return Some(Status::unavailable("the server closed the stream")),
-                    Err(status) => return Some(status),
+                    Ok(None) => return Stop::Failed(Status::unavailable("the server closed the stream")),
+                    Err(status) => return Stop::Failed(status),
                 },
                 sent = await_or_forever(&mut stream.sending) => {
                     stream.sending = None;
                     match sent {
                         Ok(()) => stream.on_upload_finished(),
                         // The remaining responses contain the reason, if the server gave one.
-                        Err(SendError::Closed) => return Some(self.drain_responses(stream).await),
+                        Err(SendError::Closed) => return Stop::Failed(self.drain_responses(stream).await),
                         Err(SendError::Read(error)) => stream.fail_unreadable_payload(&error),
                     }
                 }
@@ -388,7 +418,11 @@ impl Worker {
                     None => self.finished = true,
                 },
                 () = sleep_until_or_forever(linger) => {}
-                () = sleep_until_or_forever(result_deadline) => return Some(Status::unavailable("timed out waiting for a push result")),
+                () = keeper.wait_for_room(), if lacks_room => {
+                    let now = Instant::now();
+                    self.batch.iter_mut().for_each(|pending| pending.queued_at = now);
+                }
+                () = sleep_until_or_forever(result_deadline) => return Stop::Failed(Status::unavailable("timed out waiting for a push result")),
             }
         }
     }
@@ -432,7 +466,7 @@ impl Worker {
             if index >= BATCH_MESSAGES_MAX || bytes > BATCH_BYTES_MAX {
                 break;
             }
-            if self.batch.get(index + 1).is_none_or(|next| next.group != pending.group) {
+            if self.batch.get(index + 1).is_none_or(|next| next.place.call != pending.place.call) {
                 len = index + 1;
                 if bytes >= self.options.batch_bytes {
                     break;
@@ -534,7 +568,6 @@ impl Worker {
                 (stream.large, stream.sending) = (None, None);
             }
             if result.error.is_none() {
-                self.acked_without_id |= result.message_id == 0;
                 reported = Some((result.partitions, pending.outgoing.chosen_among()));
             }
             let outcome = push::to_outcome(result);
@@ -570,7 +603,7 @@ impl Worker {
                     }
                     retries.push((pause, pending));
                 }
-                (_, Ok(pushed)) => pending.complete(Ok(pushed)),
+                (_, Ok(pushed)) => self.succeed(stream.endpoint, pending, pushed),
                 (None, Err(failure)) => self.fail(pending, failure),
             }
         }
@@ -650,6 +683,10 @@ impl Worker {
 }
 
 impl OpenStream {
+    fn into_end(self, status: Status) -> StreamEnd {
+        StreamEnd { status, in_flight: self.in_flight, sent_count: self.next_index, large: self.large }
+    }
+
     /// Returns whether the next request may be sent.
     fn is_ready(&self) -> bool {
         self.sending.is_none()

@@ -10,14 +10,15 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::not_found;
 use trunkline_api::v1::{ReadRequest, ReadResponse};
-use trunkline_api::{Code, Status};
 use trunkline_types::{Partition, PartitionCount};
 
 use super::Shared;
 use crate::client::Client;
+use crate::download::{retryable_if_removed, set_payload};
 use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 use crate::topics::retained_ids;
 
@@ -166,18 +167,14 @@ impl Follower {
             ..ReadRequest::default()
         };
         // An empty partition must not delay the load.
-        let mut response =
-            client.send_read(request, if from == 0 { Duration::ZERO } else { READ_WAIT }).await?;
+        let mut response = client
+            .read_without_downloads(request, if from == 0 { Duration::ZERO } else { READ_WAIT })
+            .await?;
         // A topic can have large messages from before it was compacted.
         for received in &mut response.messages {
             if received.large.is_some() {
                 let payload = client.fetch(&self.topic, received.message_id).all().await;
-                received.message.get_or_insert_default().payload =
-                    payload.map_err(|error| match error.code() {
-                        // The message has just been removed, so a repeated read omits it.
-                        Code::NotFound | Code::OutOfRange => Status::unavailable(error.message()),
-                        _ => error,
-                    })?;
+                set_payload(received, payload.map_err(retryable_if_removed)?);
             }
         }
         Ok(response)

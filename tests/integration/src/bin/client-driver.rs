@@ -13,7 +13,9 @@ use trunkline_client::api::{
     RedriveDeadLettersRequest, SubscriptionOptions,
 };
 use trunkline_client::status::reason_of;
-use trunkline_client::{Bytes, Client, ConsumeOptions, Consumer, Event, StartAt, Status, prost_types};
+use trunkline_client::{
+    Bytes, Client, ConsumeOptions, Consumer, Credentials, Event, StartAt, Status, StreamOptions, prost_types,
+};
 use trunkline_types::limits::PRODUCER_ID_BYTES;
 
 const CONSUMER: &str = "c";
@@ -26,7 +28,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (Some(endpoints), Some(topic)) = (arguments.next(), arguments.next()) else {
         return Err("usage: client-driver ENDPOINTS TOPIC".into());
     };
-    let mut driver = Driver { client: Client::connect(&endpoints).await?, topic, consumer: None };
+    // On one machine, all endpoints are equally near.
+    let builder = Client::builder(endpoints.parse()?).credentials(Credentials::from_env());
+    let mut driver =
+        Driver { client: builder.prefer_configured_order(true).connect().await?, topic, consumer: None };
     for line in io::stdin().lines() {
         let step: Value = serde_json::from_str(&line?)?;
         let response = match driver.run(&step).await {
@@ -53,6 +58,8 @@ impl Driver {
         match text(step, "step") {
             "subscribe" => self.subscribe(step).await,
             "push" => self.push(step).await,
+            "push_local" => self.push_local(step).await,
+            "close" => self.client.clone().close().await.map(|()| Value::Null),
             "receive" | "fail" => self.settle_next(step).await,
             "restart" => {
                 if let Some(consumer) = self.consumer.take() {
@@ -131,6 +138,26 @@ impl Driver {
         Ok(pushed.map_err(|error| error.status)?.message_id.into())
     }
 
+    /// Pushes one payload in a call of its own, and several on a stream.
+    async fn push_local(&self, step: &Value) -> Result<Value, Status> {
+        let payloads = step["payloads"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let to_message = |text: &str| Message { payload: text.to_owned().into(), ..Message::default() };
+        let messages = Vec::from_iter(payloads.map(to_message));
+        if let [message] = messages.as_slice() {
+            let pushed = self.client.push_one(&self.topic, message.clone(), AckLevel::Local).await;
+            return pushed.map(|_| Value::Null).map_err(|error| error.status);
+        }
+        let options = StreamOptions { level: AckLevel::Local, reopen: true, ..StreamOptions::default() };
+        let (stream, mut pending) = (self.client.push_stream(&self.topic, options), Vec::new());
+        for message in messages {
+            pending.push(stream.send(message).await?);
+        }
+        for push in pending {
+            push.outcome().await.map_err(|error| error.status)?;
+        }
+        Ok(Value::Null)
+    }
+
     /// Nacks the next message if the step has an `error`, and acknowledges it otherwise.
     async fn settle_next(&mut self, step: &Value) -> Result<Value, Status> {
         let Self { client, topic, consumer } = self;
@@ -138,13 +165,7 @@ impl Driver {
             consumer.get_or_insert_with(|| client.consume(topic, CONSUMER, ConsumeOptions::default()));
         let next = tokio::time::timeout(Duration::from_secs(number(step, "wait")), consumer.next()).await;
         let Some(Event::Message(delivery)) = next.ok().flatten().transpose()? else { return Ok(Value::Null) };
-        let payload = if delivery.received().large.is_some() {
-            let fetch = client.fetch(topic, delivery.id()).partition(delivery.partition());
-            fetch.for_delivery(CONSUMER, delivery.token()).all().await?
-        } else {
-            delivery.message().payload.clone()
-        };
-        let result = json!([String::from_utf8_lossy(&payload), delivery.attempt()]);
+        let result = json!([String::from_utf8_lossy(&delivery.message().payload), delivery.attempt()]);
         match step["error"].as_str() {
             Some(error) => delivery.nack_with_error(error),
             None => delivery.ack().await?,

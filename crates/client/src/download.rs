@@ -1,0 +1,68 @@
+//! Puts large payloads into the messages that calls return, so that the application never takes one for an empty message.
+
+use bytes::Bytes;
+use trunkline_api::v1::{ReadResponse, ReceivedMessage};
+use trunkline_api::{Code, Status};
+
+use crate::client::Client;
+use crate::fetch::Fetch;
+
+/// A page ends after this many bytes of large payloads, because the server limits only the size of the others.
+const PAGE_BYTES_MAX: u64 = 16 << 20;
+
+impl Client {
+    /// Returns the download of the message's payload, or `None` if it needs none.
+    pub(crate) fn download_of(&self, topic: &str, received: &ReceivedMessage) -> Option<Fetch> {
+        let is_needed = received.large.is_some() && self.inner.options.download_payloads;
+        is_needed
+            .then(|| self.fetch(topic, received.message_id).partition(received.partitioned_id().partition))
+    }
+
+    /// Downloads the payload of `received` into it, if that is needed.
+    pub(crate) async fn download(&self, topic: &str, received: &mut ReceivedMessage) -> Result<(), Status> {
+        if let Some(fetch) = self.download_of(topic, received) {
+            set_payload(received, fetch.all().await.map_err(retryable_if_removed)?);
+        }
+        Ok(())
+    }
+
+    /// Returns how many of these messages, from the first on, fit into one page with their payloads. The first always does.
+    pub(crate) fn page_len<'a>(&self, messages: impl Iterator<Item = Option<&'a ReceivedMessage>>) -> usize {
+        let (mut len, mut bytes) = (0, 0);
+        for received in messages {
+            bytes += received.and_then(|received| received.large).map_or(0, |large| large.bytes);
+            if len > 0 && bytes > PAGE_BYTES_MAX && self.inner.options.download_payloads {
+                break;
+            }
+            len += 1;
+        }
+        len
+    }
+
+    /// Downloads the payloads of a read. Shortens the page if they are too large together.
+    pub(crate) async fn download_page(&self, topic: &str, page: &mut ReadResponse) -> Result<(), Status> {
+        let len = self.page_len(page.messages.iter().map(Some));
+        if let Some(next) = page.messages.get(len).map(|received| received.message_id) {
+            page.next = next;
+            page.messages.truncate(len);
+            page.expired.retain(|range| range.from < next);
+        }
+        for received in &mut page.messages {
+            self.download(topic, received).await?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn set_payload(received: &mut ReceivedMessage, payload: Bytes) {
+    received.message.get_or_insert_default().payload = payload;
+    received.large = None;
+}
+
+/// Converts the error of a download whose message has just been removed. A repeated read omits that message.
+pub(crate) fn retryable_if_removed(error: Status) -> Status {
+    match error.code() {
+        Code::NotFound | Code::OutOfRange => Status::unavailable(error.message()),
+        _ => error,
+    }
+}

@@ -1,0 +1,113 @@
+//! The state that the pushes of a client share with the task that watches their messages.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
+use trunkline_types::MutexExt as _;
+
+use super::kept::KeptMessages;
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) kept: KeptMessages,
+    /// Whether the background task is running.
+    pub(super) is_watched: bool,
+    /// Whether the bound was reported since the task has started.
+    pub(super) has_overflowed: bool,
+    /// The last reason for which messages were given up. The next flush returns it.
+    pub(super) abandoned: Option<Status>,
+}
+
+/// The kept messages of a client and its clones, and the means to wait for their changes.
+#[derive(Debug)]
+pub(crate) struct Keeper {
+    state: Mutex<State>,
+    /// Reports every change, except for an added message that leaves more than half of the room.
+    changes: watch::Sender<()>,
+    /// Each running flush holds a receiver.
+    flushes: watch::Sender<()>,
+    calls: AtomicU64,
+}
+
+impl Keeper {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        let kept = KeptMessages::new(bytes_max, Instant::now());
+        Self {
+            state: Mutex::new(State { kept, is_watched: false, has_overflowed: false, abandoned: None }),
+            changes: watch::Sender::default(),
+            flushes: watch::Sender::default(),
+            calls: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns a new value for [`Place::call`](super::Place::call).
+    pub(crate) fn next_call(&self) -> u64 {
+        self.calls.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns whether a push to `endpoint` follows all kept messages of `topic`.
+    pub(crate) fn is_held_by(&self, topic: &str, endpoint: usize) -> bool {
+        self.state().kept.is_held_by(topic, endpoint)
+    }
+
+    /// Returns whether [`Self::wait_for_room`] would wait.
+    pub(super) fn is_blocking(&self) -> bool {
+        self.state().kept.blocks_until(Instant::now()).is_some()
+    }
+
+    /// Waits until the copies are below the bound, or have stopped getting IDs.
+    pub(crate) async fn wait_for_room(&self) {
+        let mut changes = self.changes.subscribe();
+        loop {
+            let Some(until) = self.state().kept.blocks_until(Instant::now()) else { return };
+            let _ = timeout_at(until, changes.changed()).await;
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.locked()
+    }
+
+    pub(super) fn notify(&self) {
+        self.changes.send_replace(());
+    }
+
+    /// Changes the kept messages, and wakes the tasks that wait for them.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut KeptMessages) -> T) -> T {
+        let result = change(&mut self.state().kept);
+        self.notify();
+        result
+    }
+
+    /// Records that the client can no longer make sure that some messages of `topic` get IDs.
+    pub(super) fn abandon(&self, topic: &str, cause: &str) {
+        tracing::warn!(topic, cause, "acknowledged messages without IDs are no longer protected");
+        let message = format!("acknowledged messages of topic {topic} may be lost or out of order: {cause}");
+        self.state().abandoned = Some(Status::aborted(message));
+    }
+
+    /// Waits until `condition` holds or `until` has come.
+    pub(super) async fn wait_for(&self, until: Instant, condition: impl Fn(&KeptMessages) -> bool) {
+        let mut changes = self.changes.subscribe();
+        loop {
+            let holds = condition(&self.state().kept);
+            if holds || timeout_at(until, changes.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Makes the background task check at short intervals, until the returned guard is dropped.
+    pub(super) fn hurry(&self) -> watch::Receiver<()> {
+        let guard = self.flushes.subscribe();
+        self.notify();
+        guard
+    }
+
+    pub(super) fn is_hurried(&self) -> bool {
+        self.flushes.receiver_count() > 0
+    }
+}
