@@ -33,6 +33,7 @@ from ._process import PerProcess
 from ._producer import AckLevel, Headers, NewMessage, Payload, Producer
 from ._proto import Position, Seconds, decode, encode, get_field, to_count, to_seconds
 from ._reading import AsyncTail, Page, Reader, Tail, TailT
+from ._resend import Resender
 from ._results import (
     CancelResult,
     DeadLetter,
@@ -60,7 +61,8 @@ class _Session:
     """The state of a client in one process. A forked child must not use its parent's connections or producer ID."""
 
     def __init__(self, connection: Connection) -> None:
-        self.connection, self.producer, self.popper = connection, Producer(connection), Popper()
+        self.connection, self.resender, self.popper = connection, Resender(connection, self), Popper()
+        self.producer = Producer(connection, self.resender)
         self.lock = threading.Lock()
         # The background thread of a receiver keeps it alive until it is closed.
         self.receivers: weakref.WeakSet[Receiver[Any]] = weakref.WeakSet()
@@ -115,10 +117,16 @@ class _State(Generic[M, TailT]):
 
 class _Calls(_State[M, TailT]):
     async def close(self) -> None:
-        """Closes the client's consumers, which commits their acks, and then its connections."""
+        """Closes the client's consumers, which commits their acks, and then its connections.
+
+        Before that, it waits up to the client's timeout until the messages that were pushed at "local" have IDs. It
+        does not wait if the client has one endpoint, or can reach only datacenters that are cut off. Unlike `flush`, it
+        only logs a warning if IDs are missing. A process that exits without this call waits in the same way.
+        """
         session = self._session
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(session.connection.close)
+            stack.push_async_callback(session.resender.close)
             with session.lock:
                 for receiver in session.receivers:
                     stack.push_async_callback(receiver.close)
@@ -143,6 +151,9 @@ class _Calls(_State[M, TailT]):
         compression: Compression | None = None,
     ) -> PushResult:
         """Pushes a message, and waits until it has reached `ack_level`. Retries do not create duplicates.
+
+        The client keeps a message that is acknowledged at "local" until it has its ID, and resends it if its datacenter
+        fails. The client's later pushes do not overtake it. See `flush`.
 
         Args:
             payload: Up to 100,000,000 bytes. Text is encoded as UTF-8. Consumers can tell None from an empty payload.
@@ -209,6 +220,19 @@ class _Calls(_State[M, TailT]):
             raise TypeError(f"messages must be a list of payloads or of NewMessage, not {type(messages).__name__}")
         batch = [_new_message(message) for message in messages]
         return await self._session.producer.push(topic, batch, ack_level, require_topic, compression)
+
+    async def flush(self, timeout: Seconds | None = None) -> None:
+        """Waits until every message that was acknowledged so far has its ID, and so survives the loss of a datacenter.
+
+        Args:
+            timeout: Defaults to the timeout of the client.
+
+        Raises:
+            TrunklineError: With the code DEADLINE_EXCEEDED if messages still have no IDs; the client goes on keeping
+                them. With ABORTED if, since the last flush, it has given up messages that it could not resend.
+        """
+        session = self._session
+        await session.resender.flush(session.connection.timeout if timeout is None else to_seconds("timeout", timeout))
 
     async def get_receipt(self, receipt: str) -> Receipt:
         """Returns the current state of the message that has this `PushResult.receipt`."""
@@ -597,6 +621,7 @@ class Client(_State[Message, Tail]):
     close = blocking(AsyncClient.close)
     push = blocking(AsyncClient.push)
     push_batch = blocking(AsyncClient.push_batch)
+    flush = blocking(AsyncClient.flush)
     get_receipt = blocking(AsyncClient.get_receipt)
     subscribe = blocking(AsyncClient.subscribe)
     pop = blocking(_Calls[Message, Tail].pop)

@@ -4,6 +4,7 @@ import inspect
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -12,7 +13,7 @@ import grpc
 
 from ._client import AsyncClient, Client
 from ._connection import Connection
-from ._proto import Seconds, to_seconds
+from ._proto import Seconds, to_count, to_seconds
 
 P = ParamSpec("P")
 C = TypeVar("C")
@@ -33,10 +34,11 @@ def _opener(
     cert: FilePath | None = None,
     cert_key: FilePath | None = None,
     timeout: Seconds = 30,
+    resend_bytes_max: int = 64 << 20,
 ) -> Opener:
     """Returns a client: `connect` one that blocks, and `connect_async` one for asyncio. Its first call connects.
 
-    Each argument except `timeout` defaults to an environment variable, such as TRUNKLINE_CERT_KEY for `cert_key`. Any
+    Each argument up to `cert_key` defaults to an environment variable, such as TRUNKLINE_CERT_KEY for that one. Any
     of `ca`, `token` and `cert` turns TLS on.
 
     Args:
@@ -49,8 +51,12 @@ def _opener(
         cert_key: A PEM file with the private key of `cert`.
         timeout: The seconds that a call may take, including its retries. Each MB of payload adds one second.
             Waiting for the principal's quota on a rate or on open streams does not count.
+        resend_bytes_max: The memory for copies of messages that were acknowledged at "local" and have no IDs yet. If
+            their datacenter fails, the client resends them to another one, ahead of newer messages. At the bound,
+            pushes wait for IDs. If none can come, or none has for 10 s, they go on without copies. 0 keeps none.
     """
     seconds = to_seconds("timeout", timeout, least=0.001)
+    resend_bytes_max = to_count("resend_bytes_max", resend_bytes_max, sys.maxsize, 0)
     if endpoints is None:
         endpoints = os.environ.get("TRUNKLINE_ENDPOINTS") or DEV_ENDPOINTS
     ca = ca or os.environ.get("TRUNKLINE_CA")
@@ -64,7 +70,7 @@ def _opener(
 
     def open_connection() -> Connection:
         tls = grpc.ssl_channel_credentials(*files) if ca or token or cert else None
-        return Connection(addresses, tls, token_source, seconds)
+        return Connection(addresses, tls, token_source, seconds, resend_bytes_max)
 
     return open_connection
 

@@ -75,8 +75,8 @@ CHANNEL_OPTIONS = [
 class Endpoint:
     """The channel to one datacenter, and its health."""
 
-    def __init__(self, address: str, tls: grpc.ChannelCredentials | None) -> None:
-        self.address = address
+    def __init__(self, index: int, address: str, tls: grpc.ChannelCredentials | None) -> None:
+        self.index, self.address = index, address
         self.channel = (
             grpc.secure_channel(address, tls, CHANNEL_OPTIONS)
             if tls
@@ -93,9 +93,12 @@ class Endpoint:
         return time.monotonic() < self._cut_off_until
 
     def record_failure(self, error: TrunklineError) -> None:
-        if error.reason != "CUT_OFF":
+        if error.reason == "CUT_OFF":
+            self.record_cut_off()
+        else:
             self.failed_at = time.monotonic()
-            return
+
+    def record_cut_off(self) -> None:
         if not self.is_cut_off:
             log.warning("%s is cut off from the other datacenters; preferring other endpoints", self.address)
         self.failed_at, self._cut_off_until = 0.0, time.monotonic() + CUT_OFF_DURATION
@@ -136,6 +139,19 @@ class Attempt:
                 call.cancel()
         except grpc.RpcError as error:
             raise from_rpc(error) from None
+
+    async def invoke_all(self, method: str, requests: Sequence[Any]) -> list[Any]:
+        """Makes unary calls concurrently. Returns the response or the `TrunklineError` of each."""
+        stub, ended = self.endpoint.methods[method], Notifier()
+        calls = [stub.future(request, self.timeout, self._metadata()) for request in requests]
+        try:
+            for call in calls:
+                call.add_done_callback(lambda _: ended.notify())
+            await ended.wait_for(lambda: all(call.done() for call in calls))
+            return [from_rpc(call) if call.exception() else call.result() for call in calls]
+        finally:
+            for call in calls:
+                call.cancel()
 
     def open(self, method: str, request: Any) -> Any:
         """Starts a streaming call without a deadline. Iterating over it blocks, and raises `grpc.RpcError`."""
@@ -183,12 +199,26 @@ class Connection:
         tls: grpc.ChannelCredentials | None,
         token: Callable[[], str | None],
         timeout: float,
+        resend_bytes_max: int,
     ) -> None:
-        self.timeout = timeout
-        self._endpoints = [Endpoint(address, tls) for address in addresses]
+        self.timeout, self.resend_bytes_max, self.can_fail_over = timeout, resend_bytes_max, len(addresses) > 1
+        self._endpoints = [Endpoint(index, address, tls) for index, address in enumerate(addresses)]
         self._token = token
         self._lock, self._closing = threading.Lock(), Notifier()
         self._is_closed = self._may_be_reachable = False
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def ranked(self) -> list[Endpoint]:
+        """Returns the endpoints, best first."""
+        # An endpoint that is cut off ranks before those that have failed, because it still serves some calls.
+        return sorted(self._endpoints, key=lambda one: (one.failed_at, one.is_cut_off))
+
+    def attempt_at(self, index: int) -> Attempt:
+        """Returns an attempt that is not part of a call."""
+        return Attempt(self._endpoints[index], self._token(), ATTEMPT_TIMEOUT, lambda: None)
 
     async def call(self, method: str, /, **fields: Any) -> Any:
         """Makes a unary call that is safe to repeat."""
@@ -217,7 +247,7 @@ class Connection:
         async def run(attempt: Attempt) -> Any:
             response = await attempt.invoke("GetTopic", request)
             if response.cut_off:
-                attempt.endpoint.record_failure(TrunklineError(grpc.StatusCode.UNAVAILABLE, "cut off", "CUT_OFF"))
+                attempt.endpoint.record_cut_off()
             if response.topic.options.HasField("restore") and not response.topic.options.restore.complete:
                 # Its newest IDs are not the end of the topic.
                 message = f"topic {topic} is being restored; retry when the restore is complete"
@@ -272,12 +302,14 @@ class Connection:
         run: Callable[[Attempt], Awaitable[T]],
         extra_time: float = 0,
         may_retry: Callable[[TrunklineError], bool] = lambda _: True,
+        anchor: Callable[[], int | None] = lambda: None,
     ) -> T:
         """Repeats `run` until it succeeds, its error is final, or the timeout has passed.
 
         A quota that passes with time is waited for, at the same endpoint. The timeout then starts again.
 
-        `extra_time` is added to the timeouts. `may_retry` is called with every error, and can make it final.
+        `extra_time` is added to the timeouts. `may_retry` is called with every error, and can make it final. `anchor`
+        returns the index of the only endpoint that the next attempt may use, if there is one.
         """
         started = time.monotonic()
         deadline = started + self.timeout + extra_time
@@ -289,7 +321,8 @@ class Connection:
             deadline, is_token_replaced = time.monotonic() + after + self.timeout + extra_time, False
 
         while True:
-            endpoint, token = self._select(failures), self._token()
+            pinned = anchor()
+            endpoint, token = self._select(failures, pinned), self._token()
             timeout = min(ATTEMPT_TIMEOUT + extra_time, deadline - time.monotonic())
             try:
                 result = await run(Attempt(endpoint, token, timeout, restart_timeout))
@@ -303,11 +336,13 @@ class Connection:
             if error.reason == "WRITE_CONFLICT":
                 # The server now knows the store that has won, so the retry stays here.
                 delay = random.uniform(0.0125, 0.025)
+            elif error.reason == "CUT_OFF" and pinned is not None:
+                raise error
             elif should_fail_over(error):
                 endpoint.record_failure(error)
                 failures[endpoint] += 1
                 # The backoff starts when every endpoint has been tried.
-                rounds = min(failures.values())
+                rounds = min(failures.values()) if pinned is None else failures[endpoint]
                 delay = min(0.05 * 2 ** min(rounds, 5), 1) * random.uniform(0.5, 1) if rounds else 0
                 if rounds and not self._may_be_reachable:
                     deadline = min(deadline, started + FIRST_CONNECTION_TIMEOUT)
@@ -335,14 +370,13 @@ class Connection:
         """Returns whether an endpoint has not failed and is not cut off."""
         return any(not (one.failed_at or one.is_cut_off) for one in self._endpoints)
 
-    def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
+    def _select(self, failures: dict[Endpoint, int], pinned: int | None) -> Endpoint:
         with self._lock:
             if self._is_closed:
                 raise ValueError("the client is closed")
             for endpoint in self._endpoints:
                 endpoint.check_health()
-            # An endpoint that is cut off ranks before those that have failed, because it still serves some calls.
-            return min(self._endpoints, key=lambda one: (failures[one], one.failed_at, one.is_cut_off))
+            return min(self.ranked(), key=lambda one: failures[one]) if pinned is None else self._endpoints[pinned]
 
     def close(self) -> None:
         with self._lock:

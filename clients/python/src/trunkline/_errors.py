@@ -89,6 +89,12 @@ def should_fail_over(error: TrunklineError) -> bool:
     return error.code in (StatusCode.UNAVAILABLE, *_NO_RESPONSE) or error.reason in ("STALE", "DISK_FULL")
 
 
+def is_unreachable(error: TrunklineError) -> bool:
+    """Returns whether the endpoint or its stores did not respond, or are shutting down."""
+    is_unavailable = error.code == StatusCode.UNAVAILABLE and error.reason in ("", "UNREACHABLE", "DRAINING")
+    return is_unavailable or error.code in _NO_RESPONSE
+
+
 def from_status(status: Any) -> TrunklineError:
     """Converts a google.rpc.Status."""
     info, retry = message_class("ErrorInfo", "google.rpc")(), message_class("RetryInfo", "google.rpc")()

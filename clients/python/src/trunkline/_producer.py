@@ -8,29 +8,27 @@ import re
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from typing import Any, Literal
 from uuid import UUID
 
-import grpc
-import xxhash
-
 from . import _tracing
 from ._batch import Compression, Compressor
 from ._connection import SLOW_BYTES_PER_SECOND, Attempt, Connection, log
 from ._errors import MaybeStoredError, NotStoredError, PushError, PushResult, TrunklineError, from_status
+from ._kept import Copy
 from ._message import are_headers_allowed, headers_of, key_bytes_of
 from ._partitions import partition_for_key
 from ._proto import Seconds, encode, message_class, set_field
+from ._resend import LOCAL, Resender, is_pending
+from ._upload import upload
 
 AckLevel = Literal["none", "local", "ordered", "everywhere"]
 Payload = bytes | bytearray | memoryview | str
 Headers = Sequence[tuple[str, Payload | None]]
 
 INLINE_BYTES_MAX = 1 << 20
-CHUNK_BYTES = 1 << 18
 BATCH_MESSAGES_MAX = 1_000
 # Below the server's 4 MiB, to leave room for the encoding and the producer IDs.
 BATCH_BYTES_MAX = 3 << 20
@@ -113,6 +111,12 @@ class _Push:
         else:
             self.reset()
         return True
+
+    def to_copy(self, partition: int, now: float) -> Copy:
+        """Returns the acknowledged message for a resend, by which time the topic may have more partitions."""
+        if not self.message.HasField("partition"):
+            self.message.partition, self.message.all_partitions = partition, self.message.null_payload
+        return Copy(self.message, self.large_payload, self.size, now)
 
     def is_safe_to_repeat(self) -> bool:
         return bool(self.message.producer_id) or not self.is_maybe_stored
@@ -198,8 +202,9 @@ def _by_partition(pushes: list[_Push]) -> list[list[_Push]]:
 class Producer:
     """Numbers and sends the messages of one process."""
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection, self._lock, self._has_warned = connection, threading.Lock(), False
+    def __init__(self, connection: Connection, resender: Resender) -> None:
+        self._connection, self._resender = connection, resender
+        self._lock, self._has_warned = threading.Lock(), False
         self._replace_id()
 
     def _replace_id(self) -> None:
@@ -227,6 +232,8 @@ class Producer:
             pushes = [_Push(message, context) for message in messages]
             try:
                 for part in _requests(pushes):
+                    if header.ack_level in (0, LOCAL):
+                        await self._resender.wait_for_room()
                     await self._assign_and_send(header, part, compressor)
             except TrunklineError as cause:
                 error = _push_error(cause, any(push.result or push.is_maybe_stored for push in pushes))
@@ -312,29 +319,45 @@ class Producer:
         """Sends one request, and then repeats those of its messages that have failed."""
 
         async def run(attempt: Attempt) -> None:
-            pending = [push for push in pushes if not push.result]
             try:
-                results = await _send_once(attempt, header, pending, compressor)
+                await self._attempt(attempt, header, [push for push in pushes if not push.result], compressor)
             except TrunklineError as error:
-                for push in pending:
-                    push.fail(error)
+                self._resender.record_failure(header.topic, attempt.endpoint.index, error)
                 raise
-            singles = [(result, offset) for result in results for offset in range(result.count or 1)]
-            for push, (result, offset) in zip(pending, singles, strict=True):
-                if result.HasField("error"):
-                    push.fail(from_status(result.error))
-                else:
-                    push.result = _result(result, offset)
-            if stored := [result for result in results if not result.HasField("error")]:
-                self._learn(header.topic, stored[0].partitions or 1, pending[0].chosen_among)
-            if errors := [push.error for push in pending if push.error and not push.result]:
-                # An error that no retry can fix ends the call.
-                raise min(errors, key=lambda error: error.retryable)
 
         def may_retry(_: TrunklineError) -> bool:
             return all(push.result or push.is_safe_to_repeat() for push in pushes)
 
-        await self._connection.retry(run, sum(push.size for push in pushes) / SLOW_BYTES_PER_SECOND, may_retry)
+        extra_time = sum(push.size for push in pushes) / SLOW_BYTES_PER_SECOND
+        await self._connection.retry(run, extra_time, may_retry, lambda: self._resender.anchor(header.topic))
+
+    async def _attempt(self, attempt: Attempt, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
+        """Sends one request behind the topic's kept messages, and records the outcome of each message."""
+        request, is_sent = self._resender.next_request(), False
+        try:
+            await self._resender.prepare(header.topic, attempt)
+            is_sent = True
+            results = await _send_once(attempt, header, pushes, compressor)
+        except TrunklineError as error:
+            error._is_not_stored |= not is_sent
+            for push in pushes:
+                push.fail(error)
+            raise
+        singles = [(result, offset) for result in results for offset in range(result.count or 1)]
+        without_ids, now = [], time.monotonic()
+        for index, (push, (result, offset)) in enumerate(zip(pushes, singles, strict=True)):
+            if result.HasField("error"):
+                push.fail(from_status(result.error))
+                continue
+            push.result = _result(result, offset)
+            if is_pending(result):
+                without_ids.append(((request, index), push.result.receipt, push.to_copy(result.partition, now)))
+        self._resender.keep(header.topic, attempt.endpoint.index, without_ids)
+        if stored := [result for result in results if not result.HasField("error")]:
+            self._learn(header.topic, stored[0].partitions or 1, pushes[0].chosen_among)
+        if errors := [push.error for push in pushes if push.error and not push.result]:
+            # An error that no retry can fix ends the call.
+            raise min(errors, key=lambda error: error.retryable)
 
 
 def _result(result: Any, offset: int) -> PushResult:
@@ -355,18 +378,4 @@ async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push], compres
         batch = compressor.encode(messages) if compressor else None
         request = message_class("PushRequest")(messages=messages if batch is None else None, batch=batch, **fields)
         return (await attempt.invoke("Push", request)).results
-
-    def requests() -> Iterator[Any]:
-        new = message_class("PushStreamRequest")
-        yield new(large={"message": pushes[0].message, "payload_bytes": len(payload)}, **fields)
-        for offset in range(0, len(payload), CHUNK_BYTES):
-            data = payload[offset : offset + CHUNK_BYTES]
-            yield new(chunk={"data": data, "checksum": xxhash.xxh3_64_intdigest(data)})
-
-    async with aclosing(attempt.stream("PushStream", requests())) as stream:
-        async for response in stream:
-            if response.throttled:
-                attempt.restart_timeout()
-            if response.results:
-                return [response.results[0].result]
-    raise TrunklineError(grpc.StatusCode.UNAVAILABLE, "the stream ended without a result")
+    return [await upload(attempt, pushes[0].message, payload, fields)]
