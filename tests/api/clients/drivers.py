@@ -4,6 +4,8 @@
 |----------------|-----------------------------------------------|--------------------------------------------------------|
 | subscribe      | ack_deadline, processing_time_max, attempts   |                                                        |
 | push           | payload, key, ttl, delay, producer, sequence  | the message ID                                         |
+| push_local     | payloads                                      | pushes them at `local`, as a batch or on a stream      |
+| close          |                                               | closes the client                                      |
 | receive        | wait                                          | [payload, attempt] of the next message, which it acks  |
 | fail           | wait, error                                   | the same, but it nacks the message                     |
 | restart        |                                               | closes the consumer, if there is one                   |
@@ -40,7 +42,7 @@ class Python:
 
     def __init__(self, topic, env):
         self.topic, self.consumer = topic, None
-        self.client = self.connect(env["TRUNKLINE_ENDPOINTS"], ca=env["TRUNKLINE_CA"], token=env["TRUNKLINE_TOKEN"])
+        self.client = self.connect(env["TRUNKLINE_ENDPOINTS"], ca=env.get("TRUNKLINE_CA"), token=env.get("TRUNKLINE_TOKEN"))
 
     def run(self, step, arguments):
         try:
@@ -79,6 +81,9 @@ class Python:
 
     def push(self, payload, producer="", **fields):
         return self.call("push", payload, ack_level="ordered", producer_id=producer, **fields).message_id
+
+    def push_local(self, payloads):
+        self.call("push_batch", payloads, ack_level="local")
 
     def receive(self, wait):
         return self.settle(wait, lambda message: message.ack())
@@ -177,6 +182,9 @@ class Command:
     def push(self, payload, **fields):
         [pushed] = self.lines("push", input=payload, ack="ordered", **fields)
         return int(pushed["messageId"]) if "messageId" in pushed else None
+
+    def push_local(self, payloads):
+        self.lines("push", "--lines", input="\n".join(payloads), ack="local")
 
     def receive(self, *flags, wait):
         return next(([line["payload"], line["attempt"]] for line in self.lines("pop", "c", *flags, wait=wait)), None)

@@ -1,13 +1,16 @@
 """One table of scenarios for the Python package, the Rust client and the command line, with TLS and a token.
 
 A row has a step of `drivers.py`, its arguments and its result. Four steps do not involve the client: `idle` lets a time
-limit pass, and an operator runs `create`, `update` and `purge`.
+limit pass, and an operator runs `create`, `update` and `purge`. The rows of `OUTAGES` also name faults of the client's
+datacenter, and the payloads that the topic must get.
 """
 
 import re
 import time
+from contextlib import closing
 
 import pytest
+import trunkline
 from client import MIB, TIMEOUT, seconds, wait_until
 from drivers import Asyncio, Command, Failure, Python, Rust
 
@@ -128,9 +131,56 @@ SCENARIOS = {
 }
 
 
-@pytest.fixture(params=[Python, Asyncio, Rust, Command], ids=lambda driver: driver.__name__.lower())
-def driver(request, secured, topic):
-    driver = request.param(topic, secured.admin().env() | {"TRUNKLINE_ENDPOINTS": secured.endpoints["nyc"]})
+def push_local(*payloads):
+    return "push_local", {"payloads": payloads}, None
+
+
+def topic_has(*payloads):
+    return "topic_has", {}, payloads
+
+
+# The client is in sea, and can reach all datacenters. Each of these has a cluster of its own.
+OUTAGES = {
+    "cut keeps the order of calls, batches and sizes": [
+        ("subscribe", {}, None),
+        *pushes("before"),
+        *receives("before"),
+        ("cut", {}, None),
+        push_local("a", "b"),
+        push_local(LARGE),
+        push_local("c"),
+        ("push", {"payload": "ordered"}, 6),
+        push_local("d", "e"),
+        ("heal", {}, None),
+        push_local("after"),
+        topic_has("before", "a", "b", LARGE, "c", "ordered", "d", "e", "after"),
+    ],
+    "idle producer loses nothing with its datacenter": [
+        *pushes("before"),
+        ("cut", {}, None),
+        push_local("a", "b"),
+        push_local("c"),
+        ("stop", {}, None),
+        topic_has("before", "a", "b", "c"),
+    ],
+    "close leaves nothing in a datacenter that is cut off": [
+        *pushes("before"),
+        ("cut", {}, None),
+        push_local("a", "b"),
+        ("close", {}, None),
+        topic_has("before", "a", "b"),
+    ],
+}
+
+
+@pytest.fixture(params=[Python, Asyncio, Rust, Command], ids=lambda kind: kind.__name__.lower())
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+def driver(kind, secured, topic):
+    driver = kind(topic, secured.admin().env() | {"TRUNKLINE_ENDPOINTS": secured.endpoints["nyc"]})
     yield driver
     driver.close()
 
@@ -156,3 +206,21 @@ def test_scenario(secured, topic, driver, name):
             # Comparing outside of `assert` keeps a large payload out of the report.
             is_expected = (result := driver.run(step, arguments)) == expected
             assert is_expected, f"row {row}: {step} returned {result!r:.200}"
+
+
+@pytest.mark.parametrize("name", OUTAGES, ids=lambda name: re.sub(r"\W+", "_", name))
+def test_outage(dev, kind, name):
+    endpoints = ",".join(f"{datacenter}={dev.endpoints[datacenter]}" for datacenter in ("sea", "nyc", "mci"))
+    with closing(kind("t", {"TRUNKLINE_ENDPOINTS": endpoints})) as driver, trunkline.connect(dev.endpoints["nyc"]) as reader:
+        for step, arguments, expected in OUTAGES[name]:
+            if step in ("cut", "heal"):
+                dev.cli(step, "sea")
+            elif step == "stop":
+                for node in ("push", "store-1", "store-2"):
+                    dev.cli("stop", f"sea-{node}")
+            elif step == "topic_has":
+                wait_until(lambda: reader.newest_id("t") >= len(expected), 2 * TIMEOUT)
+                found = [message.payload.decode() for message in reader.tail("t", "earliest", follow=False)]
+                assert [(len(text), text[:10]) for text in found] == [(len(text), text[:10]) for text in expected]
+            else:
+                assert driver.run(step, arguments) == expected, step
