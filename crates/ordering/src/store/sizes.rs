@@ -29,6 +29,8 @@ pub struct SizeChunk {
     pub bytes: u64,
     /// Whether any of the messages was counted while the topic had no retention size.
     pub is_approximate: bool,
+    /// Whether the size of any of the messages was extrapolated from a sample. Implies `is_approximate`.
+    pub is_estimated: bool,
 }
 
 /// Adds up the sizes in bytes of a topic's retained messages. A store uses the total for statistics, and to find the
@@ -92,6 +94,18 @@ impl SizeTracker {
         self.limit > 0 && self.chunks.back().is_some_and(|last| last.is_approximate)
     }
 
+    /// Returns whether the total includes the result of [`Self::mark_estimated`].
+    pub fn has_estimates(&self) -> bool {
+        self.chunks.iter().any(|chunk| chunk.is_estimated)
+    }
+
+    /// Notes that the sizes which were just added for the messages from `from` on are an estimate.
+    pub fn mark_estimated(&mut self, from: MessageId) {
+        for chunk in self.chunks.iter_mut().rev().take_while(|chunk| chunk.end > from) {
+            chunk.is_estimated = true;
+        }
+    }
+
     /// Returns the first message ID that the tracked sizes cover, or `None` if they cover no message.
     pub fn first(&self) -> Option<MessageId> {
         self.chunks.front().map(|chunk| chunk.first)
@@ -133,7 +147,13 @@ impl SizeTracker {
                 last.bytes = last.bytes.saturating_add(bytes);
                 last.is_approximate |= is_approximate;
             }
-            _ => self.chunks.push_back(SizeChunk { first, end: self.next, bytes, is_approximate }),
+            _ => self.chunks.push_back(SizeChunk {
+                first,
+                end: self.next,
+                bytes,
+                is_approximate,
+                is_estimated: false,
+            }),
         }
     }
 

@@ -424,7 +424,11 @@ pub(crate) fn decode_discarded(value: &[u8]) -> Option<Discarded> {
 }
 
 pub(crate) fn size_chunk_value(chunk: &SizeChunk) -> Bytes {
-    let marker: &[u8] = if chunk.is_approximate { &[1] } else { &[] };
+    let marker: &[u8] = match (chunk.is_approximate, chunk.is_estimated) {
+        (false, _) => &[],
+        (true, false) => &[1],
+        (true, true) => &[1, 1],
+    };
     [&pair_value(chunk.end.0, chunk.bytes)[..], marker].concat().into()
 }
 
@@ -432,7 +436,8 @@ pub(crate) fn size_chunk_value(chunk: &SizeChunk) -> Bytes {
 pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
     let (end, bytes) = decode_pair(value)?;
     let first = MessageId(FieldReader(key.get(8..)?).u64()?);
-    Some(SizeChunk { first, end: MessageId(end), bytes, is_approximate: value.get(16) == Some(&1) })
+    let [is_approximate, is_estimated] = [16, 17].map(|at| value.get(at) == Some(&1));
+    Some(SizeChunk { first, end: MessageId(end), bytes, is_approximate, is_estimated })
 }
 
 pub(crate) fn batch_value(batch: &StoredBatch) -> Bytes {
@@ -559,10 +564,17 @@ mod tests {
         let discarded = Discarded { count: 2, group: 3, index: 4 };
         assert_eq!(discarded_value(&discarded)[..], [0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4]);
         assert_eq!(decode_discarded(&discarded_value(&discarded)), Some(discarded));
-        let counted = SizeChunk { first: MessageId(5), end: MessageId(7), bytes: 9, is_approximate: false };
+        let counted = SizeChunk {
+            first: MessageId(5),
+            end: MessageId(7),
+            bytes: 9,
+            is_approximate: false,
+            is_estimated: false,
+        };
         let key = id_key(TopicId(3), MessageId(5));
         assert_eq!(decode_size_chunk(&key, &pair_value(7, 9)), Some(counted));
-        for chunk in [counted, SizeChunk { is_approximate: true, ..counted }] {
+        let approximate = SizeChunk { is_approximate: true, ..counted };
+        for chunk in [counted, approximate, SizeChunk { is_estimated: true, ..approximate }] {
             assert_eq!(decode_size_chunk(&key, &size_chunk_value(&chunk)), Some(chunk));
         }
         let dedup_key = ProducerSeq { producer: ProducerId([7; 16]), sequence: 9 };

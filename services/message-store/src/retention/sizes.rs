@@ -5,7 +5,7 @@
 //!
 //! A topic with a limit is counted exactly, because the result deletes messages. The others are measured only for
 //! statistics, which must not compete with readers for the disk. They therefore take turns to read, and a long run of
-//! uncached messages is estimated from samples.
+//! uncached messages is estimated from samples. A topic under a quota of stored bytes takes turns too, but is never estimated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -47,6 +47,10 @@ struct TopicSize {
     is_loaded: bool,
     /// Whether a disk read is queued or in flight.
     is_reading: bool,
+    /// Whether the topic counts toward a quota of stored bytes. An estimate could miss rare large messages.
+    has_quota: bool,
+    /// The estimate that a count for the quota is replacing. `retained_bytes` stays at least this until the count ends.
+    replaced_estimate: u64,
     /// The readable IDs at the last update.
     ids: Range<MessageId>,
     /// The size of those messages.
@@ -67,6 +71,8 @@ impl TopicSize {
             sizes: SizeTracker::new(0, MessageId::FIRST),
             is_loaded,
             is_reading: false,
+            has_quota: false,
+            replaced_estimate: 0,
             ids: MessageId::FIRST..MessageId::FIRST,
             retained_bytes: 0,
             excess: (MessageId::FIRST, 0),
@@ -80,6 +86,10 @@ impl TopicSize {
         self.ids == readable_ids(topic) && self.sizes.next() >= self.ids.end && self.excess.1 == limit(topic)
     }
 
+    fn must_be_exact(&self) -> bool {
+        self.sizes.limit() > 0 || self.has_quota
+    }
+
     fn add(&mut self, messages: u64, bytes: u64) {
         if self.sizes.next() >= self.new_from {
             self.traffic += Volume { messages, bytes };
@@ -91,7 +101,11 @@ impl TopicSize {
     /// Applies the topic's limit and its trims, and deletes the saved chunks that are no longer valid.
     fn apply_retention(&mut self, batcher: &mut WriteBatcher, id: TopicId, topic: &TopicIndex) {
         self.sizes.set_limit(limit(topic));
-        if self.sizes.needs_recount() {
+        let replaces_estimate = self.has_quota && self.sizes.limit() == 0 && self.sizes.has_estimates();
+        if replaces_estimate {
+            self.replaced_estimate = self.retained_bytes;
+        }
+        if self.sizes.needs_recount() || replaces_estimate {
             self.sizes = SizeTracker::new(self.sizes.limit(), topic.earliest());
             delete_chunks(batcher, id, MessageId::MAX);
         }
@@ -169,6 +183,16 @@ impl TopicSizes {
             return None;
         }
         Some(retained? + self.compacted(store, id).bytes + store.uncounted.bytes(id))
+    }
+
+    /// Notes that the topic and its hidden logs count toward a quota of stored bytes, and replaces their estimates.
+    fn add_to_quota(&mut self, store: &mut StoreState, topic: TopicId) {
+        for id in [topic.delay_log(), topic.compacted_log(), topic] {
+            if let Some(state) = self.topics.get_mut(&id).filter(|state| !state.has_quota) {
+                state.has_quota = true;
+                self.update(store, id);
+            }
+        }
     }
 
     /// Handles [`SizeInput`](crate::shared::input::SizeInput).
@@ -259,10 +283,12 @@ impl TopicSizes {
                 }
                 let uncounted = readable_ids(topic).end.saturating_since(state.sizes.next());
                 let is_cached = store.select_cached(topic, state.sizes.next()).is_some();
-                let may_estimate = state.sizes.limit() == 0 && uncounted > EXACT_MESSAGES_MAX && !is_cached;
+                let may_estimate = !state.must_be_exact() && uncounted > EXACT_MESSAGES_MAX && !is_cached;
                 if may_estimate && !has_outlier(sizes, sample) {
                     let (skipped, mean) = (uncounted / 4, sample.bytes / sample.messages);
+                    let first = state.sizes.next();
                     state.add(skipped, skipped.saturating_mul(mean));
+                    state.sizes.mark_estimated(first);
                 }
             }
         }
@@ -297,9 +323,12 @@ impl TopicSizes {
             if topic.options().can_share_keys(id) {
                 state.excess.0 = state.excess.0.min(state.expirable_below);
             }
+            if state.sizes.next() >= state.ids.end {
+                state.replaced_estimate = 0;
+            }
             let mut retained = Volume {
                 messages: state.ids.end.saturating_since(state.ids.start),
-                bytes: state.sizes.retained_bytes(state.ids.clone()),
+                bytes: state.sizes.retained_bytes(state.ids.clone()).max(state.replaced_estimate),
             };
             state.retained_bytes = retained.bytes;
             retained += compacted;
@@ -360,7 +389,7 @@ impl TopicSizes {
         if !state.is_loaded {
             store.loader.size_chunks(id);
         } else if from < end {
-            let until = if state.sizes.limit() > 0 { end } else { end.min(from + SAMPLE_MESSAGES) };
+            let until = if state.must_be_exact() { end } else { end.min(from + SAMPLE_MESSAGES) };
             store.loader.sizes(id, from..end, until);
         }
         state.is_reading
@@ -431,6 +460,9 @@ pub(crate) fn measure(
         let topics: Vec<TopicId> = topics.filter(|topic| buckets.contains(&topic.bucket())).collect();
         let mut total = 0;
         for topic in topics {
+            if quota.stored_bytes.is_some() {
+                sizes.add_to_quota(store, topic);
+            }
             let mut bytes_of = |id: TopicId| {
                 let stored = sizes.stored_bytes(store, id).ok_or(StoreError::LoadingSizes);
                 stored.map(|stored| stored + uploads.get(&id).copied().unwrap_or(0))

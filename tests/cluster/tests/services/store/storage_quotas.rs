@@ -47,6 +47,24 @@ async fn record_counts_once_from_its_append_until_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_message_counts_although_no_sample_would_find_it() {
+    let (mut cluster, topic, primary) = start().await;
+    let (mut pusher, small) = (cluster.pusher(&primary).await, vec!["x".repeat(10); 200]);
+    pusher.push(topic, &small).await;
+    pusher.push(topic, &["x".repeat(500_000)]).await;
+    for _ in 0..10 {
+        pusher.push(topic, &small).await;
+    }
+    cluster.read_all(&primary, topic, 2_201).await;
+    // A lookup by time returns when the whole index is on disk.
+    cluster.find_time(&primary, topic, 1, 0).await;
+    // The sizes are not saved yet, so the store measures the topic from its disk, as after a copy.
+    cluster.restart(&[&primary]).await;
+    sleep(Duration::from_secs(5)).await;
+    wait_for_bytes(&cluster, stored_size(500_000) + 2_200 * stored_size(10)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
     let (mut cluster, topic, primary) = start().await;
     cluster.machines.cut_off("nyc");
