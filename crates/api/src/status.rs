@@ -70,20 +70,20 @@ pub mod reason {
     /// nodes, it uses this reason only if none of them returned a more specific error.
     pub const UNREACHABLE: &str = "UNREACHABLE";
     /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects the
-    /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
+    /// creation of topics and subscriptions, and commits of acknowledgements.
     pub const NO_QUORUM: &str = "NO_QUORUM";
-    /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so an empty result could be wrong, a push to a compacted
-    /// topic discarded, or small and large messages reordered. Use another datacenter, where a push can overtake earlier `local`
+    /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so an empty result could be wrong, and a push cannot
+    /// reach ORDERED. Use another datacenter, where a push can overtake earlier `local`
     /// ones. This one still returns the messages that it has.
     pub const CUT_OFF: &str = "CUT_OFF";
     /// `UNAVAILABLE`: The change is committed, but has not taken effect everywhere yet. The message names what it waits for.
     /// It needs no retry, and cannot be cancelled.
     pub const CHANGE_PENDING: &str = "CHANGE_PENDING";
-    /// `UNAVAILABLE`: A push to a compacted topic was discarded, because one through another store came first. Retry in the same
-    /// datacenter.
+    /// `UNAVAILABLE`: A push was discarded, because one through another store came first, and either the topic is compacted or the
+    /// push had waited for 3 s. Retry in the same datacenter.
     pub const WRITE_CONFLICT: &str = "WRITE_CONFLICT";
     /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level
-    /// that it reached, and a receipt if the message is stored.
+    /// that it reached, and a receipt if the message is stored and cannot be discarded.
     pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
     /// `UNAVAILABLE`: A `PushStream` ended because its primary failed or rejects pushes, and another
     /// store is taking over. Message order cannot be guaranteed across that change. Open a new stream.
@@ -233,6 +233,12 @@ pub fn disk_full(message: impl Into<String>) -> Status {
 /// state, such as the number of producers per topic. It has no retry delay, because waiting does not help.
 pub fn producer_limit(message: impl Into<String>) -> Status {
     with_info(Code::ResourceExhausted, message, reason::PRODUCER_LIMIT)
+}
+
+/// Returns the `INVALID_ARGUMENT` error for a batch whose sequence numbers belong to other records.
+pub fn sequence_reused() -> Status {
+    let problem = "was already used for records that differ, or that can no longer be compared; use a new producer ID or epoch";
+    with_metadata(&invalid("batch.producer_sequence", problem), "problem", "sequence")
 }
 
 /// Returns a copy of the error that is marked `stored = "no"`. The mark guarantees to the caller that the request

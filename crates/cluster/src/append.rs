@@ -24,9 +24,10 @@ pub fn timeout_ms(deadline: Instant) -> u32 {
     u32::try_from(timeout_ms.max(1)).unwrap_or(u32::MAX)
 }
 
-/// Returns the error for a conditional record that was discarded. `writer` is that of the store's `Conflict`.
+/// Returns the error for a conditional or stranded record that was discarded. `writer` is that of the store's `Conflict`.
 fn write_conflict(writer: u64) -> Status {
-    let message = "a push through another store came first in this partition of a compacted topic; retry";
+    let message =
+        "a push through another store came first in this partition, so this one was discarded; retry";
     let error = status::not_stored(&status::unavailable(status::reason::WRITE_CONFLICT, message));
     status::with_metadata(&error, "writer", writer.to_string())
 }

@@ -24,6 +24,7 @@ mod compaction;
 mod encoding;
 mod entry;
 mod event;
+mod expiry;
 mod history;
 mod leader;
 mod logs;
@@ -44,6 +45,7 @@ pub use entry::{
     Entry, Trim, TrimPart, WrittenCopies,
 };
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
+pub use expiry::{Expiry, Generation};
 pub use history::{EventHistory, HistoryRead};
 pub use leader::{Leader, Proposal, ProposalId, ReportOutcome};
 pub use logs::{LogDependency, LogTable, OpenLog};

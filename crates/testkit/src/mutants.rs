@@ -297,6 +297,8 @@ crate::named_enum! {
         RejectedRecordDiscarded = "share groups: discard a rejected record after a takeover",
         /// Reports omit the IDs that a primary had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
+        /// Reports omit the expiry of a push at ORDERED, so it gets an ID after its producer has moved on.
+        FailedWriteOrdered = "order a failed write behind later ones",
         /// A store accepts a conditional batch that was sent before the last write of another store.
         WriteInTransitAccepted = "compaction: accept a write that was overtaken in transit",
         /// Stores apply the trim of a compaction, but do not learn of its copies.

@@ -66,7 +66,8 @@ invariants! {
          expires. Once a generation has begun, no member of an earlier one can commit. A commit never replaces one that its member has \
          made in a later commit epoch.";
     CONDITIONAL_WRITES = "I13", "conditional writes",
-        "If a store accepted a conditional push before another push to the same partition began, it gets a lower ID than that one, or none.";
+        "If a store accepted a conditional push before another push to the same partition began, it gets a lower ID than that one, or none. \
+         So does any push at ORDERED or above, if it had expired by then.";
     ATOMIC_TRANSACTIONS = "I14", "atomic transactions",
         "All acknowledged records and offsets of a committed transaction take effect, and none of an aborted one.";
     COMMITTED_READS = "I15", "committed reads",

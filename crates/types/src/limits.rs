@@ -231,6 +231,9 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub const RELEASE_ROUND_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of a topic's delayed messages that are released and have no message ID yet.
 pub const RELEASES_PENDING_MAX: usize = 4_096;
+/// A push that waits for its IDs counts as stranded after this time, or after its deadline if that comes first. It then gets
+/// no ID behind a write through another store. The time is longer than an election.
+pub const STRANDED_AFTER: Duration = Duration::from_secs(3);
 /// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
 pub const RELEASE_CUTOFFS_MAX: usize = 16;
 /// Maximum number of delayed messages that one call cancels by their IDs.

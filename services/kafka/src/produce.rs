@@ -260,8 +260,18 @@ fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
         // With acks=0, a producer does not repeat a rejected write, and may not move (confluentinc/librdkafka#4976).
         None
     } else {
-        Some(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, "another datacenter serves this client"))
+        Some(not_leader(call))
     }
+}
+
+/// Returns the error of a broker that is not the leader.
+fn not_leader(call: &Call) -> Failure {
+    let message = if call.view.is_serving {
+        "another datacenter serves this client"
+    } else {
+        "this datacenter is cut off from the others, or is not ready; the batch was not stored"
+    };
+    Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message)
 }
 
 /// Looks up `topics`, a few at a time. Returns the results in order.
@@ -377,8 +387,7 @@ impl KnownTopic {
             AckLevel::Ordered
         };
         if level != AckLevel::Local && !call.view.is_leader {
-            let message = "this broker is not the leader, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
-            return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
+            return Err(not_leader(call));
         }
         if let Some(summary) = transactional {
             let Some(stamp) = stamp else {
@@ -386,7 +395,7 @@ impl KnownTopic {
                 return Err(Failure::new(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
             };
             stamp.apply(topic, summary, &mut batch)?;
-        } else if self.conditional && may_be_outdated(call, acks) {
+        } else if level != AckLevel::Local && may_be_outdated(call, acks) {
             let message =
                 "the request may be older than a write through another broker; retry on a new connection";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));

@@ -13,13 +13,13 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::group::{
-    CommitClock, CompactionOutcome, CompactionStep, Entry, EntryTime, GroupLayout, GroupState, Leader,
-    Proposal, ProposalId, ReportOutcome, ReportSource,
+    CommitClock, CompactionOutcome, CompactionStep, Entry, EntryTime, Expiry, GroupLayout, GroupState,
+    Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Committed, FlushSchedule, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
-use trunkline_types::{ClusterMap, GroupId, Incarnation, MessageId, NodeId, TopicId};
+use trunkline_types::{ClusterMap, FeatureVersion, GroupId, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
@@ -329,7 +329,12 @@ impl LeaderDriver {
             let version = self.map_version;
             let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { return };
             let proposal = self.member.read(|state| leader.assign(state, version, Some(time)));
-            let Some(proposal) = proposal else { return };
+            let Some(mut proposal) = proposal else { return };
+            if let Entry::Assign(assignment) = &mut proposal.entry
+                && self.ctx.map().features.active < FeatureVersion::SECOND
+            {
+                Expiry::remove_all(assignment);
+            }
             // Most reports lead to no assignment, and must not end a pause.
             self.assignments.record_flush(now);
             self.metrics.assignments.inc();

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::mpsc;
@@ -10,6 +11,7 @@ use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResult};
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
+use trunkline_types::limits::STRANDED_AFTER;
 use trunkline_types::{Lane, Partition, PartitionCount, TopicId};
 
 use crate::overload::admission::{Owner, Permit, entry_bytes};
@@ -148,8 +150,8 @@ async fn push_request(
     let topic = target.find(ctx, caller, deadline).await?;
     partitions::check_assumed(assumed_partitions, &topic)?;
     let mut copy_results = CopyResults::default();
-    ctx.check_connected(&target.name, &topic, deadline).await?;
     let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
+    ctx.check_connected(&target.name, level)?;
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
     let (chooser, encoder) = (Chooser::new(ctx, &topic), Encoder::new(&topic, now, &mut producers));
@@ -295,15 +297,17 @@ impl UnaryPush<'_> {
         let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
         let mut search = ReplicaSearch::new(&ctx.node, deadline);
         let mut id = partition_id(ctx, &topic, partition);
-        let mut last_cause = None;
+        let mut last_cause = None::<PushError>;
         loop {
             self.summary.check(&topic).map_err(PushError::Invalid)?;
             validate::level_of_topic(self.level, &topic).map_err(PushError::Invalid)?;
             let conditional = topic.has_conditional_pushes;
             let (primary, is_redirected) =
                 ctx.writers.route(id, conditional, fallback.take(), deadline).await?;
-            if let Some(cause) =
-                last_cause.take().filter(|_| conditional && Instant::now() >= self.resend_until)
+            // A stranded push is discarded only after `STRANDED_AFTER`.
+            let resend_until = self.resend_until + if conditional { Duration::ZERO } else { STRANDED_AFTER };
+            if let Some(cause) = last_cause.take().filter(|cause| conditional || cause.is_conflict())
+                && Instant::now() >= resend_until.min(deadline)
             {
                 return Err(cause);
             }
@@ -311,7 +315,7 @@ impl UnaryPush<'_> {
             if is_redirected {
                 ctx.writers.record_append(id, store);
             }
-            let results = self.attempt(&primary, id, remaining, conditional).await?;
+            let results = self.attempt(&primary, &topic, id, remaining).await?;
             if conditional
                 && let Some(error) = results.iter().flatten().find_map(|(_, result)| result.error.as_ref())
             {
@@ -352,9 +356,9 @@ impl UnaryPush<'_> {
     async fn attempt(
         &self,
         primary: &Primary,
+        info: &TopicInfo,
         topic: TopicId,
         batches: &[Batch],
-        conditional: bool,
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
         let barriers =
@@ -366,7 +370,8 @@ impl UnaryPush<'_> {
         let principal = caller.principal_tag();
         let content = AppendContent::Batches { topic, batches: batches.to_vec(), upload: None, principal };
         let append = Append::new(content, level, deadline, reply, self.permit.clone(), primary.stream);
-        let append = Append { conditional, span: span.clone(), ..append };
+        let (conditional, expires_ms) = (info.has_conditional_pushes, ctx.expires_ms(info, level, deadline));
+        let append = Append { conditional, expires_ms, span: span.clone(), ..append };
         let mut progress = AppendProgress::new(ctx.node.map().cluster, &append);
         primary.link.append(append).await;
         let (mut outcomes, mut done) = (Outcomes::new(&ctx.replicas, caller, updates), Vec::new());
@@ -374,7 +379,9 @@ impl UnaryPush<'_> {
             tokio::select! {
                 biased;
                 Some(update) = outcomes.next() => outcomes.apply(&mut progress, &update, &mut done),
-                () = sleep_until(deadline) => progress.time_out(&mut done),
+                () = sleep_until(progress.check_at()) => {
+                    progress.check(ctx.topics.client().is_cut_off(&self.target.name), &mut done);
+                }
             }
         }
         let mut results = vec![Vec::new(); batches.len()];
@@ -438,7 +445,7 @@ mod tests {
 
     use super::*;
     use crate::stores::append::{AppendOutcome, AppendUpdate};
-    use crate::stores::progress::BatchProgress;
+    use crate::stores::progress::{BatchProgress, BatchRules};
 
     fn ok() -> BatchResults {
         vec![(0..1, MessageResult::default())]
@@ -462,10 +469,11 @@ mod tests {
             lane: Lane::SMALL,
             ordinal: Ordinal(1),
         };
-        let mut progress = BatchProgress::new(ClusterId(1), topic, 2, AckLevel::Ordered, false);
+        let mut progress =
+            BatchProgress::new(ClusterId(1), topic, 2, AckLevel::Ordered, BatchRules::default());
         let outcome = AppendOutcome::Stored(log, Sequence(1), false);
         progress.step(&AppendUpdate { batch: 0, offsets: 0..1, outcome, checksum: 0 });
-        progress.time_out()
+        progress.give_up(false)
     }
 
     #[test]

@@ -19,19 +19,24 @@ def test_cut_off_datacenter_accepts_only_local_pushes(dev):
     # The calls run concurrently, because each takes its whole deadline.
     create = sea.begin("CreateTopic", topic="new", timeout=4)
     ack = sea.begin("Ack", tokens=tokens(delivered), timeout=4)
-    (result,) = sea.Push(messages=messages(b"during"), ack_level=ACK_LEVEL_ORDERED, timeout=4).results
+    (result,) = sea.Push(messages=messages(b"during"), ack_level=ACK_LEVEL_ORDERED, timeout=30).results
     error = ApiError(result.error)
-    assert (error.code, error.reason, error.not_stored) == ("UNAVAILABLE", "LEVEL_NOT_REACHED", False)
-    assert (result.reached, sea.GetReceipt(receipt=result.receipt).state) == (ACK_LEVEL_LOCAL, RECEIPT_STATE_PENDING)
+    assert (error.code, error.reason, error.not_stored) == ("UNAVAILABLE", "CUT_OFF", False)
+    assert result.receipt == ""
+    for level in ACK_LEVEL_ORDERED, ACK_LEVEL_EVERYWHERE:
+        error = ApiError.from_rpc(sea.begin("Push", messages=messages(b"rejected"), ack_level=level).exception())
+        assert (error.code, error.reason, error.not_stored) == ("UNAVAILABLE", "CUT_OFF", True)
     for call in (create, ack):
         error = ApiError.from_rpc(call.exception())
         assert (error.code, error.reason) == ("UNAVAILABLE", "NO_QUORUM")
-    assert sea.Push(messages=messages(b"local")).results[0].reached == ACK_LEVEL_LOCAL
+    (local,) = sea.Push(messages=messages(b"local")).results
+    assert (local.reached, sea.GetReceipt(receipt=local.receipt).state) == (ACK_LEVEL_LOCAL, RECEIPT_STATE_PENDING)
     assert payloads(sea.read(1)) == [b"before"]
+    nyc.push(b"later", level=ACK_LEVEL_ORDERED)
 
     dev.cli("heal", "sea")
-    wait_until(lambda: nyc.GetReceipt(receipt=result.receipt).state == RECEIPT_STATE_ORDERED)
-    assert payloads(nyc.read(3)) == [b"before", b"during", b"local"]
+    wait_until(lambda: nyc.GetReceipt(receipt=local.receipt).state == RECEIPT_STATE_ORDERED)
+    assert payloads(nyc.read(3)) == [b"before", b"later", b"local"], "the failed write follows no later one"
 
 
 def test_only_the_readers_in_a_cut_off_datacenter_are_told(dev):

@@ -89,6 +89,19 @@ def test_new_record_with_a_used_sequence_number_is_rejected(wan, broker, topic):
     assert errors == ["OUT_OF_ORDER_SEQUENCE_NUMBER", "OUT_OF_ORDER_SEQUENCE_NUMBER", "NONE"]
 
 
+@pytest.mark.parametrize("local_acks", ["false", "true"])
+def test_used_sequence_number_is_acknowledged_only_for_the_same_records(wan, broker, topic, local_acks):
+    assert broker.create(topic, settings={"trunkline.local.acks": local_acks}) == "NONE"
+    for sequence, value in enumerate([b"a", b"b", b"c"]):
+        assert broker.produce(topic, batch([value], "none", 7, 0, sequence)).error_code == "NONE"
+    for datacenter in "nyc", "sea":
+        for records, expected in [([b"b"], "NONE"), ([b"new"], "OUT_OF_ORDER_SEQUENCE_NUMBER"), ([b"b", b"new"], "OUT_OF_ORDER_SEQUENCE_NUMBER")]:
+            with connect(wan, datacenter) as other:
+                wait_until(lambda: other.offset(topic).error_code == "NONE")
+                other.read(topic, 3)
+                assert other.produce(topic, batch(records, "none", 7, 0, 1)).error_code == expected, (datacenter, records)
+
+
 def test_producer_that_restarts_its_sequence_numbers_needs_a_new_epoch(wan, broker, topic):
     """franz-go restarts them after it has purged a topic, and raises its epoch after this error."""
     assert broker.create(topic, settings={"trunkline.local.acks": "true"}) == "NONE"

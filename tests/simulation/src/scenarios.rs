@@ -8,6 +8,7 @@ mod bit_rot;
 mod buffering_clients;
 mod cut_off;
 pub mod early_commits;
+pub mod failed_writes;
 mod lost_payload;
 pub mod overload;
 mod paused_gateway;
@@ -25,7 +26,7 @@ mod wrong_clocks;
 use std::sync::Arc;
 
 use futures::future::{FutureExt as _, LocalBoxFuture};
-use trunkline_types::invariants::{COMMITTED_OFFSETS, Invariant};
+use trunkline_types::invariants::{COMMITTED_OFFSETS, CONDITIONAL_WRITES, Invariant};
 
 use self::setup::Setup;
 use crate::oracle::Violation;
@@ -41,6 +42,8 @@ pub enum Scenario {
     Faults(Profile),
     /// Needs exact timing between Raft nodes.
     EarlyCommits(early_commits::Script),
+    /// Needs a producer that waits for each write, and moves after a failure.
+    FailedWrites(failed_writes::Fault),
     /// Needs a CPU, disks and links that take time.
     Overload(overload::Script),
     /// Needs keys that are not written again.
@@ -96,6 +99,7 @@ impl Scenario {
             Self::ConsumerProtocol => {
                 checks(check::PARTITIONS_HAVE_ONE_OWNER, assigned_groups::consume(setup))
             }
+            Self::FailedWrites(fault) => checks(CONDITIONAL_WRITES, failed_writes::run(setup, fault)),
             Self::CutOff => checks(check::CUT_OFF_IS_REPORTED, cut_off::run(setup)),
             Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
             Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),

@@ -7,13 +7,14 @@ use minicbor::{Decode, Encode};
 use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::releases::Releases;
-use trunkline_types::stored::{self, DecodeError};
+use trunkline_types::stored::{self, DecodeError, is_default};
 use trunkline_types::{
     Bucket, DatacenterName, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId,
 };
 
 use super::commit_time::EntryTime;
 use super::event::OrderEvent;
+use super::expiry::Generations;
 use super::history::DiscardTracker;
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::TopicProducers;
@@ -66,6 +67,8 @@ pub(super) struct Snapshot<'a> {
     pub(super) preferred: Option<DatacenterName>,
     #[n(12)]
     pub(super) transactions: Cow<'a, TransactionTable>,
+    #[cbor(n(20), skip_if = "is_default")]
+    pub(super) generations: Generations,
 }
 
 impl Snapshot<'_> {

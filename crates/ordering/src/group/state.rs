@@ -16,6 +16,7 @@ use super::commit_time::EntryTime;
 use super::compaction;
 use super::entry::{ApplyResult, CompactEntry, CompactionOutcome, Cutover, Entry, Trim};
 use super::event::{OrderEvent, OrderedRun};
+use super::expiry::{Expiry, Generations};
 use super::history::{DiscardTracker, EventHistory, HistoryRead};
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::{LastPush, ProducerTable, TopicProducers, is_valid_range};
@@ -48,6 +49,7 @@ pub struct GroupState {
     logs: LogTable,
     producers: ProducerTable,
     transactions: TransactionTable,
+    generations: Generations,
     history: EventHistory,
     discards: DiscardTracker,
     cutover: AppliedCutover,
@@ -73,6 +75,7 @@ impl GroupState {
             logs: LogTable::default(),
             producers: ProducerTable::default(),
             transactions: TransactionTable::default(),
+            generations: Generations::default(),
             history: EventHistory::default(),
             discards: DiscardTracker::default(),
             cutover: AppliedCutover::default(),
@@ -101,6 +104,7 @@ impl GroupState {
             logs: stored.logs.into(),
             producers,
             transactions: stored.transactions.into_owned(),
+            generations: stored.generations,
             history: EventHistory::from_parts(stored.history_from, stored.history),
             discards: stored.discards,
             cutover: AppliedCutover { map_version: stored.cutover.0, index: stored.cutover.1 },
@@ -118,6 +122,7 @@ impl GroupState {
             logs,
             producers,
             transactions,
+            generations,
             history,
             discards,
             cutover,
@@ -137,6 +142,7 @@ impl GroupState {
             cutover: (cutover.map_version, cutover.index),
             preferred: preferred.clone(),
             transactions: Cow::Borrowed(transactions),
+            generations: generations.clone(),
         };
         snapshot.encode()
     }
@@ -518,18 +524,16 @@ impl GroupState {
         sequenced: &mut SequencedRuns,
         events: &mut Vec<OrderEvent>,
     ) -> u64 {
-        let topic = self.topics.get(run.topic);
         let transaction = run.transaction().zip(run.producer_seq);
-        let is_conflict = match transaction {
-            // **Invariant** (I16): no earlier check suffices, because a record can be stranded for hours.
-            Some((number, first)) => !self.transactions.admit(number, run.topic, first.producer),
-            None => topic.is_some_and(|topic| !topic.last_writer.admits(log, run.seen_below, topic.next_id)),
-        };
-        let next_id = topic.map_or(0, |topic| topic.next_id.0);
+        // **Invariant** (I16): no earlier check suffices, because a record can be stranded for hours.
+        let is_fenced =
+            transaction.map(|(number, first)| !self.transactions.admit(number, run.topic, first.producer));
+        let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
         // Stores reject larger sequences and IDs, and sums of them could overflow.
         if sequenced.remaining() == 0 || run.count > PEER_NUMBER_MAX.saturating_sub(from.0.max(next_id)) {
             return 0;
         }
+        let is_conflict = is_fenced.unwrap_or_else(|| !self.admit(&run, log));
         let count = match (self.topics.status(run.topic), run.producer_seq) {
             (TopicStatus::Unknown, _) => 0,
             (TopicStatus::Deleted, _) => sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None),
@@ -575,6 +579,19 @@ impl GroupState {
             }
         }
         count
+    }
+
+    /// Checks the condition of a run of the open log `log` that belongs to no transaction (I13).
+    fn admit(&mut self, run: &Run, log: u32) -> bool {
+        let Some(topic) = self.topics.get(run.topic) else { return true };
+        let has_seen = |below| topic.last_writer.is_seen(log, below, topic.next_id);
+        let Some(expiry) = Expiry::of(run) else {
+            return run.seen_below == MessageId(0) || has_seen(run.seen_below);
+        };
+        let log_id = self.logs.get(log).expect("the log is open").log_id;
+        // A primary that has restarted sends no result, so its push server has reported a failure.
+        let is_late = expiry.has_passed(self.time) || self.logs.incarnation_ended_at(&log_id).is_some();
+        self.generations.admit(&log_id, expiry, is_late && !has_seen(expiry.seen_below(topic.next_id)))
     }
 
     /// Sequences records of a compacted log. Only those of a restore or of the unfinished compaction get positions. Returns

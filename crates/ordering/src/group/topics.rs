@@ -480,11 +480,11 @@ impl LastWriter {
         }
     }
 
-    /// Returns whether records of `log` with this [`seen_below`](super::Run::seen_below) may get IDs from `next_id` on.
+    /// Returns whether all IDs from [`seen_below`](super::Run::seen_below) up to `next_id` belong to `log`.
     ///
     /// **Invariant** (I13): a conditional record gets no ID after a record of another log that its primary had not seen.
-    pub(super) fn admits(self, log: u32, seen_below: MessageId, next_id: MessageId) -> bool {
-        seen_below == MessageId(0) || seen_below >= if self.log == log { self.first_id } else { next_id }
+    pub(super) fn is_seen(self, log: u32, seen_below: MessageId, next_id: MessageId) -> bool {
+        seen_below >= if self.log == log { self.first_id } else { next_id }
     }
 }
 

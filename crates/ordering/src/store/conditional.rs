@@ -11,16 +11,17 @@
 //! - When the value must change, for example because another log has got an ID, the store *stops* each stream that has a
 //!   batch in flight with the old value: it rejects the stream's further batches.
 //!
-//! Transactional batches are tracked too, because the group discards them in the same way once their transaction has ended.
+//! Transactional batches are tracked too, because the group discards them in the same way once their transaction has ended. So are
+//! the batches with an [`Expiry`], which it discards if they were stranded (I13).
 
 use std::collections::BTreeMap;
 
-use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
+use trunkline_types::{Bucket, MessageId, NodeId, Sequence, TopicId};
 
 use super::catalog::Catalog;
 use super::log::LogNo;
 use super::topic::TopicIndex;
-use crate::group::{OrderedRun, Run};
+use crate::group::{Expiry, Generation, OrderedRun, Run};
 
 /// The consequences of a step of [`ConditionalAppends`]. `P` identifies a push, and `S` a client stream.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,6 +38,12 @@ struct ConditionalBatch<P, S> {
     /// `None` if the batch has no stream, or if that has been stopped.
     stream: Option<S>,
     runs: Vec<Run>,
+}
+
+impl<P, S> ConditionalBatch<P, S> {
+    fn generation(&self) -> Option<Generation> {
+        Expiry::of(&self.runs[0])?.generation()
+    }
 }
 
 #[derive(Debug)]
@@ -61,11 +68,13 @@ impl<P, S> ConditionalPartition<P, S> {
 pub struct ConditionalAppends<P, S> {
     partitions: BTreeMap<TopicId, ConditionalPartition<P, S>>,
     runs: usize,
+    /// The generation of the next streamed batch with an expiry, for each bucket in which it is not the first.
+    generations: BTreeMap<Bucket, Generation>,
 }
 
 impl<P, S> Default for ConditionalAppends<P, S> {
     fn default() -> Self {
-        Self { partitions: BTreeMap::new(), runs: 0 }
+        Self { partitions: BTreeMap::new(), runs: 0, generations: BTreeMap::new() }
     }
 }
 
@@ -84,18 +93,49 @@ impl<P: Ord, S> ConditionalAppends<P, S> {
                 _ => partition.end_value(&mut stopped),
             }
         }
-        (catalog.topic(topic).map_or(MessageId::FIRST, TopicIndex::next_id), stopped)
+        (next_id(catalog, topic), stopped)
     }
 
-    /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`], or are
-    /// transactional.
+    /// Returns the expiry of the next batch of `topic`, which is late from the commit time `expires_ms` on. `now_ms` is this
+    /// store's wall clock.
+    pub fn expiry(
+        &self,
+        catalog: &Catalog,
+        topic: TopicId,
+        expires_ms: u64,
+        now_ms: u64,
+        is_streamed: bool,
+    ) -> Expiry {
+        // A batch that arrives late may have waited in a socket, while this store has learned of the later write.
+        let seen_below = if now_ms < expires_ms { next_id(catalog, topic) } else { MessageId(0) };
+        Expiry::new(expires_ms, seen_below, is_streamed.then(|| self.generation(topic.bucket())))
+    }
+
+    fn generation(&self, bucket: Bucket) -> Generation {
+        self.generations.get(&bucket).copied().unwrap_or(Generation::FIRST)
+    }
+
+    /// Ends `generation` unless it has ended already. Stops the streams with batches in it, because the group discards those.
+    fn end_generation(&mut self, bucket: Bucket, generation: Generation, stopped: &mut Vec<S>) {
+        if generation != self.generation(bucket) {
+            return;
+        }
+        self.generations.insert(bucket, generation.next());
+        for (_, partition) in self.partitions.iter_mut().filter(|(topic, _)| topic.bucket() == bucket) {
+            let doomed = partition.batches.values_mut().filter(|batch| batch.generation().is_some());
+            stopped.extend(doomed.filter_map(|batch| batch.stream.take()));
+        }
+    }
+
+    /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`] or
+    /// [`Self::expiry`], or are transactional.
     ///
     /// # Panics
     /// If `runs` is empty.
     pub fn add(&mut self, log: LogNo, last: Sequence, runs: Vec<Run>, push: P, stream: Option<S>) {
         let empty = || ConditionalPartition { current: None, batches: BTreeMap::new() };
         let partition = self.partitions.entry(runs[0].topic).or_insert_with(empty);
-        if runs[0].transaction().is_none() {
+        if runs[0].transaction().is_none() && Expiry::of(&runs[0]).is_none() {
             partition.current = Some((log, runs[0].seen_below));
         }
         self.runs += runs.len();
@@ -125,6 +165,7 @@ impl<P: Ord, S> ConditionalAppends<P, S> {
             let is_conflict =
                 run.is_discarded() && !run.is_duplicate() && !catalog.topics().is_deleted(run.topic);
             let sequenced: Vec<_> = partition.batches.extract_if(ends, |_, _| true).collect();
+            let mut ended = None;
             for (_, batch) in sequenced {
                 self.runs -= batch.runs.len();
                 if !is_conflict {
@@ -135,11 +176,15 @@ impl<P: Ord, S> ConditionalAppends<P, S> {
                     partition.end_value(&mut results.stopped);
                 }
                 catalog.producers_mut().release(&batch.runs);
+                ended = batch.generation().or(ended);
                 results.stopped.extend(batch.stream);
                 results.conflicts.insert(batch.push, latest_writer(catalog, run.topic));
             }
             if partition.batches.is_empty() {
                 self.partitions.remove(&run.topic);
+            }
+            if let Some(generation) = ended {
+                self.end_generation(run.topic.bucket(), generation, &mut results.stopped);
             }
         }
         results
@@ -163,6 +208,10 @@ impl<P: Ord, S> ConditionalAppends<P, S> {
         self.partitions.retain(|_, partition| !partition.batches.is_empty());
         stopped
     }
+}
+
+fn next_id(catalog: &Catalog, topic: TopicId) -> MessageId {
+    catalog.topic(topic).map_or(MessageId::FIRST, TopicIndex::next_id)
 }
 
 /// Returns the store whose origin log has the topic's latest message, if that part of the index is in memory.
@@ -217,6 +266,25 @@ mod tests {
         assert!(catalog.producers().has_unsequenced(TOPIC, &PRODUCER));
         assert_eq!(conditional.ordered(&mut catalog, OWN, Sequence(2), &runs(0, 2)).conflicts.len(), 2);
         assert_eq!(catalog.producers().count(), 0);
+    }
+
+    #[test]
+    fn only_a_discard_ends_the_generation_of_expiring_batches() {
+        let (mut conditional, mut catalog) = (ConditionalAppends::default(), Catalog::new(vec![true], 1));
+        let append = |conditional: &mut ConditionalAppends<u64, char>, topic, sequence, stream| {
+            let expiry = conditional.expiry(&Catalog::new(vec![true], 1), topic, 2_000, 1_000, true);
+            let runs = vec![Run { seen_below: expiry.encoded(), ..Run::single(topic, None) }];
+            conditional.add(OWN, Sequence(sequence), runs, sequence, Some(stream));
+            expiry.generation()
+        };
+        for (topic, sequence, stream) in [(TOPIC, 1, 'a'), (TOPIC, 2, 'b'), (TopicId(2 << 16), 3, 'c')] {
+            assert_eq!(append(&mut conditional, topic, sequence, stream), Some(Generation::FIRST));
+        }
+        assert!(conditional.ordered(&mut catalog, OTHER, Sequence(1), &runs(1, 1)).stopped.is_empty());
+        assert_eq!(conditional.ordered(&mut catalog, OWN, Sequence(1), &runs(0, 1)).stopped, ['a', 'b', 'c']);
+        assert_eq!(append(&mut conditional, TOPIC, 4, 'd'), Some(Generation::FIRST.next()));
+        let results = conditional.ordered(&mut catalog, OWN, Sequence(2), &runs(0, 1));
+        assert_eq!(results, ConflictResults { stopped: Vec::new(), conflicts: [(2, None)].into() });
     }
 
     #[test]

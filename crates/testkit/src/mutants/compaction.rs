@@ -19,7 +19,7 @@ use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
 /// Returns the interceptor of a mutant of this module, or `None` for any other.
 pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
-        Mutant::StrandedWriteOrdered => Arc::new(SessionBug::ReportsNoCondition),
+        Mutant::StrandedWriteOrdered | Mutant::FailedWriteOrdered => Arc::new(SessionBug::ReportsNoCondition),
         Mutant::WriteInTransitAccepted => Arc::new(IgnoresForeignWrites),
         Mutant::CompactionOnlyTrims => Arc::new(SessionBug::DropsCompactions),
         Mutant::KeptMessageOmitted => Arc::new(OmitsFirstMessage),

@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogPart, LogReference};
+use trunkline_ordering::group::{Entry, EntryTime, Expiry, GroupLayout, GroupState, LogPart, LogReference};
 use trunkline_ports::{
     Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
 };
@@ -182,6 +182,7 @@ impl StateMachine for BrokenMachine {
             return self.inner.apply(index, &changed.encode());
         }
         if let (OrderingBug::RenewsStamps, Entry::Assign(assignment)) = (self.bug, &mut written) {
+            Expiry::remove_all(assignment);
             for run in assignment.logs.iter_mut().flat_map(|part| &mut part.runs) {
                 self.latest_stamp = self.latest_stamp.max(run.seen_below);
                 run.seen_below = self.latest_stamp;

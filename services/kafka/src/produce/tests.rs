@@ -264,8 +264,10 @@ async fn compacted_topic_takes_acks_0_at_ordered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn compacted_topic_drops_a_write_whose_client_has_given_up() {
-    for (topic, acks, is_sent) in [("compacted", -1, false), ("compacted", 0, true), ("t", -1, true)] {
+async fn write_whose_client_has_given_up_is_stored_only_with_local_acks() {
+    for (topic, acks, is_sent) in
+        [("compacted", -1, false), ("compacted", 0, true), ("t", -1, false), ("local", -1, true)]
+    {
         let fixture = Fixture::new();
         let mut call = fixture.call(8);
         call.context.caller.connection = Some(watch::channel(ConnectionState::Closed).1);
@@ -275,12 +277,13 @@ async fn compacted_topic_drops_a_write_whose_client_has_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn compacted_topic_drops_a_write_that_has_waited_through_a_pause() {
-    for (topic, code) in [("compacted", ErrorCode::NOT_LEADER_OR_FOLLOWER), ("t", ErrorCode::NONE)] {
+async fn write_that_has_waited_through_a_pause_is_stored_only_at_local() {
+    let rejected = ErrorCode::NOT_LEADER_OR_FOLLOWER;
+    for (topic, acks, code) in [("compacted", 0, rejected), ("t", -1, rejected), ("t", 0, ErrorCode::NONE)] {
         let fixture = Fixture::new();
         // The fixture does not run its detector, as if the process were paused.
         sleep(GATEWAY_STATE_LIFETIME).await;
-        assert_eq!(fixture.produce(ProduceRequest { acks: 0, ..request(topic) }).await.error_code, code);
+        assert_eq!(fixture.produce(ProduceRequest { acks, ..request(topic) }).await.error_code, code);
         assert_eq!(fixture.received().len(), usize::from(code == ErrorCode::NONE));
     }
 }

@@ -190,13 +190,16 @@ pub(crate) async fn resolve(
             let original =
                 resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response)
                     .await?;
-            if let Some(original) = original.filter(|_| key.producer.is_kafka() && !response.expired) {
+            if key.producer.is_kafka() && response.expired {
+                // Nothing shows that these are the same records, and a success would drop them if they are not.
+                response.differs = true;
+            } else if let Some(original) = original.filter(|_| key.producer.is_kafka()) {
                 if response.on_disk
                     && seq < location.durable
-                    && let Some(differs) =
-                        comparisons.differ(storage, (location.log, seq), original, response.count).await?
+                    && let Some(compared) =
+                        comparisons.compare(storage, (location.log, seq), original, response.count).await?
                 {
-                    response.differs = differs;
+                    (response.differs, response.count) = (compared.differs, compared.count);
                 } else {
                     // The caller must wait for a replica that can compare them.
                     response.message_id = 0;

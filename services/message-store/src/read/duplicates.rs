@@ -17,17 +17,28 @@ use crate::shared::error::StoreError;
 
 /// The maximum number of concurrent comparisons. Each holds two batches in memory.
 const RUNNING_MAX: usize = 8;
+/// A batch is compared in about this many pieces at most, because each decompresses it. No client's retry has more originals.
+const PIECES_MAX: u32 = 32;
 /// The maximum number of cached results. They take about 2 MiB.
 const RESULTS_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 
 /// A record's log, and its sequence there.
 pub(super) type Location = (LogNo, Sequence);
 
+/// The result of comparing the first records of a range with their originals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Compared {
+    /// The number of records, at least 1.
+    pub(super) count: u32,
+    /// Whether one of them differs from its original, or comparing them would cost too much.
+    pub(super) differs: bool,
+}
+
 /// Limits a store's comparisons, and caches their results, because a push server repeats `Resolve` while replicas are slow.
 pub(crate) struct Comparisons {
     /// Separate from the permits of other disk reads, because replays hold those while they yield to other work.
     permits: Semaphore,
-    results: Mutex<LruCache<(Location, Location, u32), bool>>,
+    results: Mutex<LruCache<(Location, Location, u32), Compared>>,
 }
 
 impl Comparisons {
@@ -35,61 +46,69 @@ impl Comparisons {
         Self { permits: Semaphore::new(RUNNING_MAX), results: Mutex::new(LruCache::sparse(RESULTS_MAX)) }
     }
 
-    /// Returns whether the `count` records from `duplicate` on are known to differ from those from `original` on. All must be
-    /// durable. Returns `None` if a batch is corrupt.
-    pub(super) async fn differ(
+    /// Compares up to `count` records from `duplicate` on with those from `original` on, as far as the batch of `original`
+    /// reaches. All must be durable. Returns `None` if a batch is corrupt or has been purged.
+    pub(super) async fn compare(
         &self,
         storage: &dyn Storage,
         duplicate: Location,
         original: Location,
         count: u32,
-    ) -> Result<Option<bool>, StoreError> {
+    ) -> Result<Option<Compared>, StoreError> {
         let key = (duplicate, original, count);
         let cached = || self.results.locked().get(&key).copied();
         let _permit = match cached() {
-            Some(differs) => return Ok(Some(differs)),
+            Some(compared) => return Ok(Some(compared)),
             None => self.permits.acquire().await.expect("never closed"),
         };
         // An earlier holder of a permit may have made the same comparison.
-        if let Some(differs) = cached() {
-            return Ok(Some(differs));
+        if let Some(compared) = cached() {
+            return Ok(Some(compared));
         }
-        let differs = differ_on_disk(storage, duplicate, original, count).await?;
-        if let Some(differs) = differs {
-            self.results.locked().put(key, differs);
+        let compared = compare_on_disk(storage, duplicate, original, count).await?;
+        if let Some(compared) = compared {
+            self.results.locked().put(key, compared);
         }
-        Ok(differs)
+        Ok(compared)
     }
 }
 
-/// Compares only from the start of a batch to the end of its first original's batch, so that each is decompressed once.
-async fn differ_on_disk(
+async fn compare_on_disk(
     storage: &dyn Storage,
     duplicate: Location,
     original: Location,
     count: u32,
-) -> Result<Option<bool>, StoreError> {
+) -> Result<Option<Compared>, StoreError> {
     let read = |(log, seq): Location| rows::first_row(storage, log, rows::possible_keys(seq));
-    let Some((_, new)) = read(duplicate).await? else { return Ok(Some(false)) };
-    let Some((_, old)) = read(original).await? else { return Ok(Some(false)) };
-    let (Some(new), Some(old)) = (new, old) else { return Ok(None) };
-    let is_comparable = new.first == duplicate.1 && old.first <= original.1;
-    Ok(Some(is_comparable && records_differ(&new.stored, &old.stored, old.offset_of(original.1), count)?))
+    let Some((_, Some(new))) = read(duplicate).await? else { return Ok(None) };
+    let Some((_, Some(old))) = read(original).await? else { return Ok(None) };
+    if new.first > duplicate.1 || old.first > original.1 {
+        return Ok(None);
+    }
+    let (new_from, old_from) = (new.offset_of(duplicate.1), old.offset_of(original.1));
+    Ok(Some(compare_records((&new.stored, new_from), (&old.stored, old_from), count)?))
 }
 
-/// Compares up to `count` records of `new` with those of `old` from the offset `from` on. Only keys and values count, because
-/// a retry can have new timestamps, and new headers from an interceptor.
-fn records_differ(new: &StoredBatch, old: &StoredBatch, from: u32, count: u32) -> Result<bool, Malformed> {
-    if large_checksum(new)? != large_checksum(old)? {
-        return Ok(true);
+/// Compares up to `count` records of two batches, each from the given offset on. Only keys and values count, because a retry
+/// can have new timestamps, and new headers from an interceptor.
+fn compare_records(
+    (new, new_from): (&StoredBatch, u32),
+    (old, old_from): (&StoredBatch, u32),
+    count: u32,
+) -> Result<Compared, Malformed> {
+    let overlap = count.min(old.count - old_from).min(new.count - new_from);
+    let is_inner = new_from > 0 && new_from + overlap < new.count;
+    if (is_inner && overlap < new.count / PIECES_MAX) || large_checksum(new)? != large_checksum(old)? {
+        return Ok(Compared { count, differs: true });
     }
-    if from == 0 && new.records == old.records {
-        return Ok(false);
+    if new_from == old_from && new.records == old.records {
+        return Ok(Compared { count: overlap, differs: false });
     }
     let open = |batch: &StoredBatch| batch.verify()?.open().map_err(|_| Malformed("batch.records"));
     let (new, old) = (open(new)?, open(old)?);
-    let mut pairs = new.iter().zip(old.iter().skip(from as usize)).take(count as usize);
-    Ok(pairs.any(|(new, old)| (new.key, new.value) != (old.key, old.value)))
+    let pairs = new.iter().skip(new_from as usize).zip(old.iter().skip(old_from as usize));
+    let differs = pairs.take(overlap as usize).any(|(new, old)| (new.key, new.value) != (old.key, old.value));
+    Ok(Compared { count: if differs { count } else { overlap }, differs })
 }
 
 fn large_checksum(batch: &StoredBatch) -> Result<Option<u64>, Malformed> {
@@ -138,11 +157,13 @@ mod tests {
             );
         }
         storage.write(corrupt).await.unwrap();
-        assert_eq!(comparisons.differ(&storage, new, old, 2).await.unwrap(), None);
+        assert_eq!(comparisons.compare(&storage, new, old, 2).await.unwrap(), None);
         storage.write(rows).await.unwrap();
         for storage in [storage, MemoryStorage::new()] {
-            assert_eq!(comparisons.differ(&storage, new, old, 1).await.unwrap(), Some(false));
-            assert_eq!(comparisons.differ(&storage, new, old, 2).await.unwrap(), Some(true));
+            for (count, differs) in [(1, false), (2, true)] {
+                let compared = comparisons.compare(&storage, new, old, count).await.unwrap();
+                assert_eq!(compared, Some(Compared { count, differs }));
+            }
         }
     }
 
@@ -155,14 +176,27 @@ mod tests {
             ("bcd", 1, 3, false),
             ("abc", 1, 2, true),
         ] {
-            let differs = records_differ(&batch(new, None), &batch("abc", None), from, count).unwrap();
-            assert_eq!(differs, expected, "{count} of {new} at {from}");
+            let compared =
+                compare_records((&batch(new, None), 0), (&batch("abc", None), from), count).unwrap();
+            assert_eq!(compared.differs, expected, "{count} of {new} at {from}");
         }
     }
 
     #[test]
+    fn batch_with_several_originals_is_compared_in_a_few_pieces() {
+        let compare = |new: &str, from, old| {
+            compare_records((&batch(new, None), from), (&batch(old, None), 0), 2).unwrap()
+        };
+        assert_eq!(compare("abx", 0, "a"), Compared { count: 1, differs: false });
+        assert_eq!([compare("abx", 1, "bx").differs, compare("abx", 1, "bc").differs], [false, true]);
+        assert!(compare(&"a".repeat(100), 1, "a").differs, "it would take 100 pieces");
+    }
+
+    #[test]
     fn large_values_are_compared_by_their_checksums() {
-        let differs = |checksum| records_differ(&batch("a", checksum), &batch("a", Some(1)), 0, 1).unwrap();
+        let differs = |checksum| {
+            compare_records((&batch("a", checksum), 0), (&batch("a", Some(1)), 0), 1).unwrap().differs
+        };
         assert_eq!([Some(1), Some(2), None].map(differs), [false, true, true]);
     }
 }

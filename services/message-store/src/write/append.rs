@@ -3,6 +3,7 @@
 
 mod delays;
 mod origin_logs;
+mod recent_batches;
 mod stopped;
 pub(crate) mod stream;
 mod wan_linger;
@@ -22,7 +23,7 @@ use trunkline_ordering::store::{
 };
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_types::limits::{DEADLINE_MAX, STRANDED_AFTER};
 use trunkline_types::{Bucket, IntervalSet, Lane, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
@@ -31,7 +32,8 @@ use trunkline_wire::internal::{
 };
 
 use self::delays::Delays;
-use self::origin_logs::OriginLogs;
+use self::origin_logs::{Destination, OriginLogs};
+use self::recent_batches::{Comparison, RecentBatches};
 use self::stopped::{Flow, StoppedFlows, producer_flow};
 use self::wan_linger::WanLinger;
 use crate::disk::log_batch::LogBatch;
@@ -80,6 +82,7 @@ pub(crate) struct Primary {
     /// A client stream is identified by its Append stream and its flow.
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
     foreign: ForeignWrites,
+    recent: RecentBatches,
     streams: BTreeMap<u64, AppendStream>,
     /// Streams that have unsent results, or lack the count of foreign writes.
     streams_with_results: BTreeSet<u64>,
@@ -102,6 +105,7 @@ impl Primary {
             appends: BTreeMap::new(),
             conditional: ConditionalAppends::default(),
             foreign: ForeignWrites::default(),
+            recent: RecentBatches::new(),
             streams: BTreeMap::new(),
             streams_with_results: BTreeSet::new(),
             waiting: 0,
@@ -208,7 +212,7 @@ impl Primary {
         store: &mut StoreState,
         payloads: &mut LargePayloads,
         push: PushId,
-        append: TaggedBatch,
+        mut append: TaggedBatch,
         span: Option<&Span>,
         now: Duration,
     ) -> Result<(), StoreError> {
@@ -226,43 +230,50 @@ impl Primary {
             open.stopped.check(Flow::at_overload(&append))?;
             open.stopped.check_producer(producer_flow(&append))?;
         }
-        let flow = Flow::of_conditional(&append);
-        let mut stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
+        let expires_ms = expires_ms(&append);
+        let flow =
+            if expires_ms.is_some() { Flow::at_overload(&append) } else { Flow::of_conditional(&append) };
+        let mut stored = append.batch.take().ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
         self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
         self.admit(store, topic)?;
         let is_transactional = stored.transaction().is_some();
-        if !is_transactional {
-            stored.seen_below = 0;
-        } else if level < Some(AppendStage::Ordered) || append.conditional {
-            return Err(StoreError::Invalid(
-                "batch",
-                "is transactional, so it must be ORDERED and not conditional",
-            ));
-        }
-        let may_conflict = append.conditional || is_transactional;
+        check_condition(&append, is_transactional)?;
+        let may_conflict = append.conditional || is_transactional || expires_ms.is_some();
         if may_conflict && self.conditional.run_count() >= waiting_max(AppendStage::Ordered) {
-            return Err(StoreError::Overloaded(
-                "too many conditional or transactional pushes are waiting for their IDs",
-            ));
+            return Err(StoreError::Overloaded("too many pushes are waiting for their IDs"));
         }
+        let destination = self.logs.destination(store, &stored, append.upload > 0, now);
         if append.conditional {
-            if level < Some(AppendStage::Ordered) || append.upload > 0 {
-                return Err(StoreError::Invalid(
-                    "conditional",
-                    "needs at least the level ORDERED, and no upload",
-                ));
-            }
             if self.foreign.has_one_after(topic, append.foreign_writes) {
                 self.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
                 self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
                 return Ok(());
             }
-            stored.seen_below = self.prepare_conditional(store, push.stream, &stored, flow, now)?.0;
+            stored.seen_below = self.prepare_conditional(store, push.stream, topic, &destination, flow)?.0;
+        } else if let Some(mut expires_ms) = expires_ms {
+            if destination.lane != Lane::SMALL {
+                expires_ms = expires_ms.saturating_add(time_beyond_expiry_ms(append.timeout_ms));
+            }
+            let now_ms = self.ctx.process.wall_clock_ms();
+            let expiry = self.conditional.expiry(&store.catalog, topic, expires_ms, now_ms, flow.is_some());
+            stored.seen_below = expiry.encoded().0;
+        } else if !is_transactional {
+            stored.seen_below = 0;
         }
         let runs = convert::batch_runs(&stored)?;
+        let comparison = append.digest.map(|digest| self.recent.compare(&runs[0], digest));
+        if comparison == Some(Comparison::Reuse) {
+            // The producer can continue with other numbers, so its flow does not stop.
+            let error = status::to_message(&status::sequence_reused());
+            self.queue_result(push, 0..count, append_result::Kind::Rejected(error));
+            return Ok(());
+        }
         let (log, first, duplicates) =
-            self.append_batch(store, payloads, stored, &runs, append.upload, now)?;
+            self.append_batch(store, payloads, stored, &runs, append.upload, destination)?;
+        if let Some(digest) = append.digest.filter(|_| duplicates.is_empty()) {
+            self.recent.record(&runs[0], digest);
+        }
         if may_conflict {
             self.conditional.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
         }
@@ -275,7 +286,8 @@ impl Primary {
             Some(level) => {
                 let deadline = deadline(now, append.timeout_ms);
                 // Only the group knows whether a duplicate's transaction is still open.
-                let duplicates = if is_transactional { IntervalSet::new() } else { duplicates };
+                let hides_duplicates = is_transactional || comparison == Some(Comparison::Retry);
+                let duplicates = if hides_duplicates { IntervalSet::new() } else { duplicates };
                 self.wait_for(log, first..first + count, push, level, deadline, &duplicates);
                 if let Some(span) = span {
                     self.spans.begin(push, count, span.clone(), level, deadline);
@@ -291,12 +303,11 @@ impl Primary {
         &mut self,
         store: &mut StoreState,
         stream: u64,
-        batch: &StoredBatch,
+        topic: TopicId,
+        destination: &Destination,
         flow: Option<Flow>,
-        now: Duration,
     ) -> Result<MessageId, StoreError> {
-        let destination = self.logs.destination(store, batch, false, now);
-        let (topic, log) = (TopicId(batch.topic_id), self.logs.log(store, &destination));
+        let log = self.logs.log(store, destination);
         let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
         self.stop_flows(stopped);
         self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
@@ -321,12 +332,12 @@ impl Primary {
         stored: StoredBatch,
         runs: &[Run],
         upload: u64,
-        now: Duration,
+        destination: Destination,
     ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
         let payload = (upload > 0).then(|| payloads.find_upload(upload, &stored)).transpose()?;
         // This records the batch's keys, so no check may follow it.
         let duplicates = store.catalog.producers_mut().try_append(runs)?;
-        let destination = self.logs.destination(store, &stored, payload.is_some(), now);
+        let now = store.now();
         let (log, dependencies) = self.logs.begin_append(store, destination, now);
         let stored = StoredBatch { dependencies, ..stored };
         let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
@@ -622,6 +633,34 @@ fn awaited_stage(append: &TaggedBatch) -> Result<Option<AppendStage>, StoreError
         Ok(AckLevel::Everywhere) => Ok(Some(AppendStage::Everywhere)),
         Err(_) => Err(StoreError::Invalid("level", "is unknown")),
     }
+}
+
+/// Checks that a batch which the ordering group may discard has only one condition, and is not acknowledged without IDs (I4).
+fn check_condition(append: &TaggedBatch, is_transactional: bool) -> Result<(), StoreError> {
+    let waits_for_ids = append.level() >= AckLevel::Ordered;
+    if is_transactional && (!waits_for_ids || append.conditional) {
+        return Err(StoreError::Invalid(
+            "batch",
+            "is transactional, so it must be ORDERED and not conditional",
+        ));
+    }
+    if append.conditional && (!waits_for_ids || append.upload > 0) {
+        return Err(StoreError::Invalid("conditional", "needs at least the level ORDERED, and no upload"));
+    }
+    Ok(())
+}
+
+/// Returns the commit time from which the batch counts as stranded, if that can discard it. See `TaggedBatch.expires_ms`.
+fn expires_ms(append: &TaggedBatch) -> Option<u64> {
+    let has_other_condition = append.conditional || append.batch.as_ref()?.transaction().is_some();
+    let applies = append.expires_ms > 0 && append.level() >= AckLevel::Ordered && !has_other_condition;
+    applies.then_some(append.expires_ms)
+}
+
+/// Returns how long a push with this timeout waits after its normal expiry. A large payload or a backlog can need that long.
+fn time_beyond_expiry_ms(timeout_ms: u32) -> u64 {
+    let beyond = Duration::from_millis(timeout_ms.into()).saturating_sub(STRANDED_AFTER);
+    u64::try_from(beyond.as_millis()).expect("it is less than the timeout")
 }
 
 fn conflict(writer: Option<NodeId>) -> append_result::Kind {

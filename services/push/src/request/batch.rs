@@ -16,9 +16,11 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::Caller;
 use trunkline_types::access::Principal;
 use trunkline_types::limits::{BATCH_MESSAGES_MAX, DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_BYTES_MAX};
-use trunkline_types::{ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{ProducerId, ProducerSeq, TopicId, hash64};
 use trunkline_wire::convert::{StoredMessage, producer, producer_seq};
-use trunkline_wire::internal::{ChunkedPayload, ProducerRun, RecordProperties, RelativeTimes, StoredBatch};
+use trunkline_wire::internal::{
+    BatchDigest, ChunkedPayload, ProducerRun, RecordProperties, RelativeTimes, StoredBatch,
+};
 
 use crate::request::validate::ContentSummary;
 use crate::shared::error::PushError;
@@ -122,6 +124,7 @@ pub(crate) struct CheckedBatch {
     summary: ContentSummary,
     /// The TTL, the partition and the producer fields.
     fields: Message,
+    digest: Option<BatchDigest>,
 }
 
 impl CheckedBatch {
@@ -148,11 +151,13 @@ impl CheckedBatch {
         caller: &Caller,
         inline_max: u64,
         now_ms: u64,
+        needs_digest: bool,
     ) -> Result<(Self, Option<Message>), PushError> {
         let (mut checked, opened) =
             Self::open(batch, quotas, caller, || check::whole_batch(batch, inline_max))?;
         let rules = batch.rules.unwrap_or_default();
         check::batch_rules(rules, &checked.records, &opened, now_ms).map_err(PushError::Invalid)?;
+        checked.digest = needs_digest.then(|| digest(&opened));
         if let Some(record) = check::large_record(&opened, inline_max) {
             let Message { producer_id, producer_sequence, ttl, .. } = checked.fields.clone();
             let timestamp = record.timestamp.filter(|_| !rules.use_push_time);
@@ -195,7 +200,8 @@ impl CheckedBatch {
             (opened.uncompressed_bytes(), ContentSummary::of_records(&opened));
         let was_compressed = is_compressed(&records);
         let has_values = opened.iter().any(|record| record.value.is_some());
-        let checked = Self { records, was_compressed, has_values, uncompressed_bytes, summary, fields };
+        let checked =
+            Self { records, was_compressed, has_values, uncompressed_bytes, summary, fields, digest: None };
         quotas.charge(caller, std::iter::repeat_n(checked.bytes_per_message(), checked.count()));
         Ok((checked, opened))
     }
@@ -215,6 +221,11 @@ impl CheckedBatch {
 
     pub(crate) fn summary(&self) -> ContentSummary {
         self.summary
+    }
+
+    /// Returns the digest, if [`Self::admit_whole`] has computed one.
+    pub(crate) fn digest(&self) -> Option<BatchDigest> {
+        self.digest
     }
 
     /// Returns one message without content, which has the TTL and the partition of all messages.
@@ -241,6 +252,19 @@ impl CheckedBatch {
     fn bytes_per_message(&self) -> u64 {
         self.uncompressed_bytes.div_ceil(self.count()) as u64
     }
+}
+
+/// Only keys and values count, because a retry can have new timestamps, and new headers from an interceptor.
+fn digest(records: &Records) -> BatchDigest {
+    let mut digest = BatchDigest::default();
+    for (index, record) in records.iter().enumerate() {
+        let parts = [digest.all_records, record.key.map_or(0, hash64), record.value.map_or(0, hash64)];
+        digest.all_records = hash64(parts.map(u64::to_le_bytes).as_flattened());
+        if index == 0 {
+            digest.first_record = digest.all_records;
+        }
+    }
+    digest
 }
 
 fn is_compressed(records: &RecordBatch) -> bool {

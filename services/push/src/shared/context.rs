@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::Message;
+use trunkline_api::v1::{AckLevel, Message};
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::storage_quotas::StorageQuotas;
@@ -13,7 +13,8 @@ use trunkline_cluster::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::{NodeContext, Resource};
 use trunkline_rpc::Caller;
 use trunkline_rpc::data_access::Amount;
-use trunkline_types::{NodeId, Partition, TopicId, TopicName};
+use trunkline_types::limits::STRANDED_AFTER;
+use trunkline_types::{FeatureVersion, NodeId, Partition, TopicId, TopicName};
 
 use crate::overload::admission::Admission;
 use crate::overload::throttle::Throttle;
@@ -30,6 +31,8 @@ use crate::stores::writers::Writers;
 /// The time after its start in which a server normally learns the commit time.
 const FIRST_TIME_REPORT: Duration = Duration::from_secs(2);
 const TIME_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// A push with a shorter deadline still expires only after this time, because the commit time is not known more exactly.
+const LIFETIME_MIN: Duration = Duration::from_millis(500);
 
 /// The components of a push server. Each owns its state.
 #[derive(Debug)]
@@ -141,25 +144,26 @@ impl PushContext {
         }
     }
 
-    /// Fails if the push is conditional, and this datacenter stays cut off for a short time. The push would be stranded
-    /// here, and discarded after any write elsewhere (I13). The client can still fail over instead.
-    pub(crate) async fn check_connected(
-        &self,
-        name: &TopicName,
-        topic: &TopicInfo,
-        deadline: Instant,
-    ) -> Result<(), PushError> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(100);
-        const POLLS_MAX: u32 = 20;
-        let mut polls = 0;
-        while topic.has_conditional_pushes && self.topics.client().is_cut_off(name) {
-            if polls == POLLS_MAX || Instant::now() + POLL_INTERVAL >= deadline {
-                return Err(PushError::CutOff("write to a compacted topic; use another one"));
-            }
-            sleep(POLL_INTERVAL).await;
-            polls += 1;
+    /// Fails if `level` needs another datacenter, and this one is known to be cut off. The push would only be stranded here,
+    /// while the client can still fail over.
+    pub(crate) fn check_connected(&self, name: &TopicName, level: AckLevel) -> Result<(), PushError> {
+        if level >= AckLevel::Ordered && self.topics.client().is_cut_off(name) {
+            return Err(PushError::CutOff("give messages their IDs; push to another datacenter"));
         }
         Ok(())
+    }
+
+    /// Returns the value of `TaggedBatch.expires_ms` for a push that is sent now (I13).
+    pub(crate) fn expires_ms(&self, topic: &TopicInfo, level: AckLevel, deadline: Instant) -> u64 {
+        // An acknowledged push must get an ID (I4), and a conditional one has a stricter condition.
+        if level < AckLevel::Ordered
+            || topic.has_conditional_pushes
+            || self.node.map().features.active < FeatureVersion::SECOND
+        {
+            return 0;
+        }
+        let lifetime = deadline.saturating_duration_since(Instant::now()).clamp(LIFETIME_MIN, STRANDED_AFTER);
+        self.push_time(topic.id).commit_ms + u64::try_from(lifetime.as_millis()).expect("it is a few seconds")
     }
 
     /// Waits for the `barriers` of a switch between lanes. Before feature version 2, they wait for IDs, so this fails if the

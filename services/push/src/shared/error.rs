@@ -67,11 +67,13 @@ pub(crate) enum PushError {
     PrimaryLost,
     #[error("{} was not reached before the deadline, {}", level_name(*.requested), describe_progress(*.reached))]
     LevelNotReached { requested: AckLevel, reached: AckLevel },
+    #[error("this datacenter is cut off from the others, so {} was not reached, {}", level_name(*.requested), describe_progress(*.reached))]
+    CutOffWhileWaiting { requested: AckLevel, reached: AckLevel },
     /// The message will never be delivered.
     #[error("the topic was deleted before the message got its ID")]
     TopicDeleted,
     /// Only the records with unused sequence numbers may have been stored.
-    #[error("was already used for other records; use a new producer ID or epoch")]
+    #[error("the sequence number was already used")]
     SequenceReused,
 
     // The stream ends. Its messages from index `accepted` on were certainly not stored.
@@ -110,6 +112,9 @@ pub(crate) enum Rejection {
 impl PushError {
     /// Classifies the status with which a store has rejected a record or an upload.
     pub(crate) fn rejected(status: Status) -> Self {
+        if status::metadata_of(&status, "problem").as_deref() == Some("sequence") {
+            return Self::SequenceReused;
+        }
         let rejection = match (status.code(), status::reason_of(&status).as_deref()) {
             (Code::NotFound, _) => Rejection::TopicDeleted,
             (Code::FailedPrecondition, Some(reason::STALE)) => Rejection::NotReplica,
@@ -147,6 +152,7 @@ impl PushError {
             Self::PrimaryLost
             | Self::SequenceReused
             | Self::LevelNotReached { .. }
+            | Self::CutOffWhileWaiting { .. }
             | Self::TopicDeleted
             | Self::OrderNotKept { .. }
             | Self::StreamDrained { .. }
@@ -178,6 +184,11 @@ impl PushError {
         matches!(self, Self::Rejected(Rejection::Conflict(_), _))
     }
 
+    /// Returns whether a store has rejected a batch only because an earlier one of its stream may fail.
+    pub(crate) fn follows_failure(&self) -> bool {
+        matches!(self, Self::Rejected(_, error) if status::reason_of(error).as_deref() == Some(reason::ORDER_NOT_KEPT))
+    }
+
     /// Returns whether an append may have had another result at another store.
     pub(crate) fn depends_on_store(&self) -> bool {
         !matches!(
@@ -185,6 +196,7 @@ impl PushError {
             Self::Rejected(Rejection::TopicDeleted | Rejection::ProducerLimit | Rejection::SharedBatch, _)
                 | Self::TopicDeleted
                 | Self::LevelNotReached { reached: AckLevel::Ordered, .. }
+                | Self::CutOffWhileWaiting { reached: AckLevel::Ordered, .. }
         )
     }
 
@@ -232,12 +244,9 @@ impl From<PushError> for Status {
             PushError::Rejected(_, status) | PushError::Topic(LookupError::Failed(status)) => {
                 with_markable_code(status)
             }
-            PushError::SequenceReused => {
-                let error = status::invalid("batch.producer_sequence", message);
-                status::maybe_stored(&status::with_metadata(&error, "problem", "sequence"))
-            }
+            PushError::SequenceReused => status::maybe_stored(&status::sequence_reused()),
             PushError::PartitionsChanged => unavailable(reason::STALE),
-            PushError::CutOff(_) => unavailable(reason::CUT_OFF),
+            PushError::CutOff(_) | PushError::CutOffWhileWaiting { .. } => unavailable(reason::CUT_OFF),
             PushError::Draining => unavailable(reason::DRAINING),
             // These are already marked as not stored, and must be cheap.
             PushError::Overloaded(_) => return status::overloaded(message, RETRY_AFTER),

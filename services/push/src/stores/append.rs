@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use trunkline_api::v1::AckLevel;
 use trunkline_ports::Span;
 use trunkline_types::{Incarnation, NodeId, TopicId};
-use trunkline_wire::internal::Barrier;
+use trunkline_wire::internal::{Barrier, BatchDigest};
 
 use crate::overload::admission::Permit;
 use crate::request::batch::Batch;
@@ -76,6 +76,10 @@ pub(crate) struct Append {
     pub(crate) rejects_following: bool,
     /// The value of `TaggedBatch.conditional`.
     pub(crate) conditional: bool,
+    /// The value of `TaggedBatch.expires_ms`.
+    pub(crate) expires_ms: u64,
+    /// The value of `TaggedBatch.digest`, for the only batch.
+    pub(crate) digest: Option<BatchDigest>,
     /// The span of the append, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }
@@ -101,6 +105,8 @@ impl Append {
             push_stream: 0,
             rejects_following: false,
             conditional: false,
+            expires_ms: 0,
+            digest: None,
             span: None,
         }
     }

@@ -111,12 +111,24 @@ pub(crate) enum Step {
     PollReplicas(Receipt),
 }
 
+/// The properties of a batch that decide how its failures are reported.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BatchRules {
+    /// The ordering group can discard the batch while it has no IDs (I13).
+    pub(crate) may_be_discarded: bool,
+    /// The loss of the primary is reported only by [`BatchProgress::fail_lost`]. An immediate retry would be a new message,
+    /// and this one could still follow it.
+    pub(crate) defers_loss: bool,
+    /// A known duplicate is acknowledged only after a replica has compared it with its original, even at `LOCAL`.
+    pub(crate) compares_duplicates: bool,
+}
+
 /// The progress of a batch's messages towards their requested ack level.
 #[derive(Debug)]
 pub(crate) struct BatchProgress {
     /// The offsets of the messages that have no result yet, in ascending order.
     pending: Vec<(Range<u32>, MessageProgress)>,
-    is_conditional: bool,
+    rules: BatchRules,
 }
 
 impl BatchProgress {
@@ -127,19 +139,20 @@ impl BatchProgress {
         topic: TopicId,
         count: u32,
         level: AckLevel,
-        is_conditional: bool,
+        rules: BatchRules,
     ) -> Self {
-        let progress = MessageProgress { cluster, topic, level, so_far: MessageResult::default() };
-        Self { pending: vec![(0..count, progress)], is_conditional }
+        let progress =
+            MessageProgress { cluster, topic, level, so_far: MessageResult::default(), is_lost: false };
+        Self { pending: vec![(0..count, progress)], rules }
     }
 
     /// Applies an update. Returns the next action for each of its ranges that had no result yet.
     pub(crate) fn step(&mut self, update: &AppendUpdate) -> Vec<(Range<u32>, Step)> {
         let affected = self.split_at(update.offsets.start)..self.split_at(update.offsets.end);
-        let mut steps = Vec::new();
+        let (mut steps, rules) = (Vec::new(), self.rules);
         let completed = self.pending.extract_if(affected, |(offsets, progress)| {
             let outcome = update.outcome.clone().skip((offsets.start - update.offsets.start).into());
-            let step = progress.step(outcome, update.checksum);
+            let step = progress.step(outcome, update.checksum, rules);
             let is_done = matches!(step, Step::Done(_));
             steps.push((offsets.clone(), step));
             is_done
@@ -152,15 +165,21 @@ impl BatchProgress {
         self.pending.is_empty()
     }
 
-    /// Completes the remaining messages, because their deadline has passed.
-    pub(crate) fn time_out(&mut self) -> Vec<(Range<u32>, MessageResult)> {
+    /// Completes the messages whose primary was lost before it reported them as stored.
+    pub(crate) fn fail_lost(&mut self) -> Vec<(Range<u32>, MessageResult)> {
+        let lost = self.pending.extract_if(.., |(_, progress)| progress.is_lost);
+        lost.map(|(offsets, progress)| (offsets, progress.failed(PushError::PrimaryLost))).collect()
+    }
+
+    /// Completes the remaining messages, because their deadline has passed or this datacenter `is_cut_off`.
+    pub(crate) fn give_up(&mut self, is_cut_off: bool) -> Vec<(Range<u32>, MessageResult)> {
         for (_, progress) in &mut self.pending {
-            // A write conflict can still discard the message (I13). Clients do not retry one that has a receipt.
-            if self.is_conditional && progress.so_far.reached < AckLevel::Ordered {
+            // Clients do not retry a message that has a receipt.
+            if self.rules.may_be_discarded && progress.so_far.reached < AckLevel::Ordered {
                 progress.so_far = MessageResult::default();
             }
         }
-        self.pending.drain(..).map(|(offsets, progress)| (offsets, progress.timed_out())).collect()
+        self.pending.drain(..).map(|(offsets, progress)| (offsets, progress.unfinished(is_cut_off))).collect()
     }
 
     /// Makes sure that no range has offsets both below and from `offset` on. Returns the number of those below.
@@ -186,11 +205,13 @@ struct MessageProgress {
     topic: TopicId,
     level: AckLevel,
     so_far: MessageResult,
+    /// See [`BatchRules::defers_loss`].
+    is_lost: bool,
 }
 
 impl MessageProgress {
     /// Applies an outcome and returns the next action. `checksum` is that of the stored batch.
-    fn step(&mut self, outcome: AppendOutcome, checksum: u64) -> Step {
+    fn step(&mut self, outcome: AppendOutcome, checksum: u64, rules: BatchRules) -> Step {
         let so_far = &mut self.so_far;
         match outcome {
             AppendOutcome::Accepted => self.reach(AckLevel::None),
@@ -198,6 +219,9 @@ impl MessageProgress {
                 let (cluster, topic) = (self.cluster, self.topic);
                 so_far.receipt = Some(Receipt { cluster, topic, log, sequence, checksum });
                 so_far.duplicate |= duplicate;
+                if let Some(receipt) = so_far.receipt.filter(|_| duplicate && rules.compares_duplicates) {
+                    return Step::PollReplicas(receipt);
+                }
                 self.reach(AckLevel::Local)
             }
             AppendOutcome::Ordered(MessageId(0)) => Step::Done(self.failed(PushError::TopicDeleted)),
@@ -226,14 +250,23 @@ impl MessageProgress {
             }
             AppendOutcome::Lost => match so_far.receipt {
                 Some(receipt) => Step::PollReplicas(receipt),
+                None if rules.defers_loss => {
+                    self.is_lost = true;
+                    Step::Wait
+                }
                 None => Step::Done(self.failed(PushError::PrimaryLost)),
             },
         }
     }
 
-    /// Returns the result for a message whose deadline has passed.
-    fn timed_out(&self) -> MessageResult {
-        self.failed(PushError::LevelNotReached { requested: self.level, reached: self.so_far.reached })
+    /// Returns the result for a message that has not reached its level.
+    fn unfinished(&self, is_cut_off: bool) -> MessageResult {
+        let (requested, reached) = (self.level, self.so_far.reached);
+        self.failed(if is_cut_off {
+            PushError::CutOffWhileWaiting { requested, reached }
+        } else {
+            PushError::LevelNotReached { requested, reached }
+        })
     }
 
     fn reach(&mut self, level: AckLevel) -> Step {
@@ -262,13 +295,22 @@ mod tests {
     }
 
     fn run(level: AckLevel, outcomes: &[AppendOutcome]) -> (MessageProgress, Step) {
-        let mut progress =
-            MessageProgress { cluster: ClusterId(9), topic: TOPIC, level, so_far: MessageResult::default() };
+        let mut progress = MessageProgress {
+            cluster: ClusterId(9),
+            topic: TOPIC,
+            level,
+            so_far: MessageResult::default(),
+            is_lost: false,
+        };
+        let rules = BatchRules::default();
         let (last, before) = outcomes.split_last().expect("at least one outcome");
         for outcome in before {
-            assert!(matches!(progress.step(outcome.clone(), 42), Step::Wait), "{outcome:?} is not the last");
+            assert!(
+                matches!(progress.step(outcome.clone(), 42, rules), Step::Wait),
+                "{outcome:?} is not the last"
+            );
         }
-        let step = progress.step(last.clone(), 42);
+        let step = progress.step(last.clone(), 42, rules);
         (progress, step)
     }
 
@@ -305,7 +347,8 @@ mod tests {
 
     #[test]
     fn parts_of_a_range_keep_their_own_sequences_and_ids() {
-        let mut batch = BatchProgress::new(ClusterId(9), TOPIC, 10, AckLevel::Everywhere, false);
+        let mut batch =
+            BatchProgress::new(ClusterId(9), TOPIC, 10, AckLevel::Everywhere, BatchRules::default());
         // Returns the offsets, the sequence and the ID of each completed range.
         let mut step = |offsets: Range<u32>, outcome: AppendOutcome| {
             let mut done = Vec::new();
@@ -321,7 +364,7 @@ mod tests {
         assert!(step(2..8, AppendOutcome::Ordered(MessageId(50))).is_empty());
         assert_eq!(step(4..5, everywhere()), [(4..5, 104, 52)]);
         assert_eq!(step(3..8, everywhere()), [(3..4, 103, 51), (5..8, 105, 53)]);
-        let late = batch.time_out().into_iter().map(|(offsets, result)| (offsets, result.reached));
+        let late = batch.give_up(false).into_iter().map(|(offsets, result)| (offsets, result.reached));
         let expected = [(0..2, AckLevel::Local), (2..3, AckLevel::Ordered), (8..10, AckLevel::Local)];
         assert_eq!(late.collect::<Vec<_>>(), expected);
     }
@@ -347,7 +390,7 @@ mod tests {
         let stored = |duplicate| AppendOutcome::Stored(log(), Sequence(3), duplicate);
         let (progress, step) = run(AckLevel::Everywhere, &[stored(false), AppendOutcome::Duplicate(None)]);
         assert!(matches!(step, Step::PollReplicas(receipt) if receipt.sequence == Sequence(3)));
-        assert!(progress.timed_out().duplicate);
+        assert!(progress.unfinished(false).duplicate);
         let first = AppendOutcome::Duplicate(Some(MessageId(9)));
         let ordered = done(AckLevel::Ordered, &[stored(false), first.clone()]);
         assert_eq!((ordered.duplicate, ordered.message_id, ordered.reached()), (true, 9, AckLevel::Ordered));
@@ -363,13 +406,33 @@ mod tests {
     #[test]
     fn timeout_reports_level_reached() {
         let (progress, _) = run(AckLevel::Ordered, &[AppendOutcome::Stored(log(), Sequence(3), false)]);
-        let result = PushResult::from(progress.timed_out());
+        let result = PushResult::from(progress.unfinished(false));
         let error = error_of(&result);
         assert_eq!(error.code(), Code::Unavailable);
         assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED));
         assert!(!is_not_stored(&error));
         assert_eq!(result.reached(), AckLevel::Local);
         assert!(!result.receipt.is_empty());
+    }
+
+    #[test]
+    fn message_that_may_be_discarded_fails_late_and_without_a_receipt() {
+        let rules = BatchRules { may_be_discarded: true, defers_loss: true, compares_duplicates: false };
+        let mut batch = BatchProgress::new(ClusterId(9), TOPIC, 2, AckLevel::Ordered, rules);
+        let stored = AppendOutcome::Stored(log(), Sequence(3), false);
+        for (offsets, outcome) in [(0..1, stored), (0..2, AppendOutcome::Lost)] {
+            let steps = batch.step(&AppendUpdate { batch: 0, offsets, outcome, checksum: 42 });
+            assert!(!steps.iter().any(|(_, step)| matches!(step, Step::Done(_))));
+        }
+        let (lost, cut_off) = (batch.fail_lost(), batch.give_up(true));
+        for (mut results, offsets, expected) in
+            [(lost, 1..2, reason::UNREACHABLE), (cut_off, 0..1, reason::CUT_OFF)]
+        {
+            assert_eq!((results.len(), &results[0].0), (1, &offsets));
+            let result = PushResult::from(results.remove(0).1);
+            assert_eq!(reason_of(&error_of(&result)).as_deref(), Some(expected));
+            assert!(result.receipt.is_empty() && !is_not_stored(&error_of(&result)));
+        }
     }
 
     #[test]

@@ -17,7 +17,6 @@ use tokio::sync::mpsc;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
-use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::PushStreamResponse;
 use trunkline_rpc::{Caller, ConnectionState, Responder};
 use trunkline_types::{NodeId, TopicId};
@@ -205,7 +204,7 @@ impl ConditionalSender<'_> {
         let stops_following = batch.append.rejects_following && error.is_some();
         let error = error.filter(PushError::depends_on_store);
         // A store that has stopped the flow can still be the right one.
-        if let Some(error) = error.as_ref().filter(|error| !follows_failure(error)) {
+        if let Some(error) = error.as_ref().filter(|error| !error.follows_failure()) {
             self.ctx.writers.record_failure(partition, attempt.store, error);
         }
         let (is_complete, has_failed) = (attempt.remaining == 0, error.is_some());
@@ -319,14 +318,9 @@ impl ConditionalSender<'_> {
     }
 }
 
-/// Returns whether a store has rejected a batch only because an earlier one of its flow may fail.
-fn follows_failure(error: &PushError) -> bool {
-    matches!(error, PushError::Rejected(_, status) if reason_of(status).as_deref() == Some(reason::ORDER_NOT_KEPT))
-}
-
 /// If sending the batch again can cure `error`, returns the error for the case that it is not sent again.
 fn curable(error: PushError, is_redirected: bool) -> Option<PushError> {
-    if error.is_conflict() || follows_failure(&error) {
+    if error.is_conflict() || error.follows_failure() {
         return Some(error);
     }
     // The writer's own error would make this server replace its local primary.

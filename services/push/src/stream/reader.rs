@@ -272,7 +272,7 @@ impl<'a> Reader<'a> {
                 partitions::check_assumed(self.assumed_partitions, &topic)?;
             }
             self.may_have_moved_keys |= last.is_some_and(|last| last != topic);
-            ctx.check_connected(&target.name, &topic, deadline).await?;
+            ctx.check_connected(&target.name, topic.effective_level(self.level))?;
             return Ok(Ok(Submission {
                 name: target.name.clone(),
                 topic,

@@ -260,6 +260,10 @@ impl<'a> Submitter<'a> {
             self.reject(&submission, &PushError::Invalid(status)).await;
             return Ok(());
         }
+        // An upload or a pause can have lasted until after the cut.
+        if let Err(cause) = self.ctx.check_connected(&submission.name, level) {
+            return Err(self.stop_before(&submission, cause));
+        }
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
         let owner = Owner::new(self.access.caller(), submission.topic.id);
         let (bytes, deadline) = (submission.bytes, submission.deadline);
@@ -394,6 +398,8 @@ impl<'a> Submitter<'a> {
                 push_stream: self.last_sent[&id.bucket()].push_stream,
                 rejects_following: whole.is_some(),
                 conditional: topic.has_conditional_pushes,
+                expires_ms: ctx.expires_ms(&topic, level, deadline),
+                digest: whole.as_ref().and_then(|whole| whole.digest),
                 span: span.clone(),
                 ..Append::new(
                     content,

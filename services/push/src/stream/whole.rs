@@ -11,6 +11,7 @@ use trunkline_api::v1::EncodedBatch;
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::{MutexExt as _, ProducerSeq, TopicName};
 use trunkline_wire::convert::producer;
+use trunkline_wire::internal::BatchDigest;
 
 use crate::shared::error::{PushError, Rejection};
 use crate::stores::progress::MessageResult;
@@ -29,6 +30,8 @@ pub(super) struct WholeBatch {
     stopped: StoppedPartitions,
     /// The value of `PushResult.push_time_ms`.
     pub(super) push_time_ms: u64,
+    /// The value of `TaggedBatch.digest`.
+    pub(super) digest: Option<BatchDigest>,
     /// The first error, or else the result of the first message.
     result: MessageResult,
 }
@@ -37,7 +40,15 @@ impl WholeBatch {
     pub(super) fn new(topic: TopicName, batch: &EncodedBatch, stopped: StoppedPartitions) -> Self {
         let (partition, sequence) = (batch.partition.unwrap_or(0), batch.producer_sequence);
         let first = producer(&batch.producer_id).ok().map(|producer| ProducerSeq { producer, sequence });
-        Self { topic, partition, first, stopped, push_time_ms: 0, result: MessageResult::default() }
+        Self {
+            topic,
+            partition,
+            first,
+            stopped,
+            push_time_ms: 0,
+            digest: None,
+            result: MessageResult::default(),
+        }
     }
 
     /// Returns whether this batch is behind a failed one. See [`StoppedBatches::admit`].

@@ -76,8 +76,8 @@ pub(super) struct Writer<'a> {
     broken: &'a CancellationToken,
     /// By the number of their first batch.
     in_flight: BTreeMap<u64, Box<InFlightAppend<'a>>>,
-    /// Their deadlines and numbers. The two orders can differ, because large messages have a longer timeout.
-    deadlines: BTreeSet<(Instant, u64)>,
+    /// The times of their next [`AppendProgress::check`], and their numbers.
+    checks: BTreeSet<(Instant, u64)>,
     results: Vec<PushStreamResult>,
     copy_results: CopyResults,
     /// Whether the next response reports that the stream is throttled.
@@ -103,7 +103,7 @@ impl<'a> Writer<'a> {
             outcomes: Outcomes::new(&ctx.replicas, caller, updates),
             broken,
             in_flight: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
+            checks: BTreeSet::new(),
             results: Vec::new(),
             copy_results: CopyResults::default(),
             is_throttled: false,
@@ -143,12 +143,12 @@ impl<'a> Writer<'a> {
     /// Waits for one event. Stream events take priority, so that a message is registered before its first
     /// outcome is handled.
     async fn wait(&mut self) {
-        let next_deadline = self.deadlines.first().map(|&(deadline, _)| deadline);
+        let next_check = self.checks.first().map(|&(at, _)| at);
         tokio::select! {
             biased;
             Some(event) = self.events.recv() => self.on_event(event),
             Some(update) = self.outcomes.next() => self.step(&update),
-            Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => self.expire_timed_out(),
+            Some(()) = OptionFuture::from(next_check.map(sleep_until)) => self.check_due(),
             else => {}
         }
     }
@@ -169,7 +169,7 @@ impl<'a> Writer<'a> {
     fn on_event(&mut self, event: StreamEvent<'a>) {
         match event {
             StreamEvent::Sent(first, sent) => {
-                self.deadlines.insert((sent.progress.deadline, first));
+                self.checks.insert((sent.progress.check_at(), first));
                 self.in_flight.insert(first, sent);
             }
             StreamEvent::Rejected { index, count, error } => {
@@ -196,14 +196,15 @@ impl<'a> Writer<'a> {
         self.complete(first, done);
     }
 
-    /// Completes every message whose deadline has passed.
-    fn expire_timed_out(&mut self) {
+    /// Completes the messages that must not wait any longer.
+    fn check_due(&mut self) {
         let now = Instant::now();
-        while let Some((_, first)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
-        {
+        while let Some((at, first)) = self.checks.first().copied().filter(|(at, _)| *at <= now) {
             let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
             let mut done = Vec::new();
-            sent.progress.time_out(&mut done);
+            sent.progress.check(self.ctx.topics.client().is_cut_off(&sent.topic.0), &mut done);
+            self.checks.remove(&(at, first));
+            self.checks.insert((sent.progress.check_at(), first));
             self.complete(first, done);
         }
     }
@@ -231,7 +232,10 @@ impl<'a> Writer<'a> {
             {
                 self.broken.cancel();
             }
-            if sent.whole.is_none() && result.error.as_ref().is_some_and(PushError::is_transient) {
+            // After the discard of a stranded batch, the primary rejects the rest of the stream.
+            let stops =
+                |error: &PushError| error.is_transient() || (error.is_conflict() && sent.progress.has_expiry);
+            if sent.whole.is_none() && result.error.as_ref().is_some_and(stops) {
                 self.broken.cancel();
             }
             let result = for_stream(result, self.broken);
@@ -244,7 +248,7 @@ impl<'a> Writer<'a> {
             if let Some(whole) = &mut sent.whole {
                 queue(whole.take_result(), &sent.members[0], sent.members[0].offsets(), whole.push_time_ms);
             }
-            self.deadlines.remove(&(sent.progress.deadline, first));
+            self.checks.remove(&(sent.progress.check_at(), first));
             self.in_flight.remove(&first);
         }
     }

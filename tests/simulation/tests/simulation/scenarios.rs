@@ -8,7 +8,7 @@ use trunkline_simulation::run::explore;
 use trunkline_simulation::scenarios::overload::Bottleneck::{Cpu, Disk, Wan};
 use trunkline_simulation::scenarios::overload::Script;
 use trunkline_simulation::scenarios::stranded_writes::Stranded;
-use trunkline_simulation::scenarios::{Scenario, early_commits, transactions};
+use trunkline_simulation::scenarios::{Scenario, early_commits, failed_writes, transactions};
 use trunkline_simulation::services::NoHooks;
 
 fn check(seeds: u64, scenario: Scenario) {
@@ -99,6 +99,13 @@ fn stranded_write_replaces_neither_a_value_nor_a_tombstone() {
 #[test]
 fn write_in_transit_replaces_neither_a_value_nor_a_tombstone() {
     check(3, Scenario::StrandedWrites(Stranded::InTransit));
+}
+
+#[test]
+fn failed_write_never_follows_a_later_one() {
+    for fault in failed_writes::Fault::ALL {
+        check(3, Scenario::FailedWrites(fault));
+    }
 }
 
 #[test]

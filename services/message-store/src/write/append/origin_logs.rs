@@ -16,7 +16,7 @@ use crate::shared::state::{Effect, StoreState};
 /// The place of a batch that is about to be appended.
 #[derive(Debug)]
 pub(super) struct Destination {
-    lane: Lane,
+    pub(super) lane: Lane,
     bucket: Bucket,
     /// The unordered records that must get their IDs first.
     earlier: Vec<LogPrefix>,

@@ -55,6 +55,7 @@ impl Entry {
         self.pushes.first().is_some_and(|first| first.has_timestamps == push.has_timestamps)
             && self.tagged.level == tagged.level
             && self.tagged.conditional == tagged.conditional
+            && (self.tagged.expires_ms == 0) == (tagged.expires_ms == 0)
             && (self.tagged.traceparent.is_empty() || tagged.traceparent.is_empty())
             && self.count + push.messages.len() <= BATCH_MESSAGES_MAX
             && self.bytes + push.bytes <= SHARED_BATCH_BYTES_MAX
@@ -62,6 +63,7 @@ impl Entry {
 
     fn join(&mut self, tagged: TaggedBatch, push: Arc<SmallPush>, waiter: Waiter) {
         self.tagged.timeout_ms = self.tagged.timeout_ms.max(tagged.timeout_ms);
+        self.tagged.expires_ms = self.tagged.expires_ms.min(tagged.expires_ms);
         if !tagged.traceparent.is_empty() {
             self.tagged.traceparent = tagged.traceparent;
         }
@@ -97,6 +99,8 @@ impl Frame {
             push_stream,
             rejects_following,
             conditional,
+            expires_ms,
+            digest,
             span,
             ..
         } = append;
@@ -115,6 +119,8 @@ impl Frame {
             rejects_following,
             stops_at_overload: push_stream != 0 && !conditional,
             conditional,
+            expires_ms,
+            digest,
             ..TaggedBatch::default()
         };
         match content {
@@ -220,6 +226,8 @@ pub(super) mod tests {
             push_stream: 0,
             rejects_following: false,
             conditional: false,
+            expires_ms: 0,
+            digest: None,
             span: None,
         }
     }
@@ -249,6 +257,7 @@ pub(super) mod tests {
             ("a stream", Append { push_stream: 1, ..append(two()) }, unrelated),
             ("another level", Append { level: AckLevel::Ordered, ..append(two()) }, kept_in_order),
             ("a condition", Append { conditional: true, ..append(two()) }, kept_in_order),
+            ("an expiry", Append { expires_ms: 1, ..append(two()) }, kept_in_order),
             ("timestamps", append(small(2, 0, true)), kept_in_order),
             ("an encoded batch", append(encoded), kept_in_order),
         ] {

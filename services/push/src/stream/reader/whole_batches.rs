@@ -161,6 +161,7 @@ impl WholeBatchReader {
                 &payer,
                 inline_max,
                 now.wall_ms,
+                key.is_some() && topic.effective_level(reader.level) == AckLevel::Local,
             ) {
                 // Another call has used the rate in the meantime.
                 Err(PushError::OverQuota(_)) => continue,
@@ -180,6 +181,7 @@ impl WholeBatchReader {
                 self.sequences.record(key, end);
             }
             let mut whole = whole.clone();
+            whole.digest = checked.digest();
             if batch.rules.is_some_and(|rules| rules.use_push_time) {
                 whole.push_time_ms = now.wall_ms;
             }

@@ -102,16 +102,21 @@ async fn failover_requires_missed_heartbeats() {
 #[tokio::test(start_paused = true)]
 async fn unreached_level_returns_receipt_in_time() {
     let cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].set_behavior(AppendBehavior::Reach(AckLevel::Local));
-    let started = Instant::now();
-    let response = cluster.push("orders", AckLevel::Ordered, TIMEOUT).await.expect("answered in time");
-    assert_eq!(started.elapsed().as_millis(), 9_900);
-    let (result, error) = single_result(&response);
-    let error = error.expect("not reached");
-    assert_reason(&error, Code::Unavailable, reason::LEVEL_NOT_REACHED);
-    assert!(!is_not_stored(&error));
-    assert_eq!(result.reached(), AckLevel::Local);
-    assert!(Receipt::from_text(&result.receipt).is_ok());
+    // A message without an ID can still be discarded, so it has no receipt.
+    for (reached, reported) in
+        [(AckLevel::Local, AckLevel::Unspecified), (AckLevel::Ordered, AckLevel::Ordered)]
+    {
+        cluster.ranked("orders")[0].set_behavior(AppendBehavior::Reach(reached));
+        let started = Instant::now();
+        let response = cluster.push("orders", AckLevel::Everywhere, TIMEOUT).await.expect("answered in time");
+        assert_eq!(started.elapsed().as_millis(), 9_900);
+        let (result, error) = single_result(&response);
+        let error = error.expect("not reached");
+        assert_reason(&error, Code::Unavailable, reason::LEVEL_NOT_REACHED);
+        assert!(!is_not_stored(&error));
+        assert_eq!(result.reached(), reported);
+        assert_eq!(Receipt::from_text(&result.receipt).is_ok(), reached == AckLevel::Ordered);
+    }
 }
 
 #[tokio::test(start_paused = true)]

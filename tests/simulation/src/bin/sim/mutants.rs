@@ -13,7 +13,7 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::scenarios::early_commits::Script;
 use trunkline_simulation::scenarios::overload::{self, Bottleneck};
 use trunkline_simulation::scenarios::stranded_writes::Stranded;
-use trunkline_simulation::scenarios::{Scenario, transactions};
+use trunkline_simulation::scenarios::{Scenario, failed_writes, transactions};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{Simulation, check};
 use trunkline_testkit::{Mutant, MutantHooks};
@@ -115,6 +115,7 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         | Mutant::SeekTrustsLaggingStore => Scenario::WrongClocks,
         Mutant::StrandedWriteOrdered => Scenario::StrandedWrites(Stranded::InStore),
         Mutant::WriteInTransitAccepted => Scenario::StrandedWrites(Stranded::InTransit),
+        Mutant::FailedWriteOrdered => Scenario::FailedWrites(failed_writes::Fault::Cut),
         Mutant::CommitEpochIgnored => Scenario::PausedGateway,
         Mutant::PartitionReleasedUnconfirmed => Scenario::ConsumerProtocol,
         Mutant::RejectedRecordDiscarded => Scenario::ShareGroup,
