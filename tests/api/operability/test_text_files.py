@@ -80,7 +80,8 @@ def test_server_reads_its_configuration_and_credentials(secured, resave):
 def test_backup_key_is_read(shared, tmp_path, resave):
     new_key(tmp_path / "backup.key")
     done = shared.cli("backup", "list", "--from", tmp_path / "none", "--key-file", resave(tmp_path / "backup.key"), check=False)
-    assert "--key-file" not in done.stderr and str(tmp_path / "none") in done.stderr + done.stdout
+    # The key is parsed before the location is read.
+    assert "holds no backup" in done.stderr
 
 
 @pytest.mark.parametrize("command", ["whoami --ca", "whoami --token", "import t --from", "config show --config", "cluster init --map"])
