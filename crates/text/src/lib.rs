@@ -44,7 +44,7 @@ pub fn to_trimmed_lines(file: &[u8]) -> io::Result<String> {
     // A bundle that was concatenated from several files has the byte order mark of each.
     let is_blank = |character: char| character.is_whitespace() || character == '\u{feff}';
     let mut text = String::with_capacity(file.len());
-    for line in String::from_utf8_lossy(&decode_all(file)?).lines() {
+    for line in String::from_utf8_lossy(&decode_all(file)?).lines().flat_map(|line| line.split('\r')) {
         text.push_str(line.trim_matches(is_blank));
         text.push('\n');
     }
@@ -124,7 +124,7 @@ mod tests {
     fn lines_lose_their_padding_and_the_marks_of_concatenated_files() {
         let file = "\u{feff}first \t\r\n\r\n\u{feff}  second\u{a0}";
         assert_eq!(to_trimmed_lines(file.as_bytes()).unwrap(), "first\n\nsecond\n");
-        assert_eq!(to_trimmed_lines(b"# caf\xe9\nkey").unwrap(), "# caf\u{fffd}\nkey\n");
+        assert_eq!(to_trimmed_lines(b"# caf\xe9\rkey").unwrap(), "# caf\u{fffd}\nkey\n");
     }
 
     #[test]

@@ -89,3 +89,9 @@ def test_error_names_an_unsupported_encoding(shared, tmp_path, command):
     (tmp_path / "file").write_bytes("text\r\n".encode("utf-16-le"))
     done = shared.cli(*command.split(), tmp_path / "file", check=False)
     assert done.returncode and "save it as UTF-8" in done.stderr
+
+
+def test_package_rejects_a_file_without_pem(tmp_path):
+    (tmp_path / "ca.der").write_bytes(b"0\x82\x01\xff")
+    with pytest.raises(ValueError, match="ca.der contains no certificate or key in PEM format"):
+        trunkline.connect(ca=tmp_path / "ca.der")

@@ -65,7 +65,7 @@ def _opener(
     token = token or (None if cert else os.environ.get("TRUNKLINE_TOKEN"))
     if bool(cert) != bool(cert_key):
         raise ValueError("cert and cert_key must be given together")
-    files = [_read_text(file).encode() if file else None for file in (ca, cert_key, cert)]
+    files = [_read_pem(file) if file else None for file in (ca, cert_key, cert)]
     addresses, token_source = _addresses(endpoints), _token_source(token)
 
     def open_connection() -> Connection:
@@ -117,6 +117,14 @@ def _token_source(token: FilePath | Callable[[], str] | None) -> Callable[[], st
     if path.is_dir() or not JWT.fullmatch(_read_text(path).strip().encode()):
         raise ValueError(f"token (TRUNKLINE_TOKEN) names {path}, which must contain only a JSON Web Token")
     return lambda: _read_text(path).strip()
+
+
+def _read_pem(file: FilePath) -> bytes:
+    text = _read_text(file)
+    # grpcio would report only that it cannot connect.
+    if "-----BEGIN " not in text:
+        raise ValueError(f"{file} contains no certificate or key in PEM format")
+    return text.encode()
 
 
 def _read_text(file: FilePath) -> str:
