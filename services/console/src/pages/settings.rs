@@ -297,7 +297,7 @@ async fn subscribe(
             "consumer {consumer} is already subscribed to topic {topic}"
         )));
     }
-    client.subscribe(topic, consumer, options).await.map(drop)
+    client.by_timestamps().subscribe(topic, consumer, options).await.map(drop)
 }
 
 async fn subscription_options(session: &Session, names: &Names) -> Result<SubscriptionOptions, Status> {
