@@ -31,6 +31,8 @@ class PastCluster(FixtureCluster):
 
     def certs_command(self, *arguments):
         super().certs_command(*arguments, "--ttl", "1000d", env=self.clock())
+        # The token of `certs init` lasts only a day.
+        (self.certs.path / "admin.token").write_text(self.certs.token("admin", ttl=600 * 86_400))
 
 
 def use_features(cluster, prefix, features):
