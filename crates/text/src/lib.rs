@@ -124,13 +124,13 @@ mod tests {
     fn lines_lose_their_padding_and_the_marks_of_concatenated_files() {
         let file = "\u{feff}first \t\r\n\r\n\u{feff}  second\u{a0}";
         assert_eq!(to_trimmed_lines(file.as_bytes()).unwrap(), "first\n\nsecond\n");
-        assert_eq!(to_trimmed_lines(b"# caf\xe9\rkey").unwrap(), "# caf\u{fffd}\nkey\n");
+        assert_eq!(to_trimmed_lines(b"# Jos\xe9\rkey").unwrap(), "# Jos\u{fffd}\nkey\n");
     }
 
     #[test]
     fn error_names_the_supported_encodings() {
         let unmarked = utf16("key", u16::to_le_bytes);
-        for result in [to_string(b"caf\xe9"), to_string(&unmarked), to_trimmed_lines(&unmarked)] {
+        for result in [to_string(b"Jos\xe9"), to_string(&unmarked), to_trimmed_lines(&unmarked)] {
             assert!(result.unwrap_err().to_string().contains("UTF-16 with a byte order mark"));
         }
     }
