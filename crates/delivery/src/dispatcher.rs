@@ -8,7 +8,7 @@
 //!
 //! A message ID is acknowledged only in these cases:
 //!
-//! - A client presents its delivery token, or an anonymous client makes its next Pop.
+//! - A client presents its delivery token, or a Pop names the anonymous Pop that has received the message.
 //! - The message has been pushed to the dead-letter topic.
 //! - The message has expired, and a client has acknowledged the expired range.
 //! - The subscription skips the message, because it was redriven to another one, is a copy of a message that the
@@ -18,6 +18,12 @@
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
 //! IMMEDIATE is at most once: it commits the acknowledgement before the delivery.
+//!
+//! # Confirming the ownership
+//!
+//! A replaced dispatcher does not know the acknowledgements that its successor has confirmed. A successful commit shows
+//! that there was no successor when the commit started. A message therefore waits for a commit after each change of the
+//! [`Contact`], and always if its Pop has [`DeliveryOptions::exactly_once`].
 //!
 //! # The delivery window
 //!
@@ -82,8 +88,9 @@ pub use diagnosis::{
     StreamCredit,
 };
 pub use effect::{
-    AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens, Nack,
-    NackKind, NewMessages, Ownership, PartitionState, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
+    AckRejection, Contact, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens,
+    Nack, NackKind, NewMessages, Ownership, PartitionState, Pop, PopRejection, SkipCounts, SkipRules,
+    StoreRead,
 };
 pub use locality::Locality;
 pub use packed::{pack, unpack};
@@ -124,6 +131,17 @@ pub struct Dispatcher<M> {
     linger_until_ms: Option<u64>,
     activity: Activity,
     phase: Phase,
+    contact: Contact,
+    /// Set from the first [`Event::PrepareSeek`] until its time is over.
+    seek: Option<Box<PreparedSeek>>,
+}
+
+/// The seeks for which a dispatcher withdraws its reservations.
+#[derive(Debug, Default)]
+struct PreparedSeek {
+    /// The requests that have no response yet.
+    acks: Vec<u64>,
+    until_ms: u64,
 }
 
 impl<M: Payload> Dispatcher<M> {
@@ -136,6 +154,8 @@ impl<M: Payload> Dispatcher<M> {
             linger_until_ms: None,
             activity: Activity::default(),
             phase: Phase::Serving,
+            contact: Contact::default(),
+            seek: None,
         }
     }
 
@@ -216,6 +236,19 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.ledger.acks_mut().set_server_busy(is_busy);
     }
 
+    /// Sets the pop server's contact with the position group. If it has changed, the next delivery waits for a commit.
+    pub fn set_contact(&mut self, contact: Contact) {
+        if std::mem::replace(&mut self.contact, contact) != contact {
+            self.messages.ledger.acks_mut().doubt_ownership();
+        }
+    }
+
+    /// Sets the contact that the pop server had before it acquired the subscription.
+    #[must_use]
+    pub fn with_contact(self, contact: Contact) -> Self {
+        Self { contact, ..self }
+    }
+
     /// Returns the connected clients and the reason for a stall, at time `now_ms`.
     ///
     /// `watermark` is the highest ID that the caller knows of in some partition, or 0. The dispatcher itself learns of new
@@ -233,6 +266,7 @@ impl<M: Payload> Dispatcher<M> {
             ledger.wake_at(is_releasing),
             prefetcher.reads().wake_at(),
             self.linger_until_ms,
+            self.seek.as_ref().map(|seek| seek.until_ms),
             skips.next_sweep().filter(|_| self.phase < Phase::Releasing),
             self.waiting.next_timeout(prefetcher.reads(), is_releasing),
         ]
@@ -374,7 +408,7 @@ impl<M: Payload> Dispatcher<M> {
 
     fn handle(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let linger_until_ms = self.linger_until_ms.take();
-        let MessageState { ledger, prefetcher, skips, dead_letters, .. } = &mut self.messages;
+        let MessageState { ledger, prefetcher, skips, .. } = &mut self.messages;
         match event {
             Event::Pop(pop) if self.phase == Phase::Ended => {
                 effects.push(Effect::PopRejected { pop: pop.number, reason: PopRejection::NotDispatcher });
@@ -383,6 +417,7 @@ impl<M: Payload> Dispatcher<M> {
             | Event::Nack { ack, .. }
             | Event::ReleaseDeliveries { ack, .. }
             | Event::Extend { ack, .. }
+            | Event::PrepareSeek { ack, .. }
                 if self.phase == Phase::Ended =>
             {
                 effects.push(Effect::AckRejected { ack, reason: AckRejection::NotDispatcher });
@@ -411,14 +446,7 @@ impl<M: Payload> Dispatcher<M> {
             }
             Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
             Event::DeadLettersPushed { moved, failed, retry_ms } => {
-                for packed in failed {
-                    dead_letters.on_push_failed(ledger.merge().merged(packed), now_ms + retry_ms, ledger);
-                }
-                for packed in moved {
-                    let id = ledger.merge().merged(packed);
-                    dead_letters.on_pushed(id, now_ms, ledger);
-                    prefetcher.remove(id);
-                }
+                self.on_dead_letters_pushed(now_ms, &moved, &failed, retry_ms);
             }
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 prefetcher.on_trimmed(earliest, ledger);
@@ -450,7 +478,33 @@ impl<M: Payload> Dispatcher<M> {
             Event::CommitRejected { number } if ledger.acks().is_in_flight(number) => self.end(effects),
             Event::Renew => ledger.acks_mut().request_commit(),
             Event::Release => self.phase = self.phase.max(Phase::Releasing),
+            Event::PrepareSeek { ack, until_ms } => self.prepare_seek(ack, until_ms),
             Event::CommitRejected { .. } | Event::Time => {}
+        }
+    }
+
+    fn prepare_seek(&mut self, ack: u64, until_ms: u64) {
+        let seek = self.seek.get_or_insert_default();
+        seek.acks.push(ack);
+        seek.until_ms = seek.until_ms.max(until_ms);
+        self.phase = Phase::Releasing;
+    }
+
+    fn on_dead_letters_pushed(
+        &mut self,
+        now_ms: u64,
+        moved: &[MessageId],
+        failed: &[MessageId],
+        retry_ms: u64,
+    ) {
+        let MessageState { ledger, prefetcher, dead_letters, .. } = &mut self.messages;
+        for &packed in failed {
+            dead_letters.on_push_failed(ledger.merge().merged(packed), now_ms + retry_ms, ledger);
+        }
+        for &packed in moved {
+            let id = ledger.merge().merged(packed);
+            dead_letters.on_pushed(id, now_ms, ledger);
+            prefetcher.remove(id);
         }
     }
 
@@ -483,7 +537,11 @@ impl<M: Payload> Dispatcher<M> {
         let settles_previous = self.messages.ledger.policy().ack_mode == AckMode::OnNextPop;
         let mut has_redeliveries = false;
         match &pop.client {
-            Client::Anonymous(_) if settles_previous => self.settle(now_ms).ack_all_of(&pop.client),
+            Client::Anonymous(_) if settles_previous => {
+                for &number in &pop.acked_pops {
+                    self.settle(now_ms).ack_all_of(&Client::Anonymous(number));
+                }
+            }
             Client::Anonymous(_) => pop.client = Client::TokensOnly,
             Client::Named(..) if settles_previous => {
                 self.messages.ledger.fail_unacknowledged(&pop.client, now_ms);
@@ -538,6 +596,9 @@ impl<M: Payload> Dispatcher<M> {
         // Pass the IDs that were skipped, or acknowledged with the tokens of an earlier dispatcher. They would otherwise
         // count as prefetched, and delay the next read.
         prefetcher.advance(prefetcher.first_new(ledger));
+        if self.contact.is_cut_off {
+            self.waiting.reject_uncommitted(effects);
+        }
         if !is_lingering {
             self.waiting.time_out(now_ms, prefetcher.reads(), is_releasing, effects);
         }
@@ -547,7 +608,22 @@ impl<M: Payload> Dispatcher<M> {
         let ledger = &mut self.messages.ledger;
         ledger.acks_mut().time_out_acks(now_ms, effects);
         ledger.commit_if_due(now_ms, is_releasing, effects);
-        if is_releasing && ledger.acks().is_settled() {
+        if is_releasing {
+            self.end_if_released(now_ms, effects);
+        }
+    }
+
+    /// Ends a dispatcher that is releasing, once everything is committed and no seek is being prepared.
+    fn end_if_released(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
+        let is_settled = self.messages.ledger.acks().is_settled();
+        if let Some(seek) = self.seek.as_mut().filter(|_| is_settled) {
+            effects.extend(seek.acks.drain(..).map(|ack| Effect::Acked { ack }));
+        }
+        if let Some(seek) = self.seek.take_if(|seek| now_ms >= seek.until_ms) {
+            let reject = |ack| Effect::AckRejected { ack, reason: AckRejection::Uncommitted };
+            effects.extend(seek.acks.into_iter().map(reject));
+        }
+        if is_settled && self.seek.is_none() {
             self.end(effects);
         }
     }
@@ -558,25 +634,40 @@ impl<M: Payload> Dispatcher<M> {
         let (messages, mut missing) = (&mut self.messages, None);
         // Once an ordinary Pop is blocked, all later ordinary Pops are blocked for the same reason.
         let mut exhausted: Option<Blocked> = None;
-        self.waiting.serve(|pop, has_redeliveries, reads_started| {
-            let is_ordinary = !has_redeliveries
+        self.waiting.serve(|waiting| {
+            let pop = &waiting.pop;
+            let is_ordinary = !waiting.has_redeliveries
                 && pop.shard.is_none()
                 && selected_partitions(pop, &messages.ledger).is_none()
                 && !messages.ledger.outstanding().has_own(&pop.into());
-            if is_ordinary && let Some(blocked) = exhausted {
-                return Err(blocked);
+            let result = match exhausted {
+                Some(blocked) if is_ordinary => Err(blocked),
+                _ => Response::build(waiting, now_ms, messages),
+            };
+            let blocked = match result {
+                Ok(response) => {
+                    effects.push(response);
+                    return Ok(());
+                }
+                Err(blocked) => blocked,
+            };
+            let acks = messages.ledger.acks_mut();
+            match blocked {
+                Blocked::Evicted(id) => missing = missing.or(Some(id)),
+                Blocked::Unconfirmed => {
+                    if waiting.awaited_commit.is_none_or(|number| number <= acks.last_confirmed_commit()) {
+                        waiting.awaited_commit = Some(acks.request_commit_number());
+                    }
+                }
+                // A confirmation is not kept for a message that comes later.
+                _ => waiting.awaited_commit = None,
             }
-            let response = Response::build(pop, has_redeliveries, reads_started, now_ms, messages)
-                .inspect_err(|&blocked| {
-                    if let Blocked::Evicted(id) = blocked {
-                        missing.get_or_insert(id);
-                    }
-                    if is_ordinary && !matches!(blocked, Blocked::Isolation | Blocked::ClientFull) {
-                        exhausted = Some(blocked);
-                    }
-                })?;
-            effects.push(response);
-            Ok(())
+            if is_ordinary
+                && !matches!(blocked, Blocked::Isolation | Blocked::ClientFull | Blocked::Unconfirmed)
+            {
+                exhausted = Some(blocked);
+            }
+            Err(blocked)
         });
         missing
     }
@@ -610,6 +701,8 @@ impl<M: Payload> Dispatcher<M> {
         self.phase = Phase::Ended;
         self.waiting.reject_all(PopRejection::NotDispatcher, effects);
         self.messages.ledger.acks_mut().redirect_acks(effects);
+        let seeks = self.seek.take().into_iter().flat_map(|seek| seek.acks);
+        effects.extend(seeks.map(|ack| Effect::AckRejected { ack, reason: AckRejection::NotDispatcher }));
         effects.push(Effect::Ended);
     }
 }

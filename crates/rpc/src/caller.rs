@@ -27,6 +27,9 @@ pub struct Caller {
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
     pub forwarded_for: Option<IpAddr>,
+    /// Set for a `Pop`. If two calls have the same value, they came from one client connection, and the client has not
+    /// cancelled the first. `None` behind a proxy that does not identify its clients' connections.
+    pub connection_id: Option<u64>,
     /// Set by a gateway on the calls that only prepare or complete a client's request. Quotas neither delay nor reject
     /// them. Their messages count toward the principal's rates, but their lookups do not.
     pub is_admitted: bool,
@@ -96,6 +99,7 @@ impl Caller {
             credential: None,
             address: None,
             forwarded_for: None,
+            connection_id: None,
             is_admitted: false,
             is_connection: false,
             connection: None,

@@ -165,6 +165,14 @@ crate::named_enum! {
         LocalVoterHidesCut = "take a response of the local voter for contact with the cluster",
         /// A server counts a voter without a leader as unreachable, so its readers get errors during an election.
         ElectionTakenForCut = "take an election for a network cut",
+        /// All anonymous pops at a server count as one loop, so a restarted worker acknowledges its predecessor's messages.
+        WorkersShareImplicitAcks = "acknowledge the anonymous pop of another connection",
+        /// A server does not notice that a client has given up a pop, so the next one acknowledges the lost response.
+        CancelledPopAcknowledged = "acknowledge an anonymous pop that the client has cancelled",
+        /// A dispatcher does not learn that its datacenter is cut off, and keeps delivering.
+        CutOffDispatcherDelivers = "deliver while the datacenter is cut off",
+        /// A dispatcher responds to a pop with exactly-once delivery without confirming its fencing token.
+        ExactlyOnceUnconfirmed = "deliver exactly once without a commit",
         /// A new dispatcher knows only the position, and not the acknowledgements after it.
         TakeoverKeepsOnlyPosition = "job queue: keep only the position at a takeover",
         /// The position group does not store retry delays.
@@ -416,7 +424,10 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
-            Mutant::LocalVoterHidesCut => Some(Arc::new(cut_off::AlwaysCurrent)),
+            Mutant::LocalVoterHidesCut | Mutant::CutOffDispatcherDelivers => {
+                Some(Arc::new(cut_off::AlwaysCurrent))
+            }
+            Mutant::ExactlyOnceUnconfirmed => Some(delivery::ignores_exactly_once()),
             Mutant::ElectionTakenForCut => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
             Mutant::TakeoverKeepsOnlyPosition => Some(edits_acquired(delivery::keep_only_positions)),
             Mutant::RetryDelayNotCommitted => Some(edits_acquired(|stored| {
@@ -564,6 +575,10 @@ impl PortHooks for MutantHooks {
             Mutant::StreamSurvivesSwitch => return resize::continuing_push_streams(&ctx(), router),
             Mutant::ChangeVisibleAtOnce => {
                 return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });
+            }
+            Mutant::WorkersShareImplicitAcks => return delivery::masking_connection_ids(router, 0),
+            Mutant::CancelledPopAcknowledged => {
+                return delivery::masking_connection_ids(router, u64::MAX << 32);
             }
             Mutant::UnreadResponsesUncounted => return without_response_meter(router),
             Mutant::StreamsAuthorizedOnce => return access::authorizing_streams_once(&ctx(), router),

@@ -18,6 +18,7 @@
 
 mod audit;
 mod call;
+mod cancellations;
 mod connections;
 mod credential;
 mod limits;
@@ -26,6 +27,7 @@ mod protection;
 
 pub use audit::AuditLog;
 pub use call::{Call, CallHead, InFlight};
+pub(crate) use cancellations::FrameScanner;
 pub use connections::Connection;
 pub(crate) use connections::Connections;
 pub use credential::Credential;

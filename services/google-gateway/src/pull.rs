@@ -122,7 +122,10 @@ impl Puller {
                 max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
                 max_bytes: PULL_BYTES_MAX,
                 wait: until.saturating_duration_since(Instant::now()).try_into().ok(),
-                delivery: Some(delivery_options()),
+                delivery: Some(v1::DeliveryOptions {
+                    exactly_once: binding.properties.exactly_once_delivery_enabled,
+                    ..delivery_options()
+                }),
                 ..Default::default()
             };
             let error = match native.call_once(context, pop_service::POP, pop).await {
@@ -531,8 +534,9 @@ impl Stream<'_> {
             let response = tokio::select! {
                 biased;
                 _ = options.changed() => {
-                    let latest_token_only = binding.properties.exactly_once_delivery_enabled;
-                    next.delivery = Some(v1::DeliveryOptions { latest_token_only, ..*options.borrow_and_update() });
+                    let exactly_once = binding.properties.exactly_once_delivery_enabled;
+                    let chosen = *options.borrow_and_update();
+                    next.delivery = Some(v1::DeliveryOptions { exactly_once, latest_token_only: exactly_once, ..chosen });
                     // If the stream is closed, the receiver has the reason.
                     let _ = sender.send(std::mem::take(&mut next)).await;
                     continue;

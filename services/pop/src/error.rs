@@ -145,7 +145,7 @@ pub(crate) enum PopError {
     TooManySubscriptions,
 
     #[error(
-        "this datacenter is cut off from the others, and receives no new messages; use another datacenter, or retry later"
+        "this datacenter is cut off from the others, and cannot deliver current messages; use another datacenter, or retry later"
     )]
     CutOff,
     /// The message names no node, because the client did not choose one.
@@ -197,6 +197,7 @@ impl PopError {
         Some(match rejection {
             PopRejection::Replaced => DeliveryError::Replaced.into(),
             PopRejection::Uncommitted => DeliveryError::PopUncommitted.into(),
+            PopRejection::CutOff => Self::CutOff,
             PopRejection::Unreadable => Self::StoresUnreadable,
             PopRejection::Corrupt(id) => Self::Corrupt(id),
             PopRejection::TooManyWaiting => {

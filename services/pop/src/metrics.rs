@@ -85,8 +85,8 @@ impl Metrics {
         to.register("pops", "Pops handled by dispatchers on this server", self.pops.clone());
         to.register(
             "anonymous_pops",
-            "Pops with neither a client ID nor tokens. Each acknowledges the previous response, even one \
-             that the client never received",
+            "Pops with neither a client ID nor tokens. Each acknowledges the previous response \
+             on its connection",
             self.anonymous_pops.clone(),
         );
         to.register("deliveries", "Messages delivered", self.deliveries.clone());

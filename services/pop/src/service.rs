@@ -23,9 +23,10 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forward_ack_response::Outcome as AckOutcome;
 use trunkline_wire::internal::forward_pop_response::Outcome as PopOutcome;
 use trunkline_wire::internal::{
-    DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, FindStallsRequest, FindStallsResponse,
-    ForwardAckRequest, ForwardAckResponse, ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse,
-    SubscriptionChangedRequest, SubscriptionChangedResponse, describe_dispatch_response,
+    AnonymousPop, DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, FindStallsRequest,
+    FindStallsResponse, ForwardAckRequest, ForwardAckResponse, ForwardPopRequest, ForwardPopResponse,
+    PingRequest, PingResponse, SubscriptionChangedRequest, SubscriptionChangedResponse,
+    describe_dispatch_response,
 };
 
 use crate::error::{AccessError, PopError};
@@ -40,6 +41,7 @@ use crate::shared::ownership::{Unanswered, forwarded_deadline};
 use crate::shared::positions::{SubscriptionChange, SubscriptionKey};
 use crate::shared::starts::MessageTime;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::subscriptions::consuming::anonymous::{AnonymousPops, StartedPop};
 use crate::subscriptions::consuming::stream::ConsumeHandler;
 use crate::subscriptions::consuming::{DeliveryHandler, Subscriber, record_reads};
 use crate::subscriptions::dead_letters::RedriveHandler;
@@ -54,6 +56,7 @@ pub(crate) struct PopServer {
     shared: Arc<Shared>,
     pacer: Arc<Pacer>,
     deliveries: Arc<DeliveryHandler>,
+    anonymous_pops: AnonymousPops,
     consumer: ConsumeHandler,
     subscriptions: SubscriptionHandler,
     administration: SubscriptionAdmin,
@@ -76,6 +79,7 @@ impl PopServer {
             shared: shared.clone(),
             pacer,
             deliveries: deliveries.clone(),
+            anonymous_pops: AnonymousPops::new(),
             consumer: ConsumeHandler { shared: shared.clone(), deliveries, reader: reader.clone() },
             subscriptions: SubscriptionHandler {
                 shared: shared.clone(),
@@ -211,6 +215,9 @@ impl PopService for PopServer {
     ) -> Result<v1::PopResponse, PopError> {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
         let subscriber = Subscriber::new(validate::pop(&request)?, caller);
+        let anonymous = validate::is_anonymous(&request)
+            .then(|| self.anonymous_pops.start(caller, &request, self.shared.ctx.process.random()));
+        let subscriber = subscriber.identified_as(anonymous.as_ref().map(StartedPop::identity));
         let pop = async {
             let origin = Some(origin_of(caller, &self.shared.ctx.identity.datacenter.0));
             let report = ClientReport { origin, ..ClientReport::default() };
@@ -219,7 +226,7 @@ impl PopService for PopServer {
                 return Err(exceeded.into());
             }
             self.shared.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
-            if validate::is_anonymous(&request) {
+            if anonymous.is_some() {
                 self.shared.metrics.anonymous_pops.inc();
             }
             let acknowledge =
@@ -241,6 +248,9 @@ impl PopService for PopServer {
         self.shared.access.charge(caller, delivered_bytes(&response.deliveries));
         let messages = response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
         self.shared.access.record_read(caller, &subscriber.topic, messages.map(received_amount));
+        if let Some(anonymous) = anonymous {
+            anonymous.succeed(&response);
+        }
         Ok(response)
     }
 
@@ -535,6 +545,13 @@ impl PopPeerService for PeerServer {
             Ok(handle) => {
                 let principal = PrincipalTag::new(request.principal_tag);
                 let call = validate::pop_call(&pop, principal, request.round, &key, deadline)?;
+                // A server of feature version 1 does not number its anonymous Pops, so those of a principal share one.
+                let unnumbered = || AnonymousPop {
+                    number: request.principal_tag,
+                    acknowledged: vec![request.principal_tag],
+                };
+                let identity = request.anonymous.or_else(|| validate::is_anonymous(&pop).then(unnumbered));
+                let call = call.identified_as(identity.as_ref());
                 let report = decode_report(request.origin, request.credit);
                 let messages_max = if request.is_throttled { 0 } else { call.messages_max };
                 match handle.pop(PopCall { report, messages_max, ..call }, is_local).await {

@@ -63,6 +63,23 @@ def test_only_the_readers_in_a_cut_off_datacenter_are_told(dev):
     assert payloads(sea.pop()) == [b"during"]
 
 
+def test_cut_off_datacenter_repeats_no_confirmed_ack(dev):
+    nyc, _, sea = dev.clients()
+    sea.subscribe()
+    sea.push(b"a", b"b", level=ACK_LEVEL_EVERYWHERE)
+    sea.Ack(tokens=tokens(sea.pop()))
+    dev.cli("cut", "sea")
+    delivered = nyc.pop()
+    wait_until(lambda: nyc.Ack(tokens=tokens(delivered)) is not None)
+    wait_until(lambda: sea.GetTopic().cut_off)
+    with fails("UNAVAILABLE", "CUT_OFF"):
+        sea.Pop()
+
+    dev.cli("heal", "sea")
+    nyc.push(b"c")
+    assert payloads(sea.pop()) == [b"c"]
+
+
 def test_cli_reports_a_cut_off_datacenter(dev):
     sea = dev.client("sea")
     sea.subscribe()

@@ -74,6 +74,10 @@ pub(crate) const LEASES_HOLD: Invariant = guarantee("G14", "leases hold");
 pub(crate) const NOTHING_IS_EARLY: Invariant = guarantee("G15", "nothing is early");
 /// Waiting readers get CUT_OFF within the failure timeout if and only if their datacenter is cut off.
 pub(crate) const CUT_OFF_IS_REPORTED: Invariant = guarantee("G16", "being cut off is reported");
+/// A Pop without tokens acknowledges only what its own worker has received, and a loop of such Pops advances.
+pub(crate) const ONLY_RECEIVERS_ACKNOWLEDGE: Invariant = guarantee("G28", "only receivers acknowledge");
+/// A replaced dispatcher delivers no acknowledged message once it has detected a cut, and never with exactly-once delivery.
+pub(crate) const CONFIRMED_ACKS_ARE_FINAL: Invariant = guarantee("G29", "confirmed acks are final");
 /// On request, a key stays in order after a nack, and a stream that does not read is paused and uses up no attempts.
 pub(crate) const BUFFERING_IS_SAFE: Invariant = guarantee("G17", "buffering is safe");
 /// A topic has a committed number of partitions, and seeks and deletions cover all of them. A key is in the partition of its

@@ -3,6 +3,7 @@
 //! A script returns a sentence for each violation of its guarantee. It panics if the cluster fails in another way, or does
 //! not reach a state that the script needs. To add one, give it a variant, a row in [`Scenario::run`] and a test.
 
+mod acknowledgements;
 mod assigned_groups;
 mod bit_rot;
 mod buffering_clients;
@@ -54,10 +55,14 @@ pub enum Scenario {
     BitRot,
     /// Needs a dispatcher that stays.
     BufferingClients,
+    /// Needs a replaced dispatcher that commits nothing.
+    ConfirmedAcks,
     /// Needs the long sessions of KIP-848.
     ConsumerProtocol,
     /// Needs idle readers.
     CutOff,
+    /// Needs workers that restart.
+    ImplicitAcks,
     /// Needs a fault in the middle of a transfer.
     LostPayload,
     /// Needs an offset that is not committed again.
@@ -96,11 +101,17 @@ impl Scenario {
 
             Self::BitRot => checks(check::CORRUPTION_IS_REPAIRED, bit_rot::run(setup)),
             Self::BufferingClients => checks(check::BUFFERING_IS_SAFE, buffering_clients::run(setup)),
+            Self::ConfirmedAcks => {
+                checks(check::CONFIRMED_ACKS_ARE_FINAL, acknowledgements::confirmed(setup))
+            }
             Self::ConsumerProtocol => {
                 checks(check::PARTITIONS_HAVE_ONE_OWNER, assigned_groups::consume(setup))
             }
             Self::FailedWrites(fault) => checks(CONDITIONAL_WRITES, failed_writes::run(setup, fault)),
             Self::CutOff => checks(check::CUT_OFF_IS_REPORTED, cut_off::run(setup)),
+            Self::ImplicitAcks => {
+                checks(check::ONLY_RECEIVERS_ACKNOWLEDGE, acknowledgements::implicit(setup))
+            }
             Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
             Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),
             Self::ReplacedDispatcher => {

@@ -67,6 +67,8 @@ struct GroupView {
     /// The last result of [`Watcher::estimated_commit_time`].
     estimated_ms: AtomicU64,
     contact: Contact,
+    /// See [`Watcher::interruptions`].
+    interruptions: u64,
     /// The nearest voter in the latest map.
     nearest: Option<NodeId>,
     /// When a map last changed `nearest`.
@@ -203,6 +205,12 @@ impl Watcher {
     /// Returns whether [`Watcher::is_cut_off`] is true for any group.
     pub fn is_cut_off_from_any(&self) -> bool {
         !self.cut_off.borrow().is_empty()
+    }
+
+    /// Returns how often this server has reached a current voter of `group` after about a second without one. That
+    /// includes the network cuts that were too short to detect, and the pauses of this process.
+    pub fn interruptions(&self, group: GroupId) -> u64 {
+        self.view(group, |view| view.interruptions)
     }
 
     /// Waits until [`Watcher::is_cut_off`] is true. Cancel safe.
@@ -395,6 +403,9 @@ impl Watcher {
                     (true, false) => PollResult::Responded,
                     (false, _) => PollResult::Failed,
                 };
+                if result == PollResult::Current && view.contact.is_silent(timeout, now) {
+                    view.interruptions += 1;
+                }
                 view.contact.record(voter, result, now);
                 states.push((*group, *spans_datacenters && view.contact.is_lost(voters, timeout, now)));
             }
@@ -467,7 +478,12 @@ impl Contact {
     /// Returns whether no voter has been current for `timeout`, and too few of `voters` are reachable to elect a leader.
     pub(super) fn is_lost(&self, voters: &[NodeId], timeout: Duration, now: Instant) -> bool {
         let reachable = voters.iter().filter(|voter| !self.unreachable.contains(voter)).count();
-        2 * reachable <= voters.len() && self.current_at.is_some_and(|at| now >= at + timeout)
+        2 * reachable <= voters.len() && self.is_silent(timeout, now)
+    }
+
+    /// Returns whether no voter has been current for `timeout`.
+    fn is_silent(&self, timeout: Duration, now: Instant) -> bool {
+        self.current_at.is_some_and(|at| now >= at + timeout)
     }
 }
 

@@ -8,9 +8,9 @@ use crate::token::PrincipalTag;
 /// unacknowledged messages are redelivered: for example, at its next Pop or only at the ack deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
-    /// A Pop with neither a client ID nor tokens. It acknowledges everything that the previous anonymous Pop
-    /// of the same principal received.
-    Anonymous(Option<PrincipalTag>),
+    /// One Pop with neither a client ID nor tokens, by the random number that its pop server has given it. A later Pop
+    /// acknowledges its deliveries by listing that number in [`Pop::acked_pops`](super::Pop::acked_pops).
+    Anonymous(u64),
     /// A Pop with tokens but no client ID. Its unacknowledged messages are redelivered only at the ack
     /// deadline.
     TokensOnly,

@@ -445,9 +445,8 @@ impl Activity {
                 record_call(tokens.iter().find_map(|(token, _)| recipient(token, outstanding, merge)), false);
             }
             Event::Pop(pop) => {
-                let settles = !pop.acked_tokens.is_empty()
-                    || (matches!(pop.client, Client::Anonymous(_))
-                        && outstanding.held_count(&pop.client) > 0);
+                let holds = |number: &u64| outstanding.held_count(&Client::Anonymous(*number)) > 0;
+                let settles = !pop.acked_tokens.is_empty() || pop.acked_pops.iter().any(holds);
                 self.clients.record_pop(now_ms, pop, settles);
             }
             Event::Disconnected { client } | Event::Stopped { client } => self.clients.remove(client),

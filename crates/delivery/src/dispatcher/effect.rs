@@ -68,6 +68,16 @@ pub struct SkipRules {
     pub finished: IntervalSet,
 }
 
+/// The contact of a pop server with a subscription's position group. After any change of it, another server may have
+/// taken the subscription over.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Contact {
+    /// The number of times that the contact has returned after an interruption.
+    pub interruptions: u64,
+    /// Whether the server's datacenter is cut off now.
+    pub is_cut_off: bool,
+}
+
 /// A request to the dispatcher for messages. The pop server creates one for each Pop call, and one each time a
 /// streaming consumer (the Consume RPC) can receive more messages.
 #[derive(Clone, Debug)]
@@ -78,6 +88,9 @@ pub struct Pop {
     pub client: Client,
     /// The tokens that this request acknowledges.
     pub acked_tokens: Vec<Token>,
+    /// The [anonymous](Client::Anonymous) Pops whose client has come back for more. In ack mode ON_NEXT_POP, this request
+    /// acknowledges the deliveries that they still hold.
+    pub acked_pops: Vec<u64>,
     /// If set, restricts keyed messages to the keys of this shard.
     pub shard: Option<KeyShard>,
     /// If not empty, the ascending numbers of the only partitions to deliver from. Applies only with unordered keys and
@@ -124,6 +137,8 @@ pub struct DeliveryOptions {
     /// Whether a stream uses a token of each response that it reads before the ack deadline. If it does not, it is paused,
     /// and the attempts do not count.
     pub confirms_receipt: bool,
+    /// Whether each response waits for a commit, which shows that no other dispatcher has taken over.
+    pub exactly_once: bool,
     /// Whether the client can receive a whole batch as one entry. Its responses then avoid ending inside a batch.
     pub accepts_batches: bool,
     /// Whether the client receives no failing messages. Only for a webhook, whose messages are failing after one attempt.
@@ -352,6 +367,15 @@ pub enum Event<M> {
     Renew,
     /// The subscription is handed over to another server. The dispatcher commits its state and ends.
     Release,
+    /// A seek is about to end this dispatcher. It withdraws the reservations of ack mode IMMEDIATE, as for
+    /// [`Event::Release`], and then responds with [`Effect::Acked`]. It does not end by itself before `until_ms`, because its
+    /// successor would reserve again.
+    PrepareSeek {
+        /// A unique number that the caller of the dispatcher chooses. The response carries it.
+        ack: u64,
+        /// The time by which the seek has been applied or has failed.
+        until_ms: u64,
+    },
     /// A timer has expired. See [`Dispatcher::wake_at`](super::Dispatcher::wake_at).
     Time,
 }
@@ -496,6 +520,8 @@ pub enum PopRejection {
     Replaced,
     /// Further deliveries need a successful commit, and none succeeded before the deadline.
     Uncommitted,
+    /// Further deliveries need a successful commit, and the datacenter is cut off.
+    CutOff,
     /// No store returned the messages before the deadline.
     Unreadable,
     /// The message with this ID is corrupt on every replica.

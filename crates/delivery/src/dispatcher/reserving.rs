@@ -2,7 +2,7 @@
 //!
 //! A message's acknowledgement must be committed before it is delivered. To hide that latency, the dispatcher
 //! reserves messages by acknowledging them in advance, in batches that grow with the demand. A dispatcher
-//! that ends cleanly withdraws its unused reservations. If it crashes, those messages are never delivered.
+//! that ends cleanly, or for a seek, withdraws its unused reservations. If it crashes, those messages are never delivered.
 
 use trunkline_types::{IntervalSet, MessageId};
 

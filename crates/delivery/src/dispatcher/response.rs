@@ -15,7 +15,7 @@ use super::messages::MessageState;
 use super::payload::{BatchSize, Payload};
 use super::policy::{AckMode, KeyDelivery};
 use super::skips::skip_removed;
-use super::waiting::Blocked;
+use super::waiting::{Blocked, WaitingPop};
 use crate::token::{DeliveryToken, TokenKey};
 
 /// The reason why a message cannot be added to a response.
@@ -43,22 +43,29 @@ pub(super) struct Response<'a, M> {
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
     has_failing: bool,
+    /// Whether a commit must succeed before this response may have a message.
+    needs_confirmation: bool,
     /// The limits of the Pop, lowered to the room that its client has left.
     messages_max: u64,
     bytes_max: u64,
 }
 
 impl<'a, M: Payload> Response<'a, M> {
-    /// Builds the response to `pop`, or returns why it would be empty. `has_redeliveries` is whether its client holds
-    /// messages that it must receive again. `reads_started` is the number of reads that had started at its arrival.
+    /// Builds the response to a Pop, or returns why it would be empty.
     pub(super) fn build(
-        pop: &'a Pop,
-        has_redeliveries: bool,
-        reads_started: u64,
+        waiting: &'a WaitingPop,
         now_ms: u64,
         state: &mut MessageState<M>,
     ) -> Result<Effect<M>, Blocked> {
+        let &WaitingPop { ref pop, has_redeliveries, reads_started, awaited_commit, .. } = waiting;
+        if awaited_commit.is_some_and(|number| !state.ledger.acks_mut().confirm_or_retry(number)) {
+            return Err(Blocked::Unconfirmed);
+        }
         let mut response = Self::new(pop, now_ms, state).ok_or(Blocked::ClientFull)?;
+        // A reserved message is committed as acknowledged, so no other dispatcher delivers it.
+        response.needs_confirmation = !state.ledger.is_immediate()
+            && (state.ledger.acks().is_ownership_in_doubt()
+                || (pop.options.exactly_once && awaited_commit.is_none()));
         let stopped = if has_redeliveries { response.add_held(state) } else { Ok(()) }
             .and_then(|()| response.add_unheld(reads_started, state));
         if !response.deliveries.is_empty() {
@@ -122,6 +129,7 @@ impl<'a, M: Payload> Response<'a, M> {
             deliveries,
             bytes: 0,
             has_failing: false,
+            needs_confirmation: false,
             messages_max,
             bytes_max,
         })
@@ -307,6 +315,10 @@ impl<'a, M: Payload> Response<'a, M> {
         };
         if self.breaks_isolation(id, state) {
             return Err(Blocked::Isolation);
+        }
+        // The first message of every response passes here.
+        if self.needs_confirmation {
+            return Err(Blocked::Unconfirmed);
         }
         let key = state.ledger.policy().key_of(&message);
         let attempt = state.ledger.deliver(id, key, self.pop, self.now_ms);

@@ -4,6 +4,7 @@ mod acks;
 mod batches;
 mod bounds;
 mod compaction;
+mod confirmations;
 mod dead_letters;
 mod delays;
 mod delivery_options;
@@ -148,6 +149,7 @@ fn plain_pop(number: u64, client: Client, messages_max: u64, until_ms: u64) -> P
         number,
         client,
         acked_tokens: Vec::new(),
+        acked_pops: Vec::new(),
         shard: None,
         partitions: Vec::new(),
         round: 0,
@@ -328,6 +330,8 @@ impl Harness {
     ) -> u64 {
         self.pops += 1;
         self.step(Event::Pop(Pop {
+            // Anonymous Pops with the same number stand for one loop.
+            acked_pops: if let Client::Anonymous(number) = client { vec![number] } else { Vec::new() },
             acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
             round: self.pops,
             wait_until_ms: self.now_ms + wait_ms,

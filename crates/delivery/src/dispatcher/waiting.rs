@@ -27,18 +27,22 @@ pub(super) enum Blocked {
     Evicted(MessageId),
     /// Further deliveries need a successful commit.
     Uncommitted,
+    /// There is a message for it, but a commit must first show that no other dispatcher has taken over.
+    Unconfirmed,
     /// In ack mode IMMEDIATE, the reservation of the next message is not committed yet.
     Unreserved,
 }
 
 /// A Pop that has no response yet.
 #[derive(Debug)]
-struct WaitingPop {
-    pop: Pop,
+pub(super) struct WaitingPop {
+    pub(super) pop: Pop,
     /// Whether its client holds unacknowledged messages that must be redelivered first.
-    has_redeliveries: bool,
+    pub(super) has_redeliveries: bool,
     /// The number of reads that had started when the Pop arrived.
-    reads_started: u64,
+    pub(super) reads_started: u64,
+    /// The commit that was requested when the Pop became [`Blocked::Unconfirmed`].
+    pub(super) awaited_commit: Option<u64>,
     /// When to ask a store to confirm that there is no message.
     check_at_ms: u64,
     blocked: Blocked,
@@ -73,19 +77,23 @@ impl WaitingPops {
     pub(super) fn push(&mut self, now_ms: u64, reads: &ReadScheduler, pop: Pop, has_redeliveries: bool) {
         let check_at_ms = pop.wait_until_ms.saturating_sub(CHECK_LEAD_MS).max(now_ms);
         let (reads_started, blocked) = (reads.started(), Blocked::NoMessages);
-        self.pops.push_back(WaitingPop { pop, has_redeliveries, reads_started, check_at_ms, blocked });
+        self.pops.push_back(WaitingPop {
+            pop,
+            has_redeliveries,
+            reads_started,
+            awaited_commit: None,
+            check_at_ms,
+            blocked,
+        });
     }
 
-    /// Calls `respond` with each Pop, its `has_redeliveries` and its `reads_started`, oldest first. Keeps the Pops that are
-    /// blocked.
-    pub(super) fn serve(&mut self, mut respond: impl FnMut(&Pop, bool, u64) -> Result<(), Blocked>) {
-        self.pops.retain_mut(|waiting| {
-            match respond(&waiting.pop, waiting.has_redeliveries, waiting.reads_started) {
-                Ok(()) => false,
-                Err(blocked) => {
-                    waiting.blocked = blocked;
-                    true
-                }
+    /// Calls `respond` with each Pop, oldest first. Keeps the Pops that are blocked.
+    pub(super) fn serve(&mut self, mut respond: impl FnMut(&mut WaitingPop) -> Result<(), Blocked>) {
+        self.pops.retain_mut(|waiting| match respond(waiting) {
+            Ok(()) => false,
+            Err(blocked) => {
+                waiting.blocked = blocked;
+                true
             }
         });
         if self.pops.is_empty() {
@@ -103,6 +111,18 @@ impl WaitingPops {
         effects.extend(
             self.pops.drain(..).map(|waiting| Effect::PopRejected { pop: waiting.pop.number, reason }),
         );
+    }
+
+    /// Rejects the Pops that wait for a commit, which a datacenter that is cut off cannot make.
+    pub(super) fn reject_uncommitted<M>(&mut self, effects: &mut Vec<Effect<M>>) {
+        self.pops.retain(|waiting| {
+            let is_rejected =
+                matches!(waiting.blocked, Blocked::Uncommitted | Blocked::Unconfirmed | Blocked::Unreserved);
+            if is_rejected {
+                effects.push(Effect::PopRejected { pop: waiting.pop.number, reason: PopRejection::CutOff });
+            }
+            !is_rejected
+        });
     }
 
     /// Rejects the waiting Pop of `client`, because a new one replaces it.
@@ -130,10 +150,14 @@ impl WaitingPops {
                 Blocked::NoMessages if is_late && reads.skipped_since(waiting.reads_started) => true,
                 Blocked::NoMessages => reads.found_nothing_since(waiting.reads_started),
                 Blocked::WindowFull | Blocked::Isolation | Blocked::ClientFull => true,
-                Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unreserved => false,
+                Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unconfirmed | Blocked::Unreserved => {
+                    false
+                }
             };
             let rejection = match (waiting.blocked, reads.found_corrupt_since(waiting.reads_started)) {
-                (Blocked::Uncommitted | Blocked::Unreserved, _) => PopRejection::Uncommitted,
+                (Blocked::Uncommitted | Blocked::Unconfirmed | Blocked::Unreserved, _) => {
+                    PopRejection::Uncommitted
+                }
                 (Blocked::NoMessages | Blocked::Evicted(_), Some(id)) => PopRejection::Corrupt(id),
                 _ => PopRejection::Unreadable,
             };
@@ -158,7 +182,9 @@ impl WaitingPops {
             Blocked::NoMessages | Blocked::WindowFull | Blocked::Isolation | Blocked::ClientFull => {
                 waiting.pop.wait_until_ms
             }
-            Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unreserved => waiting.pop.deadline_ms,
+            Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unconfirmed | Blocked::Unreserved => {
+                waiting.pop.deadline_ms
+            }
         };
         self.pops.iter().map(until).min()
     }

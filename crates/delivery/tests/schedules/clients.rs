@@ -31,6 +31,7 @@ impl World {
             number,
             client: client(client_number),
             acked_tokens: self.to_acknowledge[client_number].iter().map(|&token| token.into()).collect(),
+            acked_pops: Vec::new(),
             shard: None,
             partitions: Vec::new(),
             round: self.rounds[server],

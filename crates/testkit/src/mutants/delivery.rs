@@ -7,6 +7,7 @@ use bytes::Bytes;
 use trunkline_api::v1::{AckRequest, PopRequest, PopResponse, Provenance, ProvenanceKind, pop_service};
 use trunkline_api::{Message, Status};
 use trunkline_delivery::token::{Token, TokenKey};
+use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::Generation;
 use trunkline_wire::internal::{
     AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
@@ -14,7 +15,7 @@ use trunkline_wire::internal::{
     forward_pop_response, pop_peer_service, position_service,
 };
 
-use super::tamper::{Tamper, edit, edits_appended, edits_responses, lock};
+use super::tamper::{Tamper, edit, edits_appended, edits_responses, edits_unary_requests, lock};
 
 fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
     M::decode(bytes.clone()).unwrap_or_default()
@@ -177,6 +178,25 @@ impl Tamper for HidesCommitFailures {
         let outcomes = vec![outcome; decoded::<CommitAllRequest>(request).commits.len()];
         Ok(CommitAllResponse { outcomes }.encode_to_vec().into())
     }
+}
+
+/// Keeps only the bits of `mask` in each caller's connection ID. The simulated network puts the caller's process into the upper
+/// half of that ID, and the number of its abandoned pops into the lower half.
+pub(super) fn masking_connection_ids(router: Router, mask: u64) -> Router {
+    router.map(|_, handler| match handler {
+        Handler::Unary(handler) => Handler::Unary(Arc::new(move |mut context: CallContext, request| {
+            context.caller.connection_id = context.caller.connection_id.map(|id| id & mask);
+            handler(context, request)
+        })),
+        streaming @ Handler::Streaming(_) => streaming,
+    })
+}
+
+/// Removes the option `exactly_once` from every pop.
+pub(super) fn ignores_exactly_once() -> Arc<dyn Tamper> {
+    edits_unary_requests(pop_service::POP.path(), |pop: &mut PopRequest| {
+        pop.delivery.iter_mut().for_each(|options| options.exactly_once = false);
+    })
 }
 
 /// Changes the state from which a new dispatcher starts.

@@ -25,6 +25,9 @@ pub(super) enum Message {
         deadline: Instant,
         trace: Option<String>,
         caller: Authentication,
+        /// The number of earlier `Pop` calls that the caller has given up. A real server sees each as a reset
+        /// stream or as a new connection.
+        abandoned: u64,
     },
     Open {
         path: &'static str,

@@ -18,15 +18,10 @@ use super::outgoing::{forward, frames_of, window};
 /// Handles a message that has arrived at the callee.
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
     match message {
-        Message::Call { path, body, deadline, trace, caller } => {
-            begin(
-                fabric,
-                state,
-                id,
-                path,
-                CallContext { deadline, trace, meter: None, caller: Caller::new(caller) },
-                Some(body),
-            );
+        Message::Call { path, body, deadline, trace, caller, abandoned } => {
+            let connection_id = state.exchanges.get(&id).map(|exchange| (exchange.caller << 32) + abandoned);
+            let caller = Caller { connection_id, ..Caller::new(caller) };
+            begin(fabric, state, id, path, CallContext { deadline, trace, meter: None, caller }, Some(body));
         }
         Message::Open { path, deadline, trace, caller } => {
             begin(

@@ -1,6 +1,7 @@
 //! The caller's side of the simulated network: the transport of one process.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,8 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_api::Status;
+use trunkline_api::v1::pop_service;
+use trunkline_api::{Status, retry};
 use trunkline_rpc::{Authentication, CallOptions, Peer, RawStream, Transport};
 use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};
 
@@ -36,11 +38,13 @@ pub(super) struct Outgoing {
     process: SimulatedProcess,
     /// The identity that callees see.
     caller: Authentication,
+    /// The number of `Pop` calls that have ended without the callee's response.
+    abandoned_pops: Arc<AtomicU64>,
 }
 
 impl Outgoing {
     pub(super) fn new(fabric: Arc<Fabric>, process: SimulatedProcess, caller: Authentication) -> Self {
-        Self { fabric, process, caller }
+        Self { fabric, process, caller, abandoned_pops: Arc::default() }
     }
 }
 
@@ -54,15 +58,24 @@ impl Transport for Outgoing {
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
         let caller = self.caller.clone();
+        let abandoned_pops = (path == pop_service::POP.path()).then(|| self.abandoned_pops.clone());
         async move {
+            let abandoned = abandoned_pops.as_ref().map_or(0, |count| count.load(Ordering::Relaxed));
+            let mut unanswered = CountOnDrop(abandoned_pops);
             let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
             let (response_tx, response_rx) = oneshot::channel();
-            let first = Message::Call { path, body: request, deadline, trace: options.trace, caller };
+            let first =
+                Message::Call { path, body: request, deadline, trace: options.trace, caller, abandoned };
             let id =
                 fabric.begin(&process, &to.address, to.class, CallerChannels::Call(response_tx), first)?;
             let _cancel = CancelOnDrop { fabric, id };
             match tokio::time::timeout_at(deadline, response_rx).await {
-                Ok(Ok(response)) => response,
+                Ok(Ok(response)) => {
+                    if !response.as_ref().is_err_and(retry::is_unreachable) {
+                        unanswered.0.take();
+                    }
+                    response
+                }
                 Ok(Err(_)) => Err(unreachable_error("the connection was reset")),
                 Err(_) => Err(Status::deadline_exceeded("the deadline has passed")),
             }
@@ -114,6 +127,17 @@ impl Transport for Outgoing {
             Ok(RawStream { sender, receiver: with_deadline(deadline, frames_of(frame_rx), cancel) })
         }
         .boxed()
+    }
+}
+
+/// Increments the counter when dropped, if it still has one.
+struct CountOnDrop(Option<Arc<AtomicU64>>);
+
+impl Drop for CountOnDrop {
+    fn drop(&mut self) {
+        if let Some(count) = &self.0 {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -123,6 +123,11 @@ impl InFlight {
         }
     }
 
+    /// Sets [`Caller::connection_id`].
+    pub(crate) fn set_connection_id(&mut self, id: Option<u64>) {
+        self.caller.connection_id = id;
+    }
+
     /// Returns the call's budgets and audit record.
     pub fn call(&self) -> &Call {
         &self.call

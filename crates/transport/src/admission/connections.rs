@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::watch;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, CallClass, Caller, Process, Reservation, ResponseMeter};
-use trunkline_types::MutexExt as _;
 use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_types::{MutexExt as _, hash64};
 
+use super::cancellations::{Cancellations, FrameScanner};
 use super::limits::ClientLimits;
 use super::peer::Peer;
 use crate::bounds::CONNECTIONS_PER_LISTENER_MAX;
@@ -54,6 +55,7 @@ pub struct Connection {
     anonymous_calls: Budget,
     calls_started: AtomicU64,
     calls_in_flight: AtomicUsize,
+    cancellations: Arc<Cancellations>,
     close: watch::Sender<bool>,
 }
 
@@ -98,6 +100,7 @@ impl Connections {
             anonymous_calls: Budget::new(ANONYMOUS_CALLS_MAX),
             calls_started: AtomicU64::new(0),
             calls_in_flight: AtomicUsize::new(0),
+            cancellations: Arc::default(),
             close: sender,
         });
         self.open().insert(id, connection.clone());
@@ -199,6 +202,18 @@ impl Connection {
 
     pub(super) fn request_budget(&self, class: CallClass) -> &Budget {
         self.limits().map_or(&self.all.incomplete, |limits| &limits.budgets(class).requests)
+    }
+
+    /// Returns the scanner to which the listener must pass everything that it reads from a client's connection.
+    pub(crate) fn frame_scanner(&self) -> FrameScanner {
+        FrameScanner::new(self.cancellations.clone())
+    }
+
+    /// Returns the [`Caller::connection_id`] of the call that is being admitted. `proxy_id` is the name that a proxy has given
+    /// to its own connection from the client.
+    pub(crate) fn id_for_call(&self, proxy_id: Option<&[u8]>) -> u64 {
+        let parts = [proxy_id.map_or(self.id, hash64), self.cancellations.watch_call()];
+        hash64(parts.map(u64::to_le_bytes).as_flattened())
     }
 
     /// Counts a call as in flight until the result is dropped.

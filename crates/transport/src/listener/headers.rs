@@ -18,6 +18,11 @@ use crate::admission::{Connection, Credential, METRICS_PAGE, Peer, Presented, SI
 /// The page that needs no credential, and is served by any host name.
 pub(super) const HEALTH_PAGE: &str = "/health";
 
+/// The header in which a proxy names its connection from the client.
+const CONNECTION_ID: &str = "trunkline-connection-id";
+/// The headers that show that a call has passed a proxy.
+const PROXY_HEADERS: [&str; 4] = ["x-forwarded-for", "x-forwarded-proto", "forwarded", "via"];
+
 /// The ticket in the URL of a request, as an extension of its head.
 #[derive(Clone)]
 pub(super) struct Ticket(pub(super) String);
@@ -30,6 +35,16 @@ pub(super) fn has_grpc_type(headers: &HeaderMap) -> bool {
 pub(super) fn forwarded_for(head: &Parts) -> Option<IpAddr> {
     let list = head.headers.get_all("x-forwarded-for").iter().next_back()?;
     list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok()
+}
+
+/// Returns the [`connection_id`](trunkline_rpc::Caller::connection_id) of a call.
+///
+/// A proxy may send the calls of several clients over one connection, so its own connection proves nothing. The header needs
+/// no trust, because the ID only links the calls of one principal.
+pub(super) fn connection_id(connection: &Connection, head: &Parts) -> Option<u64> {
+    let proxy_id = head.headers.get(CONNECTION_ID).map(HeaderValue::as_bytes);
+    let is_proxied = PROXY_HEADERS.iter().any(|name| head.headers.contains_key(*name));
+    (proxy_id.is_some() || !is_proxied).then(|| connection.id_for_call(proxy_id))
 }
 
 /// Returns the caller's W3C trace context, if it has sent a valid one.

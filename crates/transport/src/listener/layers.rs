@@ -89,8 +89,11 @@ where
             is_unary,
             trace: trace.as_ref(),
         };
+        let is_pop = method == trunkline_api::v1::pop_service::POP.path();
+        let connection_id = if is_pop { headers::connection_id(&connection, &head) } else { None };
         match InFlight::admit(connection, call_head, credential) {
-            Ok(in_flight) => {
+            Ok(mut in_flight) => {
+                in_flight.set_connection_id(connection_id);
                 let call = in_flight.call().clone();
                 Either::Left(Admitted {
                     response: self.0.call(Request::new(head, is_unary, (in_flight, body))),

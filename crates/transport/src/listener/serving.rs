@@ -21,7 +21,7 @@ use trunkline_types::limits::{
     STREAMS_PER_CONNECTION_MAX,
 };
 
-use crate::admission::{Connection, Peer};
+use crate::admission::{Connection, FrameScanner, Peer};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::listener::framing::count_head;
 
@@ -44,7 +44,8 @@ pub(super) async fn serve(
     let peer = accepted.peer();
     let builder = http_settings(&dispatcher, peer);
     let first_bytes = if dispatcher.serves_pages() && !peer.is_checked() { 1 } else { PREFACE_BYTES };
-    let socket = PrefaceTimeout::new(socket, first_bytes);
+    let scanner = dispatcher.is_for_clients().then(|| accepted.frame_scanner());
+    let socket = AcceptedSocket::new(socket, first_bytes, scanner);
     let service = service_fn({
         let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
         move |request: http::Request<Incoming>| {
@@ -116,20 +117,21 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
 /// Length of the HTTP/2 preface. Keepalive pings cannot detect a dead client until it has arrived.
 pub(super) const PREFACE_BYTES: usize = 24;
 
-/// A socket whose reads fail if the first bytes do not arrive in time.
-pub(super) struct PrefaceTimeout {
+/// A socket whose reads fail if the first bytes do not arrive in time. It also passes all bytes to its scanner.
+pub(super) struct AcceptedSocket {
     socket: Box<dyn Socket>,
     missing_bytes: usize,
     deadline: Option<Pin<Box<Sleep>>>,
+    scanner: Option<FrameScanner>,
 }
 
-impl PrefaceTimeout {
-    pub(super) fn new(socket: Box<dyn Socket>, missing_bytes: usize) -> Self {
-        Self { socket, missing_bytes, deadline: Some(Box::pin(sleep(LISTENER_FIRST_BYTES_TIMEOUT))) }
+impl AcceptedSocket {
+    pub(super) fn new(socket: Box<dyn Socket>, missing_bytes: usize, scanner: Option<FrameScanner>) -> Self {
+        Self { socket, missing_bytes, scanner, deadline: Some(Box::pin(sleep(LISTENER_FIRST_BYTES_TIMEOUT))) }
     }
 }
 
-impl AsyncRead for PrefaceTimeout {
+impl AsyncRead for AcceptedSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -137,6 +139,9 @@ impl AsyncRead for PrefaceTimeout {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.socket).poll_read(context, buffer);
+        if self.scanner.as_mut().is_some_and(|scanner| !scanner.scan(&buffer.filled()[before..])) {
+            self.scanner = None;
+        }
         let Some(deadline) = &mut self.deadline else { return polled };
         if polled.is_pending() && deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -149,7 +154,7 @@ impl AsyncRead for PrefaceTimeout {
     }
 }
 
-impl AsyncWrite for PrefaceTimeout {
+impl AsyncWrite for AcceptedSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

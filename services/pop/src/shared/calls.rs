@@ -18,7 +18,7 @@ use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Prepared, Responder, ResponseMeter, StreamClosed};
 use trunkline_types::TopicName;
-use trunkline_wire::internal::PausedStream;
+use trunkline_wire::internal::{AnonymousPop, PausedStream};
 
 use crate::error::PopError;
 
@@ -32,6 +32,8 @@ pub(crate) struct PopCall {
     pub(crate) principal: Option<PrincipalTag>,
     /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) ack_tokens: Vec<Token>,
+    /// See [`trunkline_delivery::dispatcher::Pop::acked_pops`].
+    pub(crate) acked_pops: Vec<u64>,
     pub(crate) key_shard: Option<KeyShard>,
     pub(crate) partitions: Box<[u32]>,
     /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
@@ -46,6 +48,20 @@ pub(crate) struct PopCall {
     pub(crate) wait_until: Instant,
     /// The time by which the Pop must return a response or an error.
     pub(crate) deadline: Instant,
+}
+
+impl PopCall {
+    /// Makes this the anonymous Pop `identity`, if there is one.
+    pub(crate) fn identified_as(self, identity: Option<&AnonymousPop>) -> Self {
+        let Some(AnonymousPop { number, acknowledged }) = identity else { return self };
+        Self { client: Client::Anonymous(*number), acked_pops: acknowledged.clone(), ..self }
+    }
+
+    /// The inverse of [`Self::identified_as`].
+    pub(crate) fn identity(&self) -> Option<AnonymousPop> {
+        let Client::Anonymous(number) = self.client else { return None };
+        Some(AnonymousPop { number, acknowledged: self.acked_pops.clone() })
+    }
 }
 
 /// A validated and decoded operation on outstanding deliveries.
@@ -82,6 +98,8 @@ pub(crate) enum AckOp {
     PauseStream(Box<PausedStream>),
     /// The download for this delivery waits for a rate quota.
     Throttled(Token),
+    /// A seek follows before the call's deadline. The reply waits until the dispatcher has withdrawn its reservations.
+    PrepareSeek,
 }
 
 /// The effect of a Consume stream's end on its deliveries.
@@ -110,7 +128,7 @@ impl AckOp {
             }
             Self::Extend(tokens) => tokens.iter_mut().for_each(|(token, _)| change(token)),
             Self::Throttled(token) => change(token),
-            Self::PauseStream(_) => {}
+            Self::PauseStream(_) | Self::PrepareSeek => {}
         }
     }
 }

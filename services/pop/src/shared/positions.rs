@@ -16,7 +16,7 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
-use trunkline_delivery::dispatcher::Policy;
+use trunkline_delivery::dispatcher::{Contact, Policy};
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives, StoredErrors};
 use trunkline_types::{
     ConsumerName, GroupId, IntervalSet, MessageId, Partition, PartitionedId, TopicId, TopicName,
@@ -179,6 +179,15 @@ impl PositionClient {
     /// Returns when this server's dispatcher of `key`, if it has one, has been notified of all visible changes.
     pub(crate) async fn sync_changes(&self, key: &SubscriptionKey) {
         self.changes.fresh(self.group(key)).await;
+    }
+
+    /// Returns this server's contact with the position group of `key`. Makes no network call.
+    pub(crate) fn contact(&self, key: &SubscriptionKey) -> Contact {
+        let group = self.group(key);
+        Contact {
+            interruptions: self.changes.interruptions(group),
+            is_cut_off: self.changes.is_cut_off(group),
+        }
     }
 
     /// Waits until this server's datacenter is cut off from the position group of `key`.

@@ -9,11 +9,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_api::v1::start_position::At;
+use trunkline_delivery::dispatcher::AckMode;
 use trunkline_delivery::position::HistoryLimits;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::{dead_letter_target, webhook_target};
 use trunkline_types::access::Permission;
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, hash64};
+use trunkline_types::{ConsumerName, FeatureVersion, MessageId, TopicId, TopicName, hash64};
 use trunkline_wire::internal::{PopNode, StoredSubscription};
 
 use super::requested_options::OptionsUpdate;
@@ -23,16 +24,18 @@ use crate::error::{AccessError, PopError};
 use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
 use crate::shared::calls::access::{owned_by, with_destination_by};
-use crate::shared::calls::validate;
+use crate::shared::calls::{AckCall, AckOp, validate};
 use crate::shared::partitions::try_all;
 use crate::shared::positions::{
-    ChangeOutcome, Owners, SubscriptionChange, SubscriptionKey, history, position,
+    ChangeOutcome, Owners, SubscriptionChange, SubscriptionKey, history, policy, position,
 };
 use crate::shared::starts::{MessageTime, Point};
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest time for which a seek may stop the deliveries of a subscription in ack mode IMMEDIATE.
+const PREPARED_SEEK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of compare-and-set attempts while other callers change the same subscription.
 const ATTEMPTS_MAX: usize = 16;
 
@@ -62,6 +65,13 @@ impl SubscriptionAdmin {
             lookups.push(self.shared.starts.resolve_seek(name, key.topic, *partition, known, to, deadline));
         }
         let moved = try_all(lookups).await?.concat();
+        let mut deadline = deadline;
+        if self.may_strand_reservations(&seen, targets) {
+            // The dispatcher delivers nothing until the seek ends it, or until this deadline.
+            deadline = deadline.min(Instant::now() + PREPARED_SEEK_TIMEOUT);
+            let prepare = AckCall { op: AckOp::PrepareSeek, principal: None, deadline };
+            Box::pin(self.dispatch.run(&key, name, &prepare)).await?;
+        }
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
             match self.shared.positions.seek(&key, &seen, seek_id, &moved, deadline).await? {
@@ -77,6 +87,14 @@ impl SubscriptionAdmin {
             }
         }
         Err(PopError::Contended)
+    }
+
+    /// Returns whether the dispatcher must withdraw its reservations before a seek to `targets`. In the partitions that do not
+    /// move, the reserved messages would otherwise stay acknowledged without a delivery.
+    fn may_strand_reservations(&self, seen: &StoredSubscription, targets: &[validate::SeekTarget]) -> bool {
+        policy(seen).ack_mode == AckMode::Immediate
+            && targets.iter().all(|(partition, _)| partition.is_some())
+            && self.shared.ctx.map().features.active >= FeatureVersion::SECOND
     }
 
     /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and

@@ -4,6 +4,7 @@
 //! The server that a client has called records them, also if it forwards the call, because only that server knows the
 //! call's trace.
 
+pub(crate) mod anonymous;
 pub(crate) mod stream;
 
 use std::pin::pin;
@@ -17,6 +18,7 @@ use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, MessageTracer, Operation, PendingSpan};
 use trunkline_rpc::{CallTrace, Caller, ResponseMeter, Traces};
 use trunkline_types::{ConsumerName, TopicName};
+use trunkline_wire::internal::AnonymousPop;
 
 use super::routing::{DispatchRouter, DispatcherCall, RoutedPop};
 use crate::error::{PopError, by_token};
@@ -32,11 +34,24 @@ pub(crate) struct Subscriber {
     principal: Option<PrincipalTag>,
     /// The trace of the call that receives or settles them.
     trace: CallTrace,
+    /// Set if that call is an anonymous Pop.
+    anonymous: Option<AnonymousPop>,
 }
 
 impl Subscriber {
     pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
-        Self { topic, consumer, principal: caller.principal_tag(), trace: caller.trace.clone() }
+        Self {
+            topic,
+            consumer,
+            principal: caller.principal_tag(),
+            trace: caller.trace.clone(),
+            anonymous: None,
+        }
+    }
+
+    /// Makes the Pop of this subscriber the anonymous one with `identity`, if there is one.
+    pub(crate) fn identified_as(self, identity: Option<AnonymousPop>) -> Self {
+        Self { anonymous: identity, ..self }
     }
 
     fn tracer<'a>(&'a self, traces: &'a Traces) -> Option<MessageTracer<'a>> {
@@ -68,6 +83,7 @@ impl DeliveryHandler {
     ) -> Result<v1::PopResponse, PopError> {
         let make_call = |key: &SubscriptionKey| {
             let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
+            let call = call.identified_as(subscriber.anonymous.as_ref());
             Ok(RoutedPop { call: PopCall { report: report.clone(), ..call }, request })
         };
         let wait = validate::wait(request.wait)?;
@@ -129,6 +145,7 @@ impl DeliveryHandler {
         let until = deadline.min(Instant::now() + self.shared.ctx.process.failure_timeout());
         let make_call = |key: &SubscriptionKey| {
             let call = validate::pop_call(request, subscriber.principal, 0, key, until)?;
+            let call = call.identified_as(subscriber.anonymous.as_ref());
             Ok(RoutedPop { call: PopCall { report: report.clone(), messages_max: 0, ..call }, request })
         };
         let _ = self.call_dispatcher(subscriber, until, make_call).await;
@@ -143,7 +160,7 @@ impl DeliveryHandler {
         report: &ClientReport,
         deadline: Instant,
     ) {
-        if validate::is_anonymous(request) {
+        if subscriber.anonymous.is_some() {
             self.run_throttled_pop(subscriber, request, report.clone(), deadline).await;
         } else if !request.ack_tokens.is_empty() {
             let ack = |key: &SubscriptionKey| {

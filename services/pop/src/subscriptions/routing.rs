@@ -76,6 +76,9 @@ impl DispatchRouter {
             if !may_acquire {
                 return Err(Unanswered::Failed(PopError::OwnerTimedOut(ROLE)));
             }
+            if self.context.positions.contact(key).is_cut_off {
+                return Err(Unanswered::Failed(PopError::CutOff));
+            }
             Err(Unanswered::Retry(self.acquire(key, topic, seen, principal, until).await?))
         };
         self.owners.run(key, call, || self.find_route(key, topic, until), acquire).await
@@ -240,6 +243,7 @@ impl DispatchRouter {
             return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
         };
         let (last_change, token_seen) = (self.context.positions.required_index(key), seen.fencing_token);
+        let contact = self.context.positions.contact(key);
         match self.context.positions.acquire(key, token_seen, until).await {
             Ok(AcquireResult::Acquired(subscription)) => {
                 self.context.metrics.record_acquire("acquired");
@@ -253,7 +257,8 @@ impl DispatchRouter {
                     &subscription,
                     partitions,
                     (handle.clone(), inbox),
-                )?;
+                )?
+                .with_contact(contact);
                 if seen.owner.is_some() {
                     worker.follow_predecessor();
                 }
@@ -328,6 +333,7 @@ impl OwnerCall<SubscriptionKey, WorkerHandle> for RoutedPop<'_> {
             credit: self.call.report.credit.map(encode_credit),
             principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
             is_throttled: self.call.messages_max == 0,
+            anonymous: self.call.identity(),
         };
         let (peer, options) = (peer_of(to.owner), trace::call_options(self.deadline()));
         Ok(match ctx.network.call(&peer, FORWARD_POP, &request, options).await?.outcome {
@@ -342,7 +348,7 @@ impl OwnerCall<SubscriptionKey, WorkerHandle> for RoutedPop<'_> {
         self.call.deadline
     }
 
-    /// The repetition of an anonymous Pop would acknowledge the deliveries of the first one.
+    /// Both runs of an anonymous Pop would have one number, so the next Pop would also acknowledge the lost response.
     fn is_idempotent(&self) -> bool {
         !matches!(self.call.client, Client::Anonymous(_))
     }
@@ -450,6 +456,7 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
         },
         AckOp::PauseStream(paused) => forward_ack_request::Kind::StreamPaused(PausedStream::clone(paused)),
         AckOp::Throttled(token) => forward_ack_request::Kind::Throttled(encode_token(token)),
+        AckOp::PrepareSeek => forward_ack_request::Kind::PrepareSeek(true),
     }
 }
 
@@ -494,6 +501,7 @@ pub(crate) fn decode_ack_op(
         forward_ack_request::Kind::StreamDetached(name) => end_stream(name, StreamEnd::Detached)?,
         forward_ack_request::Kind::StreamPaused(paused) => AckOp::PauseStream(Box::new(paused)),
         forward_ack_request::Kind::Throttled(bytes) => AckOp::Throttled(token(&bytes[..])?),
+        forward_ack_request::Kind::PrepareSeek(_) => AckOp::PrepareSeek,
     })
 }
 

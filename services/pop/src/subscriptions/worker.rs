@@ -31,8 +31,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
-    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, PopRejection,
-    SkipRules, StoreRead, pack,
+    Client, Contact, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop,
+    PopRejection, SkipRules, StoreRead, pack,
 };
 use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag, Token};
 use trunkline_rpc::trace;
@@ -132,6 +132,11 @@ impl Worker {
             stall_warning: StallWarning::new(),
             subscription,
         })
+    }
+
+    /// See [`Dispatcher::with_contact`].
+    pub(crate) fn with_contact(self, contact: Contact) -> Self {
+        Self { dispatcher: self.dispatcher.with_contact(contact), ..self }
     }
 
     /// Records that another dispatcher has served the subscription since its creation or latest seek.
@@ -339,6 +344,7 @@ impl Worker {
                 self.callers.confirm_ack(ack);
                 self.step(Event::Throttled { token });
             }
+            AckOp::PrepareSeek => self.step(Event::PrepareSeek { ack, until_ms: deadline_ms }),
             AckOp::PauseStream(paused) => {
                 self.callers.confirm_ack(ack);
                 let (client, report) = decode_pause(*paused);
@@ -363,6 +369,7 @@ impl Worker {
             number,
             client: call.client,
             acked_tokens: call.ack_tokens,
+            acked_pops: call.acked_pops,
             shard: call.key_shard,
             partitions: call.partitions.into(),
             round: call.round,
@@ -400,6 +407,7 @@ impl Worker {
         } else {
             0
         });
+        self.dispatcher.set_contact(self.subscription.context.positions.contact(&self.subscription.key));
         self.dispatcher.set_server_busy(commits::is_server_busy(&self.subscription));
         while let Some(event) = events.pop() {
             let now_ms = self.subscription.now_ms();

@@ -42,6 +42,16 @@ fn waiting_readers_learn_only_of_their_own_cut() {
 }
 
 #[test]
+fn crashed_workers_and_lost_responses_acknowledge_nothing() {
+    check(2, Scenario::ImplicitAcks);
+}
+
+#[test]
+fn replaced_dispatcher_repeats_no_confirmed_ack() {
+    check(3, Scenario::ConfirmedAcks);
+}
+
+#[test]
 fn followers_delete_their_part_of_a_lost_payload() {
     check(3, Scenario::LostPayload);
 }

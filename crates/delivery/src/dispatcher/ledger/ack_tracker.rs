@@ -114,6 +114,8 @@ pub(crate) struct AckTracker {
     commits: u64,
     /// The number of the last confirmed commit.
     last_confirmed_commit: u64,
+    /// This dispatcher may have been replaced, unless the commit with this number is confirmed.
+    doubt_until_commit: u64,
     /// No commit starts while the commit with this number, or an earlier one, is in flight.
     barrier: u64,
     /// The earliest time for the next commit, after a failure.
@@ -142,6 +144,7 @@ impl AckTracker {
             in_flight: VecDeque::new(),
             commits: 0,
             last_confirmed_commit: 0,
+            doubt_until_commit: 0,
             barrier: 0,
             not_before_ms: 0,
             window: CommitWindow::new(),
@@ -297,9 +300,28 @@ impl AckTracker {
     }
 
     /// Requests a commit, and returns the number of the commit that will contain all changes so far.
-    pub(super) fn request_commit_number(&mut self) -> u64 {
+    pub(crate) fn request_commit_number(&mut self) -> u64 {
         self.request_commit();
         self.commits + 1
+    }
+
+    /// Returns whether commit `number` is confirmed. If it has failed, requests another one, whose confirmation counts too.
+    pub(crate) fn confirm_or_retry(&mut self, number: u64) -> bool {
+        let is_confirmed = number <= self.last_confirmed_commit;
+        if !is_confirmed && self.in_flight.back().is_none_or(|newest| newest.number < number) {
+            self.request_commit();
+        }
+        is_confirmed
+    }
+
+    /// Records that another dispatcher may have taken over. Only a commit that starts from now on can rule that out.
+    pub(crate) fn doubt_ownership(&mut self) {
+        self.doubt_until_commit = self.commits + 1;
+    }
+
+    /// See [`Self::doubt_ownership`].
+    pub(crate) fn is_ownership_in_doubt(&self) -> bool {
+        self.last_confirmed_commit < self.doubt_until_commit
     }
 
     /// Responds to a request as soon as the acknowledgements and attempt counts of `ids` are committed, which may be at

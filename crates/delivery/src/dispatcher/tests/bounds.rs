@@ -28,7 +28,7 @@ fn limits_uncommitted_deliveries() {
 fn fill_commit_window(harness: &mut Harness) -> u64 {
     let mut delivered = 0;
     loop {
-        let pop = harness.start_pop(Client::Anonymous(None), &[], 100, 0);
+        let pop = harness.start_pop(Client::Anonymous(1), &[], 100, 0);
         let Some(deliveries) = harness.outcome(pop) else {
             harness.step(Event::Cancelled { pops: vec![pop] });
             return delivered;

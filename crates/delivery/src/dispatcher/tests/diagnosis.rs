@@ -56,7 +56,7 @@ fn caught_up_subscription_is_not_stalled() {
 
 #[test]
 fn slow_consumers_with_a_backlog_are_not_stalled() {
-    for client in [stream("a"), named("a"), Client::Anonymous(None)] {
+    for client in [stream("a"), named("a"), Client::Anonymous(1)] {
         let mut harness = harness(1_000, |_| {});
         // The first job is within the ack deadline. The later ones grow, and need extensions.
         for seconds in [29, 50, 90, 1, 170] {
@@ -338,7 +338,7 @@ fn commits_fail() {
 fn clients_are_listed_with_their_activity() {
     let mut harness = harness(9, |_| {});
     harness.pop(named("oldest"), &[], 1);
-    harness.pop(Client::Anonymous(None), &[], 1);
+    harness.pop(Client::Anonymous(1), &[], 1);
     harness.pop(Client::TokensOnly, &[], 1);
     let delivered = harness.pop(stream("most"), &[], 9);
     harness.start_pop(named("idle"), &[], 1, 50_000);

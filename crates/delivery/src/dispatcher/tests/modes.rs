@@ -13,8 +13,8 @@ fn explicit_pop_acknowledges_nothing() {
     let mut harness = Harness::with_mode(AckMode::Explicit, 4);
     let first = harness.pop(named("a"), &[], 2);
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(3, 1)], "it keeps its messages until the deadline");
-    assert_eq!(ids(&harness.pop(Client::Anonymous(None), &[], 1)), [(4, 1)]);
-    harness.pop(Client::Anonymous(None), &[], 1);
+    assert_eq!(ids(&harness.pop(Client::Anonymous(1), &[], 1)), [(4, 1)]);
+    harness.pop(Client::Anonymous(1), &[], 1);
     harness.advance(210);
     assert_eq!(harness.commit, None, "an anonymous pop acknowledges nothing");
     let ack = harness.ack(&tokens(&first)[1..]);
@@ -227,6 +227,23 @@ fn handover_releases_unused_reservations() {
     assert_eq!(harness.released.iter().collect::<Vec<_>>(), [7..16]);
     harness.commit();
     assert!(harness.ended);
+}
+
+#[test]
+fn seek_waits_until_reservations_are_withdrawn() {
+    let mut harness = Harness::with_mode(AckMode::Immediate, 100);
+    harness.start_pop(named("a"), &[], 5, 0);
+    harness.commit_all();
+    harness.step(Event::PrepareSeek { ack: 77, until_ms: harness.now_ms + 5_000 });
+    assert_eq!((harness.released.iter().collect::<Vec<_>>(), harness.acked(77)), (vec![6..16], None));
+    harness.commit();
+    assert_eq!(harness.acked(77), Some(Ok(())));
+
+    let pop = harness.start_pop(named("a"), &[], 5, 0);
+    harness.advance(4_999);
+    assert!(!harness.ended && harness.commit.is_none(), "nothing is reserved before the seek");
+    harness.advance(1);
+    assert_eq!(harness.outcome(pop), Some(Err(PopRejection::NotDispatcher)), "the seek has not come");
 }
 
 #[test]

@@ -50,17 +50,29 @@ fn competing_clients_acknowledge_independently() {
 fn anonymous_pop_acknowledges_previous_one() {
     let mut harness = Harness::new(1, &[], 6);
     let named_deliveries = harness.pop(named("a"), &[], 1);
-    assert_eq!(ids(&harness.pop(Client::Anonymous(None), &[], 2)), [(2, 1), (3, 1)]);
-    assert_eq!(ids(&harness.pop(Client::Anonymous(None), &[], 2)), [(4, 1), (5, 1)]);
+    assert_eq!(ids(&harness.pop(Client::Anonymous(1), &[], 2)), [(2, 1), (3, 1)]);
+    assert_eq!(ids(&harness.pop(Client::Anonymous(1), &[], 2)), [(4, 1), (5, 1)]);
     assert_eq!(harness.dispatcher.position().0, 0, "the named client still holds message 1");
     harness.pop(named("a"), &tokens(&named_deliveries), 1);
     assert_eq!(harness.dispatcher.position().0, 3);
 }
 
 #[test]
+fn anonymous_pop_acknowledges_only_what_the_named_pops_hold() {
+    let mut harness = Harness::new(1, &[], 3);
+    harness.pop(Client::Anonymous(1), &[], 1);
+    let second = tokens(&harness.pop(Client::Anonymous(2), &[], 2));
+    harness.nack(&[(second[1], Some(60_000))]).unwrap();
+    let pop = plain_pop(99, Client::Anonymous(3), 1, harness.now_ms);
+    harness.step(Event::Pop(Pop { acked_pops: vec![2], ..pop }));
+    harness.advance(60_000);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(1, 2), (3, 2)]);
+}
+
+#[test]
 fn tokens_only_pop_acknowledges_exactly() {
     let mut harness = Harness::new(1, &[], 6);
-    let first = harness.pop(Client::Anonymous(None), &[], 2);
+    let first = harness.pop(Client::Anonymous(1), &[], 2);
     let second = harness.pop(Client::TokensOnly, &tokens(&first)[..1], 2);
     assert_eq!(ids(&second), [(3, 1), (4, 1)]);
     assert_eq!(harness.dispatcher.position().0, 1, "2 was not named");

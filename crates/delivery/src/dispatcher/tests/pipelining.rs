@@ -66,7 +66,7 @@ fn counts_of_one_message_commit_in_order() {
 fn background_commits_are_not_pipelined() {
     let mut harness = Harness::new(1, &[], 9);
     for _ in 0..5 {
-        harness.pop(Client::Anonymous(None), &[], 1);
+        harness.pop(Client::Anonymous(1), &[], 1);
         harness.advance(200);
     }
     assert!(harness.commit.is_some() && harness.later_commits.is_empty());

@@ -81,11 +81,12 @@ pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<D
         one_batch_per_key: options.one_batch_per_key || options.acks_in_key_order,
         acks_in_key_order: options.acks_in_key_order,
         confirms_receipt: options.confirms_receipt,
+        exactly_once: options.exactly_once,
         ..DeliveryOptions::default()
     })
 }
 
-/// Returns whether a Pop acknowledges the deliveries of the previous anonymous one.
+/// Returns whether a Pop acknowledges the deliveries of the previous anonymous one on its connection.
 pub(crate) fn is_anonymous(request: &v1::PopRequest) -> bool {
     request.client_id.is_empty() && request.ack_tokens.is_empty() && request.delivery.is_none()
 }
@@ -155,7 +156,7 @@ fn within_ms(
 }
 
 /// Validates and decodes a Pop for its dispatcher. `round` is 0 for a unary Pop. For a Consume stream it
-/// counts from 1, and the client ID is the stream's name.
+/// counts from 1, and the client ID is the stream's name. An anonymous Pop also needs [`PopCall::identified_as`].
 pub(crate) fn pop_call(
     request: &v1::PopRequest,
     principal: Option<PrincipalTag>,
@@ -165,7 +166,6 @@ pub(crate) fn pop_call(
 ) -> Result<PopCall, PopError> {
     let client = match request.client_id.as_str() {
         name if round > 0 => Client::Stream(name.into()),
-        _ if is_anonymous(request) => Client::Anonymous(principal),
         "" => Client::TokensOnly,
         name => Client::Named(principal, name.into()),
     };
@@ -176,6 +176,7 @@ pub(crate) fn pop_call(
         report: ClientReport::default(),
         principal,
         ack_tokens: tokens("ack_tokens", &request.ack_tokens, key)?,
+        acked_pops: Vec::new(),
         key_shard: key_shard("key_shard", request.key_shard)?,
         partitions: partitions(&request.partitions)?.into(),
         round,
@@ -443,7 +444,7 @@ mod tests {
             let request = v1::PopRequest { client_id: client_id.to_owned(), ack_tokens, ..valid_pop() };
             pop_call(&request, None, 0, &key, deadline).map(|call| call.client)
         };
-        assert_eq!(client("", Vec::new()).unwrap(), Client::Anonymous(None));
+        assert_eq!(client("", Vec::new()).unwrap(), Client::TokensOnly);
         assert_eq!(client("", vec![token.encode()]).unwrap(), Client::TokensOnly);
         assert_eq!(client("a", Vec::new()).unwrap(), Client::Named(None, "a".into()));
         assert_eq!(

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_api::cause::Cause;
 use trunkline_api::status::reason;
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
@@ -345,7 +346,9 @@ impl<'a> ConsumeStream<'a> {
             Err(error) => {
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
                 let is_transient = matches!(error.code(), Code::Unavailable | Code::ResourceExhausted);
-                if !is_transient || matches!(error, PopError::CutOff) || since.elapsed() >= RETRY_TIMEOUT {
+                // The error of a dispatcher on another server arrives as a status.
+                let is_cut_off = Cause::of(&error.to_status()) == Cause::CutOff;
+                if !is_transient || is_cut_off || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
                 let pause = self.backoff.next(&self.handler.shared.ctx.process);

@@ -419,7 +419,9 @@ async fn client_ids_are_scoped_by_principal() {
         }
         assert_eq!(cluster.describe("nyc").await.unwrap().1.outstanding, 3);
         cluster.act_as(principal("alice"));
-        let again = ids(&cluster.pop("sea", client, Vec::new(), 9, 0).await.unwrap());
+        // An anonymous client is bound to its connection.
+        let at = if client.is_empty() { "nyc" } else { "sea" };
+        let again = ids(&cluster.pop(at, client, Vec::new(), 9, 0).await.unwrap());
         let position = cluster.describe("nyc").await.unwrap().0.position;
         assert_eq!((again, position), if client.is_empty() { (vec![], 1) } else { (vec![1], 0) });
     }

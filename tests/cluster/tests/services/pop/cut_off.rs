@@ -4,9 +4,10 @@ use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use super::*;
 
-/// Without Raft, voters always report being current, so the local one has to be stopped too.
+/// Without Raft, voters always report being current, so the local ones have to be stopped too.
 fn cut_off_nyc(cluster: &TestCluster) {
     cluster.nodes["nyc-message-id-1"].process.pause();
+    cluster.nodes["nyc-subscription-position-1"].process.pause();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
 }
 
@@ -22,15 +23,14 @@ fn assert_cut_off(error: &Status) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_calls_that_find_nothing_fail() {
+async fn pops_and_empty_reads_fail() {
     let cluster = TestCluster::with_backlog(2).await;
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cut_off_nyc(&cluster);
     assert_cut_off(&read(&cluster, 3, 9_000).await.unwrap_err());
 
     assert_eq!(read(&cluster, 1, 9_000).await.unwrap(), 2);
-    let second = cluster.pop("nyc", "a", tokens(&first), 1, 9_000).await.unwrap();
-    assert_eq!(ids(&second), [2]);
+    assert_cut_off(&cluster.pop("nyc", "a", tokens(&first), 1, 9_000).await.unwrap_err());
     for wait_ms in [0, 1, 9_000] {
         let began = Instant::now();
         assert_cut_off(&read(&cluster, 3, wait_ms).await.unwrap_err());

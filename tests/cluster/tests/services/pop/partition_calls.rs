@@ -37,6 +37,21 @@ fn assert_wrong_partition(error: &Status) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn seek_of_one_partition_keeps_the_reserved_messages_of_the_others() {
+    let cluster = with_three_partitions().await;
+    cluster.subscribe_with("sea", "t", "c", modes::options(v1::AckMode::Immediate)).await.unwrap();
+    let mut delivered = cluster.pop("sea", "a", Vec::new(), 1, 1_000).await.unwrap().len();
+    sleep(Duration::from_secs(1)).await;
+    assert!(positions(&cluster).await.iter().sum::<u64>() > 1, "nothing is reserved");
+
+    seek_in(&cluster, 1, EARLIEST).await.unwrap();
+    for _ in 0..6 {
+        delivered += cluster.pop("sea", "a", Vec::new(), 9, 1_000).await.unwrap().len();
+    }
+    assert_eq!(delivered, 6);
+}
+
+#[tokio::test(start_paused = true)]
 async fn start_positions_cover_all_partitions_unless_a_seek_names_one() {
     let cluster = with_three_partitions().await;
     cluster.subscribe("nyc", "t", "c", LATEST).await.unwrap();

@@ -49,7 +49,7 @@ async fn rejected_anonymous_pop_acknowledges_the_previous_one() {
     policy.default_quota = ten_per_second();
     cluster.set_policy(&policy);
     cluster.topics.push("t", 100).await;
-    assert_eq!(cluster.pop("sea", "", Vec::new(), 5, 0).await.unwrap().len(), 5);
+    assert_eq!(cluster.pop("nyc", "", Vec::new(), 5, 0).await.unwrap().len(), 5);
     while !is_exceeded(&read(&cluster, 0, 0).await) {}
     assert!(is_exceeded(&cluster.pop("nyc", "", Vec::new(), 5, 0).await));
     sleep(Duration::from_secs(1)).await;

@@ -36,7 +36,7 @@ async fn cut_off_calls_fail_before_deadline() {
     };
     let began = Instant::now();
     let popped = cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap_err();
-    assert_timely_error("pop", reason::NO_QUORUM, popped, began);
+    assert_timely_error("pop", reason::CUT_OFF, popped, began);
     let began = Instant::now();
     let subscribed = cluster.subscribe("nyc", "t", "d", EARLIEST).await.unwrap_err();
     assert_timely_error("subscribe", reason::NO_QUORUM, subscribed, began);

@@ -65,6 +65,8 @@ fn scenario_of(mutant: Mutant) -> Scenario {
     match mutant {
         Mutant::UnreadResponsesUncounted => Scenario::SlowClients,
         Mutant::FailedCommitOpensWindow => Scenario::ReplacedDispatcher,
+        Mutant::WorkersShareImplicitAcks | Mutant::CancelledPopAcknowledged => Scenario::ImplicitAcks,
+        Mutant::CutOffDispatcherDelivers | Mutant::ExactlyOnceUnconfirmed => Scenario::ConfirmedAcks,
         Mutant::TakeoverKeepsOnlyPosition
         | Mutant::RetryDelayNotCommitted
         | Mutant::RetryDelayRestarts
