@@ -215,13 +215,13 @@ class Client:
         """The deliveries of one short Pop, for asserting that there are none."""
         return list(self.Pop(max_messages=1000, wait=seconds(0.2), **fields).deliveries)
 
-    def read(self, count, first=1):
+    def read(self, count, first=1, **fields):
         """Reads until `count` messages have arrived."""
         received = []
 
         def attempt():
             wanted = min(count - len(received), 1000)
-            received.extend(self.Read(from_=first + len(received), max_messages=wanted, wait=seconds(5)).messages)
+            received.extend(self.Read(from_=first + len(received), max_messages=wanted, wait=seconds(5), **fields).messages)
             return len(received) >= count
 
         wait_until(attempt)

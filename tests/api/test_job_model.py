@@ -170,7 +170,7 @@ class Walk:
     def verify_messages(self, first):
         """Compares the messages from the ID `first` on with the model."""
         if first < self.queue.next_id:
-            for received in self.admin.read(self.queue.next_id - first, first):
+            for received in self.admin.read(self.queue.next_id - first, first, include_redriven=True):
                 self.queue.check_job(received.message_id, job_of(received))
 
     def position(self, consumer):

@@ -98,7 +98,7 @@ async fn write(mut output: Output<'_>, first: Bytes, mut rest: Option<Fetch>) ->
 
 /// Returns a payload of at most 1 MiB, which the Fetch call rejects.
 async fn read_inline(client: &Client, topic: &str, id: u64) -> Result<Bytes, Failure> {
-    let page = client.read(topic, id, 1, REPLICATION_WAIT).await?;
+    let page = client.inspect(topic, id, REPLICATION_WAIT).await?;
     let found = page.messages.into_iter().find(|received| received.message_id == id);
     let found =
         found.ok_or_else(|| Failure::Failed(format!("message {id} is not readable in this datacenter")))?;

@@ -42,7 +42,10 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
     let mut oldest: Option<ReceivedMessage> = None;
     for partition in partitions {
-        let page = client.read_partition(&args.topic, partition, from, 1, Duration::ZERO).await?;
+        let page = match args.consumer {
+            Some(_) => client.in_partition(partition).inspect(&args.topic, from, Duration::ZERO).await?,
+            None => client.read_partition(&args.topic, partition, from, 1, Duration::ZERO).await?,
+        };
         for range in &page.expired {
             messages::print_expired(context, &args.topic, range)?;
         }

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use trunkline_api::cause::Cause;
-use trunkline_api::v1::GetTopicResponse;
 use trunkline_client::{Client, MessageFilter, Search, SearchOrder, SearchPage, Status, TopicSearch};
 use trunkline_types::{Partition, PartitionCount};
 
@@ -163,27 +162,17 @@ async fn ids(
     } else {
         client.message_ids_by_partition(topic, from, until).await?
     };
-    let has_gaps = args.last.is_some() && may_have_gaps(&client.topic(topic).await?);
     for (range, partition) in all.iter_mut().zip(PartitionCount::MAX.partitions()) {
         if let Some(last) = args.last {
             let client = if is_single { client.clone() } else { client.in_partition(partition) };
-            range.start = if filter.is_empty() && !has_gaps {
-                range.start.max(range.end.saturating_sub(last))
-            } else {
-                start_of_last(&client, topic, filter, range.clone(), last).await?
-            };
+            // The messages must be counted, because redrives, aborts and compaction leave gaps in the IDs.
+            range.start = start_of_last(&client, topic, filter, range.clone(), last).await?;
         }
         if args.follow {
             range.end = u64::MAX;
         }
     }
     Ok(all)
-}
-
-/// Returns whether some IDs may have no message. A restored topic does not report its aborted ones.
-fn may_have_gaps(found: &GetTopicResponse) -> bool {
-    found.topic.as_ref().is_some_and(|topic| topic.restore().is_some())
-        || found.partitions.iter().any(|info| info.compacted_below > 0 || info.aborted_below.is_some())
 }
 
 /// Returns the first ID of the last `count` matching messages among `ids`. It keeps no message, so that any number of them

@@ -51,7 +51,7 @@ pub struct ImportReport {
 /// Writes a header line for `topic` to `output`, and then one line per message, partition by partition. Each partition
 /// ends at its entry in `last_ids`, or else at its current end. A message that expires meanwhile or is declared lost gets
 /// a line with `"lost":true`. Delayed messages that have no ID yet are omitted, as are the IDs that compaction has
-/// removed. The export waits for open transactions, and an aborted ID gets `"aborted":true` in addition to `lost`.
+/// removed. The export waits for open transactions, and an aborted or redriven ID gets `"aborted":true` in addition to `lost`.
 ///
 /// A compacted topic is first copied to a temporary file. If a compaction overtakes that copy, the partition's range grows
 /// to its new end. If messages expire before they are read, the range starts after them.
@@ -136,6 +136,12 @@ async fn export_partition<C: Cluster>(
     let (mut commit_time, mut expired) = (None, 0);
     while let Some(item) = reader.next().await? {
         match item {
+            // An export has no subscriptions, so the copy would have no recipient.
+            Item::Message(message, _) if is_redriven(&message) => {
+                commit_time = message.commit_time;
+                let gap = v1::SavedMessage { aborted: true, ..placeholder(id_of(&message), commit_time) };
+                write_message(output, partition, gap, None)?;
+            }
             Item::Message(message, payload) => {
                 commit_time = message.commit_time;
                 write_message(output, partition, *message, payload.map(|payload| payload.content))?;
@@ -213,6 +219,11 @@ pub async fn import(
     let (already_restored, topic_id) = (writer.is_complete(), writer.finish().await?);
     let topic = RestoredTopic::new(topic, source.topic_id, source.partitions);
     Ok(ImportReport { topic: RestoredTopic { topic_id, already_restored, ..topic }, lost })
+}
+
+fn is_redriven(message: &v1::SavedMessage) -> bool {
+    let provenance = message.received.as_ref().and_then(|received| received.provenance.as_deref());
+    provenance.is_some_and(|provenance| provenance.kind() == v1::ProvenanceKind::Redrive)
 }
 
 fn has_same_content(a: &v1::SavedMessage, b: &v1::SavedMessage) -> bool {

@@ -288,6 +288,17 @@ impl Client {
         self.in_partition(partition).read(topic, from, max_messages, wait).await
     }
 
+    /// Like [`Client::read`] of one message, but does not skip a copy that was redriven to a subscription. Use it to inspect
+    /// a message whose ID a subscription has reported.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn inspect(&self, topic: &str, id: u64, wait: Duration) -> Result<ReadResponse, Status> {
+        let request =
+            ReadRequest { topic: topic.to_owned(), from: id, max_messages: 1, ..ReadRequest::default() };
+        self.send_read(ReadRequest { include_redriven: true, ..request }, wait).await
+    }
+
     /// Like [`Client::read`], but starts at the first message that was ordered at or after `time`.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ mod stored_batch;
 mod transactions;
 
 pub use access::permission;
-pub use compaction::{KeptId, KeptIds};
+pub use compaction::{KeptId, KeptIds, recipient_bits};
 pub use malformed::{Malformed, number};
 pub use producer_seq::{
     dead_letter_keys, from_dead_letter_keys, from_producer_seq, producer, producer_seq, producer_seq_run,

@@ -10,7 +10,7 @@ use serde_json::json;
 use trunkline_api::Status;
 use trunkline_api::convert::duration;
 use trunkline_api::status::{self, invalid};
-use trunkline_api::v1::{FetchRequest, FetchResponse, pop_service};
+use trunkline_api::v1::{FetchRequest, FetchResponse, Provenance, ProvenanceKind, pop_service};
 use trunkline_json::parse_number;
 use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{Outcome, ResponseBody};
@@ -35,8 +35,9 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
     let wait = request.duration("wait").unwrap_or_default();
     let partition = request.partition()?;
     drop(request);
-    let mut read =
-        native.call(pop_service::READ, read_one(&topic, topic_id, partition, id, wait), wait).await?;
+    let mut one = read_one(&topic, topic_id, partition, id, wait);
+    one.include_redriven = true;
+    let mut read = native.call(pop_service::READ, one, wait).await?;
     let Some(received) = read.messages.pop().filter(|received| received.message_id == id) else {
         let problem = if !read.expired.is_empty() {
             "has expired"
@@ -49,6 +50,13 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
         };
         return Err(status::not_found(format!("message {id} of topic {topic} {problem}")));
     };
+    // The recipient of a redriven copy has its payload already, unless that is large.
+    let kind = received.provenance.as_deref().map(Provenance::kind);
+    if kind == Some(ProvenanceKind::Redrive) && received.large.is_none() {
+        return Err(status::not_found(format!(
+            "message {id} of topic {topic} was redriven to one subscription"
+        )));
+    }
     if received.message.as_ref().is_some_and(|message| message.null_payload) {
         return Err(status::not_found(format!("message {id} of topic {topic} has a null payload")));
     }

@@ -16,6 +16,7 @@ pub(crate) mod describe;
 pub(crate) mod disk_permits;
 pub(crate) mod duplicates;
 mod lookup;
+mod redriven;
 pub(crate) mod stream;
 pub(crate) mod times;
 pub(crate) mod timestamps;

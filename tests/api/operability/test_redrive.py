@@ -51,7 +51,7 @@ def test_only_the_failed_subscription_receives_a_redrive(client):
     assert (result.redriven, result.not_found) == (ids_of([own]), ids_of([other]))
     [copy] = first.pop()
     assert copy.attempt == 1 and copy.message.message == client.read(1)[0].message
-    provenance = client.read(1, first=2)[0].provenance
+    provenance = copy.message.provenance
     assert (provenance.kind, provenance.consumer, provenance.original_id) == (PROVENANCE_KIND_REDRIVE, "c", 1)
     wait_until(lambda: listed(first)[0].redriven)
     assert not listed(second)[0].redriven
@@ -61,6 +61,19 @@ def test_only_the_failed_subscription_receives_a_redrive(client):
     assert client.Push(messages=[copy.message.message]).results[0].receipt
     with plain.consume(credit=2) as stream:
         assert ids(stream.take(2)) == [1, 3]
+
+
+def test_readers_and_exports_skip_a_redriven_copy(shared, nyc):
+    subscribe(nyc).push(b"job")
+    nyc.RedriveDeadLetters(ids=ids_of(fail(nyc, 1)))
+    nyc.push(b"end")
+    assert payloads(nyc.read(3, include_redriven=True)) == [b"job", b"job", b"end"]
+    assert payloads(nyc.Read(from_=1).messages) == [b"job", b"end"]
+    tail = shared.cli("tail", nyc.topic, "--last", "2", "--json", "--dc", "nyc").stdout
+    assert [json.loads(line)["payload"] for line in tail.splitlines()] == ["job", "end"]
+    _, *lines = map(json.loads, shared.cli("export", nyc.topic).stdout.splitlines())
+    assert [line["payload"] for line in lines if not line.get("lost")] == ["job", "end"]
+    assert "(message 1 redriven to c)" in shared.cli("oldest", nyc.topic, "c", "--dc", "nyc").stdout
 
 
 def test_concurrent_redrives_make_one_copy(shared, nyc):
@@ -201,7 +214,7 @@ def test_cli_lists_pages_and_redrives(shared, nyc):
     assert run("redrive", check=False).returncode == 2, "either IDs or --all are required"
     assert run("redrive", "--all").stdout == "returned 2 dead letters to c; 1 had already been redriven\n"
     assert [one.message.provenance.original_id for one in nyc.pop(3)] == [2, 1, 3]
-    assert shared.cli("tail", nyc.topic, "--from", "6", "--max", "1").stdout.endswith("third  (message 3 redriven to c)\n")
+    assert shared.cli("tail", nyc.topic, "--last", "1").stdout.endswith("third\n")
 
 
 def test_error_text_of_a_nack_reaches_the_dead_letter(shared, nyc):

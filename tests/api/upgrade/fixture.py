@@ -146,7 +146,7 @@ def use_dead_letters(cluster, client):
     subscribe(client).push(b"redriven", b"dead")
     fail(client, 2)
     assert client.RedriveDeadLetters(ids=[1]).redriven == [1]
-    client.read(3)
+    client.read(3, include_redriven=True)
     wait_for_commit(client, 2)
 
 

@@ -120,7 +120,14 @@ pub async fn read(
     from: u64,
 ) -> Result<Vec<v1::ReceivedMessage>, Status> {
     let (wait, partition) = ((CALL_TIMEOUT / 2).try_into().ok(), Some(partition.get()));
-    let request = v1::ReadRequest { topic: topic.to_owned(), partition, from, wait, ..Default::default() };
+    let request = v1::ReadRequest {
+        topic: topic.to_owned(),
+        partition,
+        from,
+        wait,
+        include_redriven: true,
+        ..Default::default()
+    };
     Ok(client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await?.messages)
 }
 

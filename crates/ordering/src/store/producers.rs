@@ -62,6 +62,8 @@ struct Counts {
     total: u64,
     /// The weight of the producers of redrives.
     redrives: u64,
+    /// The same in each topic.
+    redrives_by_topic: BTreeMap<TopicId, u64>,
     /// The weight of each owner's producers.
     by_owner: BTreeMap<Option<ProducerOwner>, u64>,
     /// The number of each owner's producers in each topic.
@@ -81,6 +83,7 @@ impl Counts {
             self.total = self.total + after - before;
             if producer.is_redrive() {
                 self.redrives = self.redrives + after - before;
+                adjust(&mut self.redrives_by_topic, topic, before, after);
             }
             adjust(&mut self.by_owner, producer.owner(), before, after);
             adjust(&mut self.by_topic, (topic, producer.owner()), before.min(1), after.min(1));
@@ -136,6 +139,11 @@ pub enum ProducerLimitError {
 }
 
 impl ProducerTracker {
+    /// Returns whether `topic` may have a redriven copy.
+    pub fn has_redrives(&self, topic: TopicId) -> bool {
+        self.counts.redrives_by_topic.contains_key(&topic)
+    }
+
     fn get(&self, topic: TopicId, producer: &ProducerId) -> Option<&ProducerSequences> {
         self.topics.get(&topic.base())?.get(producer)
     }

@@ -30,10 +30,21 @@ pub struct KeptIds {
     pub kept: Vec<KeptId>,
 }
 
+/// Returns the bits that stand for the subscription `consumer` in `TopicDescription.redriven_to`.
+pub fn recipient_bits(consumer: &str) -> u64 {
+    let hash = trunkline_types::hash64(consumer.as_bytes());
+    hash.to_le_bytes()[..4].iter().fold(0, |bits, byte| bits | (1 << (byte % 64)))
+}
+
 impl RecordProperties {
     /// Returns whether the record has no content, and only stands for a message that was lost or aborted.
     pub fn is_placeholder(&self) -> bool {
         self.restored.as_ref().is_some_and(|restored| restored.lost)
+    }
+
+    /// Returns whether the record is the copy of a dead letter, which is meant for only one subscription.
+    pub fn is_redriven(&self) -> bool {
+        self.provenance.as_ref().is_some_and(|provenance| provenance.kind() == v1::ProvenanceKind::Redrive)
     }
 
     /// Returns whether the record is a placeholder for a message of an aborted transaction.

@@ -47,7 +47,7 @@ pub(super) async fn find_key(
 async fn read(client: &Client, topic: &str, id: PartitionedId) -> Result<ReceivedMessage, Status> {
     // Only a read that waits reports that its datacenter is cut off, and may therefore lack the message.
     let mut messages =
-        client.read_partition(topic, id.partition, id.id.0, 1, Duration::from_millis(1)).await?.messages;
+        client.in_partition(id.partition).inspect(topic, id.id.0, Duration::from_millis(1)).await?.messages;
     let found = messages.pop().filter(|received| received.partitioned_id() == id);
     found.ok_or_else(|| {
         Status::not_found(format!(
@@ -94,9 +94,9 @@ pub(super) async fn show(
         Some(_) => format!("trunkline fetch {topic} {id}"),
         None => format!("trunkline tail {topic} --from {partition}:{number} --max 1"),
     };
-    // Compaction and aborted transactions leave gaps, in which only the next message can be found with one read.
+    // Compaction, redrives and aborted transactions leave gaps, in which only the next message can be found with one read.
     let mut next = number + 1;
-    if next < retained.compacted_below.max(retained.aborted_below()) {
+    if next <= retained.watermark {
         let page = client.read_partition(&topic, partition, next, 1, Duration::ZERO).await?;
         next = page.messages.first().map_or(next, |following| following.message_id);
     }

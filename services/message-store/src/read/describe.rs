@@ -10,6 +10,7 @@ use crate::disk::rows::PAGE_LIMIT;
 use crate::hidden_logs::delay::Schedulers;
 use crate::read::compacted::CompactedLog;
 use crate::read::lookup::{last_restored, open_bounds};
+use crate::read::redriven;
 use crate::read::times::{self, CommitTimes};
 use crate::retention::sizes::TopicSizes;
 use crate::shared::error::{StoreError, WorkerStopped};
@@ -33,7 +34,7 @@ pub(crate) async fn serve(
     if let Some(on_disk) = on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
-    for (query, DescribedTopic { description: found, last_restored, compaction }) in
+    for (query, DescribedTopic { description: found, last_restored, compaction, has_redrives }) in
         queries.iter().zip(&mut described)
     {
         let topic = TopicId(query.topic_id);
@@ -52,6 +53,10 @@ pub(crate) async fn serve(
             && query.message_id > 0
         {
             *found = unavailable();
+        }
+        if *has_redrives && (1..=found.watermark).contains(&query.message_id) {
+            let ids = query.message_id..found.watermark + 1;
+            found.redriven_to = Box::pin(redriven::recipients(rpc, topic, ids)).await.unwrap_or(0);
         }
         if query.message_id > 0 && describe_aborted(rpc, query, *last_restored, found).await.is_err() {
             *found = unavailable();
@@ -161,7 +166,8 @@ pub(crate) fn on_input(
             description.commit_time_ms = 0;
         }
         let compaction = store.catalog.topic(TopicId(query.topic_id)).and_then(|topic| topic.compaction);
-        topics.push(DescribedTopic { description, last_restored, compaction });
+        let has_redrives = store.catalog.producers().has_redrives(TopicId(query.topic_id));
+        topics.push(DescribedTopic { description, last_restored, compaction, has_redrives });
     }
     // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
     let on_disk = queries

@@ -379,6 +379,7 @@ fn read_range(topic: TopicId, ids: Range<MessageId>, deadline: Instant) -> ReadR
         messages_max: (ids.end - ids.start).min(READ_MESSAGES_MAX as u64),
         bytes_max: RESPONSE_CONTENT_BYTES_MAX,
         isolation: Isolation::WithPlaceholders,
+        includes_redriven: true,
         ..ReadRange::one(topic, None, ids.start, wait, deadline)
     }
 }

@@ -57,7 +57,13 @@ impl IdFinder<'_> {
         let end = if self.isolation == Isolation::Uncommitted { next } else { stable };
         let ids = MessageId(range.earliest_id)..end;
         let Self { stores, access, caller, isolation, deadline, .. } = *self;
-        let search = TimestampSearch { stores, payer: Some((access, caller)), isolation, deadline };
+        let search = TimestampSearch {
+            stores,
+            payer: Some((access, caller)),
+            isolation,
+            includes_redriven: false,
+            deadline,
+        };
         let found = match query.kind() {
             IdQueryKind::Earliest => Some((ids.start, 0)),
             IdQueryKind::Next | IdQueryKind::Unspecified => Some((next, 0)),

@@ -35,7 +35,7 @@ use crate::shared::stores::{ReadBatch, ReadError, ReadRange};
 const RECORD_OVERHEAD_BYTES: u64 = 128;
 /// A Read counts toward a byte rate with at least the bytes that were decompressed for it, divided by this number.
 const DECOMPRESSED_BYTES_DIVISOR: u64 = 16;
-/// The maximum number of reads with only aborted IDs that one Read makes before it returns without a message.
+/// The maximum number of reads with only aborted or redriven IDs that one Read makes before it returns without a message.
 const SKIPPED_READS_MAX: u32 = 64;
 
 /// The limits of one response.
@@ -167,6 +167,7 @@ impl ReadHandler {
                 messages_max,
                 overrun_max: batch_messages_max,
                 bytes_max: stored_max,
+                includes_redriven: request.include_redriven,
                 ..ReadRange::one(partition, principal, from, wait, deadline)
             });
             let batch = match timeout_at(deadline, read).await {

@@ -262,8 +262,13 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
-        let search =
-            TimestampSearch { stores: &self.stores, payer: None, isolation: Isolation::Committed, deadline };
+        let search = TimestampSearch {
+            stores: &self.stores,
+            payer: None,
+            isolation: Isolation::Committed,
+            includes_redriven: true,
+            deadline,
+        };
         let found = search.first_at(topic, ids.clone(), at_ms).await?;
         Ok(found.map_or(ids.end, |(id, _)| id))
     }
@@ -362,7 +367,7 @@ impl StartResolver {
         deadline: Instant,
     ) -> Result<Option<CachedMessage>, PopError> {
         let range = ReadRange::one(topic, None, id, PROBE_WAIT, deadline);
-        let range = ReadRange { isolation: Isolation::Uncommitted, ..range };
+        let range = ReadRange { isolation: Isolation::Uncommitted, includes_redriven: true, ..range };
         loop {
             match timeout_at(deadline, self.stores.read(range)).await {
                 // Treating the message as older would skip it.

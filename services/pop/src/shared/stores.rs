@@ -125,6 +125,8 @@ pub(crate) struct ReadRange<'a> {
     /// Messages that this filter excludes are counted toward the limits, but are not returned.
     pub(crate) filter: Option<&'a Filters>,
     pub(crate) isolation: Isolation,
+    /// Whether redriven copies are returned. Otherwise their IDs are gaps, because each is meant for one subscription.
+    pub(crate) includes_redriven: bool,
 }
 
 impl ReadRange<'_> {
@@ -148,6 +150,7 @@ impl ReadRange<'_> {
             may_linger: false,
             filter: None,
             isolation: Isolation::Committed,
+            includes_redriven: false,
         }
     }
 }
@@ -639,7 +642,7 @@ impl StoreClient {
                     read.decompressed_bytes += batch.take_decompressed_bytes();
                     read.add_selected(batch, selected, range)
                 }),
-                Form::Unopened => read.add_unopened(selected).map(|()| true),
+                Form::Unopened => read.add_unopened(selected, range.includes_redriven).map(|()| true),
             };
             let Some(is_complete) = added else {
                 let id = read.next_id();

@@ -32,6 +32,8 @@ pub(crate) struct TimestampSearch<'a> {
     /// If set, each batch that is opened counts toward this caller's rate quota as one message.
     pub(crate) payer: Option<(&'a AccessControl, &'a Caller)>,
     pub(crate) isolation: Isolation,
+    /// Whether a redriven copy can be found. A seek must not pass it, because its subscription may be the recipient.
+    pub(crate) includes_redriven: bool,
     pub(crate) deadline: Instant,
 }
 
@@ -83,7 +85,8 @@ impl TimestampSearch<'_> {
         };
         let principal = self.payer.and_then(|(_, caller)| caller.principal_tag());
         let range = ReadRange::one(partition, principal, from, BATCH_WAIT, self.deadline);
-        let read = self.stores.read_unopened(ReadRange { isolation: self.isolation, ..range });
+        let Self { isolation, includes_redriven, .. } = *self;
+        let read = self.stores.read_unopened(ReadRange { isolation, includes_redriven, ..range });
         let read = timeout_at(self.deadline, read).await.map_err(|_| PopError::StoresUnreadable)??;
         if read.is_empty(from) {
             return Err(PopError::StoresUnreadable);

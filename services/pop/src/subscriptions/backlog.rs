@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
+use trunkline_wire::convert::recipient_bits;
 use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicDescription, TopicQuery};
 
 use crate::shared::positions::position;
@@ -48,6 +49,8 @@ pub(crate) struct PartitionLag {
     pub(crate) id: TopicId,
     pub(crate) position: MessageId,
     pub(crate) summary: AckSummary,
+    /// The [`recipient_bits`] of the subscription, or 0 for a consumer group.
+    pub(crate) recipient: u64,
     pub(crate) backlog: Backlog,
     /// The ID below which the partition has aborted IDs or has been compacted, or 0.
     pub(crate) gaps_below: MessageId,
@@ -63,6 +66,7 @@ impl PartitionLag {
             id,
             position: MessageId(progress.map_or(0, position)),
             summary: progress.and_then(|progress| progress.ack_summary).unwrap_or_default(),
+            recipient: recipient_bits(&stored.consumer),
             backlog: Backlog::default(),
             gaps_below: MessageId(0),
             age: Some(Duration::ZERO),
@@ -91,7 +95,13 @@ impl PartitionLag {
         self.gaps_below = bounds.compacted_below.max(bounds.aborted_below);
     }
 
-    /// Empties a backlog that has only aborted IDs.
+    /// Returns whether the backlog that `found` describes has only copies that were redriven to other subscriptions.
+    fn has_only_foreign_copies(&self, found: &TopicDescription) -> bool {
+        found.redriven_to != 0
+            && (self.recipient == 0 || found.redriven_to & self.recipient != self.recipient)
+    }
+
+    /// Empties a backlog that has no message for this reader.
     fn clear(&mut self) {
         (self.backlog, self.age) = (Backlog::default(), Some(Duration::ZERO));
     }
@@ -145,11 +155,16 @@ async fn describe(
 
 /// The commit times of the oldest messages of backlogs, in Unix milliseconds.
 #[derive(Default)]
-pub(crate) struct OldestTimes(BTreeMap<(TopicId, MessageId), u64>);
+pub(crate) struct OldestTimes {
+    times: BTreeMap<(TopicId, MessageId), u64>,
+    /// The messages in `times` that are redriven copies. Each update asks for them again, because they are a backlog only for
+    /// their recipient.
+    copies: BTreeSet<(TopicId, MessageId)>,
+}
 
 impl OldestTimes {
     /// Keeps the times that `lags` need, and asks the stores for the missing ones. Empties each backlog in which a store finds
-    /// only placeholders of aborted records.
+    /// only placeholders of aborted records, or only copies that were redriven to other subscriptions.
     pub(crate) async fn update(
         &mut self,
         client: &TopicClient,
@@ -157,13 +172,15 @@ impl OldestTimes {
         deadline: Instant,
     ) {
         let mut missing = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.oldest()));
-        self.0.retain(|message, _| missing.remove(message));
+        let copies = std::mem::take(&mut self.copies);
+        self.times.retain(|message, _| !copies.contains(message) && missing.remove(message));
         let described = describe(client, missing, deadline).await;
         for lag in lags {
             match lag.oldest().and_then(|message| described.get_key_value(&message)) {
-                Some((_, found)) if found.only_aborted => lag.clear(),
+                Some((_, found)) if found.only_aborted || lag.has_only_foreign_copies(found) => lag.clear(),
                 Some((message, found)) if found.commit_time_ms > 0 => {
-                    self.0.insert(*message, found.commit_time_ms);
+                    self.times.insert(*message, found.commit_time_ms);
+                    self.copies.extend((found.redriven_to != 0).then_some(*message));
                 }
                 _ => {}
             }
@@ -173,7 +190,7 @@ impl OldestTimes {
     /// Sets the age of a backlog from the current commit time in Unix milliseconds. It stays unknown if either time is.
     pub(crate) fn set_age(&self, lag: &mut PartitionLag, now_ms: Option<u64>) {
         if let Some(message) = lag.oldest() {
-            let times = self.0.get(&message).zip(now_ms);
+            let times = self.times.get(&message).zip(now_ms);
             lag.age = times.map(|(then_ms, now_ms)| Duration::from_millis(now_ms.saturating_sub(*then_ms)));
         }
     }

@@ -6,6 +6,7 @@
 //! - A subscription gets each payload under one ID, and under one more for each of its own dead letters with that payload.
 //!   This fails if a redrive is lost, is duplicated, or reaches another subscription.
 //! - A position passes only IDs that were acknowledged, dead-lettered, or redriven to another subscription.
+//! - A reader without a subscription gets no redriven copy.
 //! - Every position reaches the end of the topic.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +104,10 @@ impl Redrives {
         let dead_letters = self.clients.read_all(self.clients.any(), DEAD).await?;
         let messages = self.clients.read_all(self.clients.any(), TOPIC).await?;
         self.clients.cover(Feature::Redrive, messages.iter().any(|one| one.provenance.is_some()));
-        Ok(self.consumers.iter().flat_map(|consumer| check(consumer, &messages, &dead_letters)).collect())
+        let findings = self.consumers.iter().flat_map(|consumer| check(consumer, &messages, &dead_letters));
+        let read = self.clients.any().read(TOPIC, 1).await?.messages;
+        let copies = read.iter().filter(|received| received.provenance.is_some());
+        Ok(findings.chain(copies.map(|copy| format!("a reader got the copy {}", copy.message_id))).collect())
     }
 }
 

@@ -35,12 +35,13 @@ pub(super) struct SourceBatch {
 }
 
 impl SourceBatch {
-    /// Removes the placeholders of aborted records, and adds their IDs to `ids`.
+    /// Removes the placeholders of aborted records, and adds their IDs to `ids`. A copy that was redriven before the topic
+    /// became compacted counts as aborted, because it must not replace a newer value of its key.
     fn remove_aborted(&mut self, ids: &mut IntervalSet) {
-        let opened = &self.opened;
-        if opened.shared_properties().is_none_or(RecordProperties::is_aborted) {
-            for (_, kept) in
-                self.messages.extract_if(.., |(offset, _)| opened.properties(*offset).is_aborted())
+        let (opened, is_compacted) = (&self.opened, self.is_compacted);
+        let is_hidden = |one: &RecordProperties| one.is_aborted() || (one.is_redriven() && !is_compacted);
+        if opened.shared_properties().is_none_or(is_hidden) {
+            for (_, kept) in self.messages.extract_if(.., |(offset, _)| is_hidden(opened.properties(*offset)))
             {
                 ids.insert(kept.id.0..kept.id.0 + 1);
             }

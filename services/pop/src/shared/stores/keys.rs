@@ -160,7 +160,11 @@ impl StoreClient {
         }
         let (from, response) =
             (MessageId(found.message_id), SharedResponse::new(found.read.unwrap_or_default()));
-        let range = ReadRange::one(topic, None, from, Duration::ZERO, Instant::now());
+        // A store of feature version 1 also finds the keys of redriven copies.
+        let range = ReadRange {
+            includes_redriven: true,
+            ..ReadRange::one(topic, None, from, Duration::ZERO, Instant::now())
+        };
         let mut outcome = self.decode(range, Form::Opened, &response, store);
         if matches!(&outcome, ReadOutcome::Batch(batch) if batch.has_relative_times) {
             let resolved = Box::pin(self.resolve_times(topic, response.response())).await?;

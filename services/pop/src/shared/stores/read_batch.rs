@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use trunkline_api::tombstones::TombstoneWatch;
-use trunkline_api::v1::{self, ProvenanceKind};
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
 use trunkline_delivery::position::Filters;
 use trunkline_types::{MessageId, Partition, PartitionedId};
@@ -23,7 +23,7 @@ use super::{Isolation, ReadError, ReadRange, StoreClient};
 const CONCURRENT_RANGES_MAX: usize = 64;
 
 /// The result of a read: zero or more messages, and the topic's bounds. It covers the IDs from `first_id` up to
-/// [`Self::next_id`]. Those that have no message were filtered, aborted, removed by compaction, or lost.
+/// [`Self::next_id`]. Those that have no message were filtered, aborted, redriven, removed by compaction, or lost.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
     /// The partition to which all IDs refer. [`StoreClient::bounds`] does not set it.
@@ -39,7 +39,7 @@ pub(crate) struct ReadBatch {
     pub(super) unopened_count: u64,
     /// The number of messages that the read's filter has left out of `messages`.
     pub(super) filtered: u64,
-    /// The IDs around `messages` that are aborted or that compaction has removed, in ascending order.
+    /// The IDs around `messages` that are aborted, redriven or removed by compaction, in ascending order.
     pub(super) gaps: Vec<Range<MessageId>>,
     /// The size of all messages that were read, including the filtered ones.
     pub(super) bytes: u64,
@@ -139,7 +139,7 @@ impl ReadBatch {
         !self.lost && self.first_id == ids.start && self.next_id() >= ids.end
     }
 
-    /// Returns the gap at the end of the read. Only aborted IDs cause one.
+    /// Returns the gap at the end of the read. Only aborted and redriven IDs cause one.
     pub(crate) fn trailing_gap(&self) -> Option<Range<MessageId>> {
         self.gaps.last().filter(|gap| gap.end == self.end).cloned()
     }
@@ -230,7 +230,9 @@ impl ReadBatch {
         }
         self.bytes += message.bytes();
         let is_aborted = message.properties().is_aborted();
-        if is_aborted && range.isolation != Isolation::WithPlaceholders {
+        // A copy that a compaction has kept is the only value of its key.
+        let is_hidden = message.properties().is_redriven() && !range.includes_redriven && !self.is_compacted;
+        if is_hidden || (is_aborted && range.isolation != Isolation::WithPlaceholders) {
             self.skip_to(id.saturating_add(1));
             return true;
         }
@@ -263,11 +265,7 @@ impl ReadBatch {
 ///
 /// Evaluates a subscription's filter on the headers of a record, without decoding the message.
 fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
-    let provenance = message.properties().provenance.as_ref();
-    if message.properties().is_placeholder()
-        || message.is_tombstone()
-        || provenance.is_some_and(|provenance| provenance.kind() == ProvenanceKind::Redrive)
-    {
+    if message.properties().is_placeholder() || message.is_tombstone() || message.properties().is_redriven() {
         return filters.is_revisited(message.id());
     }
     !filters.selects(message.id(), |name| message.attribute(name))
@@ -342,7 +340,7 @@ impl StoreClient {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::v1::Provenance;
+    use trunkline_api::v1::{Provenance, ProvenanceKind};
     use trunkline_delivery::dispatcher::unpack;
     use trunkline_delivery::position::FilterHistory;
     use trunkline_types::MessageId;

@@ -101,6 +101,8 @@ pub(crate) struct PartitionReader {
     /// The topic ID of the first partition to read.
     first: TopicId,
     principal: Option<PrincipalTag>,
+    /// See [`ReadRange::includes_redriven`].
+    includes_redriven: bool,
     /// One for each partition from `first` on.
     cursors: Vec<Cursor>,
     is_running: bool,
@@ -132,6 +134,7 @@ impl PartitionReader {
             topics,
             first,
             principal,
+            includes_redriven: false,
             cursors: Vec::new(),
             is_running: false,
             check: None,
@@ -143,6 +146,12 @@ impl PartitionReader {
             bytes_max: READ_AHEAD_BYTES_MAX,
             messages_max: MESSAGES_PER_READ_MAX,
         }
+    }
+
+    /// Makes the reader return redriven copies too, as a dispatcher needs them.
+    pub(crate) fn with_redriven(mut self) -> Self {
+        self.includes_redriven = true;
+        self
     }
 
     /// Returns the topic's own ID.
@@ -408,6 +417,7 @@ impl PartitionReader {
         let cursor = &self.cursors[index];
         let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
         let (stores, principal, messages_max) = (self.stores.clone(), self.principal, self.messages_max);
+        let includes_redriven = self.includes_redriven;
         let read = async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
@@ -418,6 +428,7 @@ impl PartitionReader {
                 overrun_max: messages_max.min(POP_MESSAGES_MAX as u64),
                 bytes_max,
                 filter: filters.as_deref(),
+                includes_redriven,
                 ..ReadRange::one(topic, principal, from, wait, Instant::now() + wait + PREFETCH_TIMEOUT)
             };
             (index, stores.read(range).await)

@@ -96,8 +96,8 @@ impl UnopenedBatch {
 
 impl ReadBatch {
     /// Adds the `selected` messages to `unopened`, except the placeholders of lost ones. Returns `None`, and adds nothing,
-    /// if the batch is corrupt.
-    pub(super) fn add_unopened(&mut self, selected: &SelectedBatch) -> Option<()> {
+    /// if the batch is corrupt. See [`ReadRange::includes_redriven`].
+    pub(super) fn add_unopened(&mut self, selected: &SelectedBatch, includes_redriven: bool) -> Option<()> {
         let stored = selected.batch.as_ref()?;
         if self.is_compacted || TopicId(stored.topic_id).is_compacted_log() {
             return self.add_compacted(stored, selected);
@@ -111,7 +111,7 @@ impl ReadBatch {
                 let first = self.next_id();
                 let end = first.saturating_add(part.len() as u64);
                 (self.end, self.unopened_count) = (end, self.unopened_count + part.len() as u64);
-                if properties.is_placeholder() {
+                if properties.is_placeholder() || (properties.is_redriven() && !includes_redriven) {
                     continue;
                 }
                 match self.unopened[earlier..].last_mut().filter(|last| last.ids.end == first) {
@@ -243,7 +243,7 @@ mod tests {
         });
         let stored = StoredBatch::encode(TopicId(1 << 16), &messages, v1::Compression::Lz4);
         let mut read = ReadBatch { first_id: MessageId::FIRST, ..Default::default() };
-        read.add_unopened(&SelectedBatch::whole(stored)).unwrap();
+        read.add_unopened(&SelectedBatch::whole(stored), false).unwrap();
         let parts = read.unopened[0].encoded().unwrap();
         let shown = Vec::from_iter(parts.iter().map(|(id, bytes)| (id.0, header_timestamp_ms(bytes))));
         assert_eq!(shown, [(1, Some(70)), (3, Some(90))]);

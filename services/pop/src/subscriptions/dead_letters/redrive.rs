@@ -352,6 +352,7 @@ impl RedriveHandler {
             from: failed_id.id.0,
             max_messages: 1,
             wait: COMPARED_WAIT.try_into().ok(),
+            include_redriven: true,
             ..v1::ReadRequest::default()
         };
         let response = self.reader.read(&read, caller.principal_tag(), deadline).await?;

@@ -135,6 +135,7 @@ impl Reads {
             overrun_max: POP_MESSAGES_MAX as u64,
             bytes_max: request.bytes_max.min(bytes_max),
             may_linger: may_linger && further.is_empty(),
+            includes_redriven: true,
             ..ReadRange::one(of.key.topic, of.principal, request.from, wait, deadline)
         };
         self.slot(request.wait).start(trace::scope(trace::current(), async move {
@@ -290,7 +291,8 @@ struct NewReads {
 impl NewReads {
     fn new(Dispatched { context, key, principal, .. }: &Dispatched) -> Self {
         let reader =
-            PartitionReader::new(context.stores.clone(), context.topics.clone(), key.topic, *principal);
+            PartitionReader::new(context.stores.clone(), context.topics.clone(), key.topic, *principal)
+                .with_redriven();
         Self { reader, long_poll: None, immediate: None, is_checked: false, stop_at: None, taken: Vec::new() }
     }
 

@@ -63,6 +63,43 @@ async fn calls_continue_across_a_long_topic() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_skip_a_redriven_copy() {
+    let (cluster, _) = with_one_dead_letter().await;
+    redrive(&cluster, &[1], false).await;
+    cluster.topics.push("t", 1).await;
+    sleep(Duration::from_secs(1)).await;
+    for (from, include_redriven, expected) in
+        [(1, false, vec![1, 3]), (2, false, vec![3]), (1, true, vec![1, 2, 3])]
+    {
+        let request = v1::ReadRequest { topic: "t".to_owned(), from, include_redriven, ..Default::default() };
+        let read = cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await.unwrap();
+        assert_eq!(Vec::from_iter(read.messages.iter().map(|one| one.message_id)), expected);
+    }
+    let partition = v1::PartitionRead { topic: "t".to_owned(), partition: 0, from: 1, max_bytes: 1 << 20 };
+    let request =
+        v1::ReadBatchesRequest { partitions: vec![partition], max_bytes: 1 << 20, ..Default::default() };
+    let mut read = cluster.call("nyc", v1::log_service::READ_BATCHES, &request, TIMEOUT).await.unwrap();
+    let v1::PartitionBatches { batches, next, .. } = read.results.remove(0);
+    assert_eq!((Vec::from_iter(batches.iter().map(|batch| batch.first_id)), next), (vec![1, 3], 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn redriven_copy_is_a_backlog_only_for_its_recipient() {
+    let (cluster, _) = with_one_dead_letter().await;
+    cluster.subscribe_with("nyc", "t", "other", v1::SubscriptionOptions::default()).await.unwrap();
+    let original = cluster.pop_as("other", "nyc", "a", Vec::new(), 1, 0).await.unwrap();
+    cluster.pop_as("other", "nyc", "a", tokens(&original), 1, 0).await.unwrap();
+    redrive(&cluster, &[1], false).await;
+    sleep(Duration::from_secs(1)).await;
+    for (consumer, lag) in [("c", 1), ("other", 0)] {
+        let (topic, consumer) = ("t".to_owned(), consumer.to_owned());
+        let request = v1::GetSubscriptionRequest { topic, consumer, ..Default::default() };
+        let found = cluster.call("nyc", pop_service::GET_SUBSCRIPTION, &request, TIMEOUT).await.unwrap();
+        assert_eq!(found.status.unwrap().lag_messages, lag, "{}", request.consumer);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn expired_dead_letter_is_not_found() {
     let (cluster, body) = with_one_dead_letter().await;
     cluster.topics.push_bodies("dead", &body, 1).await;
