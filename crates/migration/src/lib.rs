@@ -76,7 +76,7 @@ impl Conversions {
 
 impl Conversion {
     const fn of<T: Version1>() -> Self {
-        Self { upgrade: |bytes| Ok(stored::to_bytes(&T::read(bytes)?)), downgrade: downgrade::<T> }
+        Self { upgrade: |bytes| Ok(T::read(bytes)?.write_current()), downgrade: downgrade::<T> }
     }
 
     /// Returns `bytes`, which may have either format, in the current one.
@@ -108,12 +108,20 @@ trait Version1: Serialize + DeserializeOwned + Encode<()> + for<'b> Decode<'b, (
     fn write(self) -> Vec<u8> {
         positional::write(Self::FORMAT, &self)
     }
+
+    fn read_current(bytes: &[u8]) -> Result<Self, DecodeError> {
+        stored::from_bytes(bytes)
+    }
+
+    fn write_current(&self) -> Vec<u8> {
+        stored::to_bytes(self)
+    }
 }
 
 fn downgrade<T: Version1>(bytes: &[u8]) -> Result<Vec<u8>, NeedsVersion2> {
     // Decoding skips unknown fields, which then are missing when the value is encoded again.
-    match stored::from_bytes::<T>(bytes) {
-        Ok(value) if stored::to_bytes_with_capacity(&value, bytes.len()) == bytes => Ok(value.write()),
+    match T::read_current(bytes) {
+        Ok(value) if value.write_current() == bytes => Ok(value.write()),
         _ => Err(NeedsVersion2),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use trunkline_types::stored::DecodeError;
+use trunkline_types::stored::{self, DecodeError};
 use trunkline_types::{IntervalSet, NodeId, ProducerId, ProducerOwner};
 
 use crate::common::{Advance, Bytes, ProducerSeq, Slots};
@@ -21,6 +21,20 @@ const SNAPSHOT_FORMAT_WITH_TRANSACTIONS: &[u8] = &[12 | 0x40];
 
 impl Version1 for Entry {
     const FORMAT: &[u8] = &[8];
+
+    fn read_current(bytes: &[u8]) -> Result<Self, DecodeError> {
+        if stored::is_byte_string(bytes) {
+            return stored::from_bytes(bytes).map(Self::Assign);
+        }
+        stored::from_bytes(bytes)
+    }
+
+    fn write_current(&self) -> Vec<u8> {
+        match self {
+            Self::Assign(packed) => stored::to_bytes(packed),
+            other => stored::to_bytes(other),
+        }
+    }
 }
 
 impl Version1 for ApplyResult {

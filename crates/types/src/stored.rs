@@ -6,6 +6,7 @@
 
 use std::fmt::Display;
 
+use minicbor::data::Type;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use thiserror::Error;
@@ -69,6 +70,11 @@ pub fn from_bytes<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, DecodeErr
         return Err(DecodeError::malformed("trailing bytes"));
     }
     Ok(value)
+}
+
+/// Returns whether the output of [`to_bytes`] is that of a byte string.
+pub fn is_byte_string(bytes: &[u8]) -> bool {
+    Decoder::new(bytes.get(1..).unwrap_or_default()).datatype().is_ok_and(|kind| kind == Type::Bytes)
 }
 
 /// Returns whether a field has its default value. For `#[cbor(skip_if = "is_default")]`.

@@ -273,9 +273,12 @@ pub struct TrimPart {
 }
 
 impl Entry {
-    /// Encodes the entry for the Raft log.
+    /// Encodes the entry for the Raft log. Most entries are assignments, so those are a byte string without the variant's number.
     pub fn encode(&self) -> Vec<u8> {
-        stored::to_bytes(self)
+        match self {
+            Self::Assign(assignment) => stored::to_bytes(assignment),
+            other => stored::to_bytes(other),
+        }
     }
 
     /// Decodes the result of [`Entry::encode`].
@@ -283,6 +286,9 @@ impl Entry {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        if stored::is_byte_string(bytes) {
+            return stored::from_bytes(bytes).map(Self::Assign);
+        }
         stored::from_bytes(bytes)
     }
 }

@@ -158,10 +158,7 @@ fn decode_rejects_unknown_and_malformed_entries() {
     assert_eq!(Entry::decode(&[6, 0, 0]), Err(DecodeError::Format(6)));
     assert!(matches!(Entry::decode(&[]), Err(DecodeError::Malformed(_))));
     assert!(matches!(Entry::decode(&[stored::FORMAT, 0x81, 0x18, 99]), Err(DecodeError::Malformed(_))));
-    assert!(matches!(
-        Entry::decode(&[stored::FORMAT, 0x82, 2, 0x43, 4, 5, 9]),
-        Err(DecodeError::Malformed(_))
-    ));
+    assert!(matches!(Entry::decode(&[stored::FORMAT, 0x43, 4, 5, 9]), Err(DecodeError::Malformed(_))));
 }
 
 /// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every

@@ -394,7 +394,8 @@ fn apply_result_encoding_round_trips() {
         let version_1 = ORDERING.result.to_version_1(&result.encode()).unwrap();
         assert_eq!(ApplyResult::decode(&ORDERING.result.to_current(&version_1).unwrap()), Ok(result));
     }
-    assert_eq!(ApplyResult::Assigned { records: 300 }.encode(), [4, 0xac, 2]);
+    let assigned = ApplyResult::Assigned { records: 300 }.encode();
+    assert_eq!(ORDERING.result.to_version_1(&assigned), Ok(vec![4, 0xac, 2]));
     assert_eq!(ApplyResult::decode(&[77]), Err(DecodeError::Format(77)));
 }
 
