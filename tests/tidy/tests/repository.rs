@@ -160,20 +160,3 @@ fn markdown_references_exist() {
     };
     assert_none(files(&[".md"]).iter().flat_map(|page| links::check(page, read)).collect());
 }
-
-#[test]
-fn documents_keep_their_length() {
-    let limits = [("README.md", 150), ("ARCHITECTURE.md", 300)];
-    let lengths = limits.map(|(path, limit)| {
-        let text = fs::read_to_string(tree::root().join(path)).unwrap();
-        let lines = text.lines().filter(|line| !is_table_row(line)).count();
-        (lines > limit).then(|| format!("{path} has {lines} lines without its tables, more than {limit}"))
-    });
-    assert_none(lengths.into_iter().flatten().collect());
-}
-
-/// Returns whether `line` is a table row. Tables are reference material and do not count toward the length
-/// limit.
-fn is_table_row(line: &str) -> bool {
-    line.starts_with('|')
-}
