@@ -55,6 +55,10 @@ struct ChangeableFlags {
     /// The audience of the webhook's tokens [initially: its URL]
     #[arg(long, value_name = "TEXT")]
     webhook_audience: Option<String>,
+    /// Let only this principal or identity group receive the messages; can be repeated [initially: the creator, or anyone with
+    /// the consume permission if that is an administrator]
+    #[arg(long = "principal", value_name = "NAME")]
+    principals: Vec<String>,
 }
 
 impl ChangeableFlags {
@@ -74,6 +78,7 @@ impl ChangeableFlags {
             ("webhook.concurrency_max", self.webhook_concurrency.is_some()),
             ("webhook.format", self.webhook_format.is_some()),
             ("webhook.audience", self.webhook_audience.is_some()),
+            ("principals", !self.principals.is_empty()),
         ];
         options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
     }
@@ -101,6 +106,7 @@ impl ChangeableFlags {
                 format: self.webhook_format.map_or(WebhookFormat::Unspecified, WebhookFormat::from).into(),
                 audience: self.webhook_audience.unwrap_or_default(),
             }),
+            principals: self.principals,
             ..SubscriptionOptions::default()
         }
     }
@@ -158,6 +164,9 @@ pub struct UpdateFlags {
     /// Remove the webhook, so that clients can pop the messages
     #[arg(long, conflicts_with = "webhook", conflicts_with_all = WEBHOOK_FIELDS)]
     no_webhook: bool,
+    /// Let every principal with the consume permission receive the messages
+    #[arg(long, conflicts_with = "principals")]
+    any_principal: bool,
     /// Become the owner of the webhook and the dead-letter policy. This resumes them after a revocation, so check their
     /// destinations first
     #[arg(long)]
@@ -179,6 +188,7 @@ impl UpdateFlags {
         let mut paths = self.changeable.paths();
         paths.extend(self.keep_when_idle.then(|| "delete_after_idle".to_owned()));
         paths.extend(self.no_webhook.then(|| "webhook".to_owned()));
+        paths.extend(self.any_principal.then(|| "principals".to_owned()));
         paths.extend(self.no_dead_letter.then(|| "dead_letter".to_owned()));
         paths.extend(self.labels.paths());
         let labels = self.labels.labels.into_iter().collect();

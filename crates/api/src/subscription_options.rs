@@ -11,6 +11,7 @@ use std::time::Duration;
 use prost::Message as _;
 use tonic::Status;
 use trunkline_types::TopicName;
+use trunkline_types::access::Grantee;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, FILTER_BYTES_MAX, PROCESSING_TIME_DEFAULT,
     RETRY_DELAY_MAX, SUBSCRIPTION_OPTIONS_BYTES_MAX,
@@ -39,6 +40,8 @@ const DELETE_AFTER_IDLE_MAX: Duration = Duration::from_secs(365 * 86_400);
 const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 /// The highest configurable number of attempts before a message is moved to a dead letter topic.
 const DEAD_LETTER_ATTEMPTS_MAX: u32 = 1_000;
+/// Maximum number of principals and identity groups of a subscription.
+const PRINCIPALS_MAX: usize = 32;
 /// The options that an update may state only with their current values.
 pub const IMMUTABLE: &[&str] = &["start", "key_delivery"];
 
@@ -98,11 +101,12 @@ impl SubscriptionOptions {
             key_delivery: key_delivery.into(),
             labels: self.labels,
             webhook: self.webhook.map(Webhook::normalize).transpose()?,
+            principals: principals(self.principals)?,
         };
         if options.encoded_len() > SUBSCRIPTION_OPTIONS_BYTES_MAX {
             let problem = format!(
-                "take {} bytes together, at most {SUBSCRIPTION_OPTIONS_BYTES_MAX} are allowed; shorten the labels or the \
-                 webhook's URL",
+                "take {} bytes together, at most {SUBSCRIPTION_OPTIONS_BYTES_MAX} are allowed; shorten the labels, the \
+                 principals or the webhook's URL",
                 options.encoded_len()
             );
             return Err(invalid("options", problem));
@@ -128,6 +132,7 @@ impl SubscriptionOptions {
             key_delivery: _,
             labels: _,
             webhook,
+            principals,
         } = self;
         let time =
             |time: Option<prost_types::Duration>| format(time.and_then(duration::to_std).unwrap_or_default());
@@ -157,6 +162,7 @@ impl SubscriptionOptions {
             ("deleted", delete_after_idle.map(|idle| format!("after {} without use", time(Some(idle))))),
             ("keys", keys.map(str::to_owned)),
             ("webhook", webhook.as_ref().map(Webhook::describe)),
+            ("only for", (!principals.is_empty()).then(|| principals.join(" and "))),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
@@ -208,6 +214,25 @@ fn processing_time_max(
         return Err(invalid(FIELD, problem));
     }
     Ok(time)
+}
+
+/// Returns the names in order, and each once.
+fn principals(mut names: Vec<String>) -> Result<Vec<String>, Status> {
+    const FIELD: &str = "options.principals";
+    if names.len() > PRINCIPALS_MAX {
+        let problem = format!(
+            "has {} entries, at most {PRINCIPALS_MAX} are allowed; use an identity group",
+            names.len()
+        );
+        return Err(invalid(FIELD, problem));
+    }
+    for (index, name) in names.iter().enumerate() {
+        Grantee::new(name.as_str())
+            .map_err(|problem| invalid(format!("{FIELD}[{index}]"), problem.to_string()))?;
+    }
+    names.sort();
+    names.dedup();
+    Ok(names)
 }
 
 /// Normalizes a retry policy. Returns `None` if it has no delay.

@@ -325,6 +325,11 @@ pub(crate) enum AccessError {
          `trunkline subscriptions update`"
     )]
     OwnerMayNotPush(Authentication),
+    #[error(
+        "the subscription {1} belongs to other principals than {0}; choose another consumer name, or ask to be added with \
+         `trunkline subscriptions update --principal`"
+    )]
+    OthersSubscription(Authentication, ConsumerName),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
     #[error("{0} does not have the group permission on any consumer group; see `trunkline acl grant`")]
@@ -346,6 +351,7 @@ impl AccessError {
             Self::NoGrants(_)
             | Self::NoConsumerGroupGrants(_)
             | Self::GlobalNameDenied(..)
+            | Self::OthersSubscription(..)
             | Self::CredentialRevoked(_)
             | Self::NoOwner
             | Self::OwnerMayNotPush(_) => status::permission_denied(message),

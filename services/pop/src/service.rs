@@ -36,7 +36,7 @@ use crate::log::reading::ReadHandler;
 use crate::shared::Shared;
 use crate::shared::calls::access::{delivered_bytes, received_amount};
 use crate::shared::calls::pacing::{Pacer, Poller};
-use crate::shared::calls::{AckCall, AckOp, PopCall, validate};
+use crate::shared::calls::{AckCall, AckOp, PopCall, receiver, validate};
 use crate::shared::ownership::{Unanswered, forwarded_deadline};
 use crate::shared::positions::{SubscriptionChange, SubscriptionKey};
 use crate::shared::starts::MessageTime;
@@ -554,7 +554,8 @@ impl PopPeerService for PeerServer {
                 let call = call.identified_as(identity.as_ref());
                 let report = decode_report(request.origin, request.credit);
                 let messages_max = if request.is_throttled { 0 } else { call.messages_max };
-                match handle.pop(PopCall { report, messages_max, ..call }, is_local).await {
+                let receiver = receiver::Receiver::from_names(&request.receiver)?;
+                match handle.pop(PopCall { report, messages_max, receiver, ..call }, is_local).await {
                     Ok(response) => PopOutcome::Response(response),
                     Err(Unanswered::Failed(error)) => {
                         PopOutcome::Rejected(status::to_message(&error.to_status()))

@@ -3,6 +3,7 @@
 //! - `administration` serves Seek, UpdateSubscription and DeleteSubscription.
 //! - `consuming` serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream.
 //! - `routing` finds or acquires a subscription's dispatcher, and `orphan_scan` acquires those that no client calls.
+//! - `principals` decides to whom a new subscription belongs.
 //! - `worker` runs one task per dispatched subscription.
 //! - `webhooks` sends requests to URLs, and `dead_letters` pushes, lists and redrives dead letters.
 //! - `backlog` defines the lag, and `lag_scan` measures it.
@@ -13,6 +14,7 @@ pub(crate) mod consuming;
 pub(crate) mod dead_letters;
 pub(crate) mod lag_scan;
 pub(crate) mod orphan_scan;
+pub(crate) mod principals;
 pub(crate) mod requested_options;
 pub(crate) mod routing;
 mod severity;
@@ -48,7 +50,7 @@ use crate::shared::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, SubscriptionKey, dead_letter_topic, position,
 };
 use crate::shared::starts::{Point, Start, StartResolver};
-use crate::shared::{Shared, partitions};
+use crate::shared::{Shared, partitions, positions};
 use backlog::{OldestTimes, PartitionLag, TotalLag, subtract_gaps};
 use lag_scan::{LagScans, SubscriptionLag};
 use requested_options::RequestedOptions;
@@ -133,7 +135,7 @@ impl SubscriptionHandler {
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         let existing =
             self.shared.positions.find_confirmed(&key, deadline).await?.ok_or(PopError::Contended)?;
-        requested.compare(&existing)?;
+        self.check_existing(caller, consumer, requested, &existing)?;
         self.record_use(caller, requested, &key, &existing, deadline).await?;
         Ok(subscribed((existing, false)))
     }
@@ -152,15 +154,17 @@ impl SubscriptionHandler {
         require_topic: bool,
         deadline: Instant,
     ) -> Result<v1::SubscribeResponse, PopError> {
-        let options = StoredOptions::from(requested.all().clone());
+        self.shared.access.receiver(caller, consumer)?;
+        let options =
+            StoredOptions::from(principals::with_default(&self.shared, caller, consumer, requested.all())?);
         let dead_letter_topic = options.dead_letter_topic();
-        let may_push = self.check_dead_letter_topic(caller, name, &options, deadline).await;
+        let may_create = self.check_creator(caller, name, &options, deadline).await;
         let start = options.start.as_ref().and_then(|start| start.at);
         let start_if_new =
             start.map(|at| StartResolver::resolve_in_new_topic(&at, "options.start")).transpose();
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
-        let found = if may_push.is_ok() && start_if_new.is_ok() && quotas.is_empty() && !require_topic {
+        let found = if may_create.is_ok() && start_if_new.is_ok() && quotas.is_empty() && !require_topic {
             Some(self.shared.topics.find_or_create(name, caller, deadline).await?)
         } else {
             self.shared.topics.find(name, deadline).await?.map(|topic| (topic, false))
@@ -171,26 +175,29 @@ impl SubscriptionHandler {
             .map(|(topic, _)| SubscriptionKey { topic, consumer: consumer.clone() });
         let topic_to_create = match dead_letter_topic {
             Some(to)
-                if may_push.is_ok() && self.shared.topics.find_unconfirmed(&to, deadline).await.is_none() =>
+                if may_create.is_ok()
+                    && self.shared.topics.find_unconfirmed(&to, deadline).await.is_none() =>
             {
                 Some(to)
             }
             _ => None,
         };
-        let is_same = |existing: &StoredSubscription| requested.compare(existing).is_ok();
+        let is_same = |existing: &StoredSubscription| {
+            self.check_existing(caller, consumer, requested, existing).is_ok()
+        };
         if let Some(key) = &existing_key
             && (topic_to_create.is_some()
                 || self.shared.positions.find_nearby(key, deadline).await?.is_some_and(|nearby| is_same(&nearby)))
             // The nearest voter may not have applied a creation or a deletion yet.
             && let Some(existing) = self.shared.positions.find_confirmed(key, deadline).await?
         {
-            requested.compare(&existing)?;
+            self.check_existing(caller, consumer, requested, &existing)?;
             if self.record_use(caller, requested, key, &existing, deadline).await? {
                 return Ok(subscribed((existing, false)));
             }
         }
         let prepare = async {
-            may_push?;
+            may_create?;
             let lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
             let (topic, is_new) = match found {
                 Some(found) => found,
@@ -223,14 +230,32 @@ impl SubscriptionHandler {
         Ok(subscribed(created))
     }
 
-    /// Checks that `caller` may move dead letters from `name` to the topic in `options`, and that this is not compacted.
-    async fn check_dead_letter_topic(
+    /// Checks that `caller` may use the subscription `existing`, and that this has the `requested` options. A caller that states
+    /// the principals may have created it for others.
+    fn check_existing(
+        &self,
+        caller: &Caller,
+        consumer: &ConsumerName,
+        requested: &RequestedOptions,
+        existing: &StoredSubscription,
+    ) -> Result<(), PopError> {
+        if requested.all().principals.is_empty() || !requested.states("principals") {
+            let principals = positions::principals(existing);
+            self.shared.access.receiver(caller, consumer)?.check(principals, consumer)?;
+        }
+        requested.compare(existing)
+    }
+
+    /// Checks that `caller` may name the principals in `options`, and may move dead letters from `name` to the topic in `options`,
+    /// and that this is not compacted.
+    async fn check_creator(
         &self,
         caller: &Caller,
         name: &TopicName,
         options: &v1::SubscriptionOptions,
         deadline: Instant,
     ) -> Result<(), PopError> {
+        principals::check_named(&self.shared, caller, name, options)?;
         let Some(to) = options.dead_letter_topic() else { return Ok(()) };
         self.shared.access.check_dead_letter_policy(caller, name, &to)?;
         reject_compacted(&self.shared.topics, &to, caller, deadline).await

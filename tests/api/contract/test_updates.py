@@ -52,6 +52,7 @@ SUBSCRIPTION = {
     "webhook.concurrency_max": (2, 3, "--webhook-concurrency 3"),
     "webhook.format": ("WEBHOOK_FORMAT_PUBSUB", "WEBHOOK_FORMAT_RAW", "--webhook-format raw"),
     "webhook.audience": ("a", "b", "--webhook-audience b"),
+    "principals": (["a"], ["b", "c"], "--principal c --principal b"),
 }
 SET_BY_SERVER = {"restore", "restored_partitions", "partitions_added"}
 PYTHON_NAMES = {"dead_letter.topic": "dead_letter_topic", "dead_letter.attempts": "max_attempts", "dead_letter.ttl_expired": "dead_letter_ttl_expired"}

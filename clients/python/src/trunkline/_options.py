@@ -90,6 +90,8 @@ class SubscriptionOptions(TypedDict, total=False):
     delete_after_idle: Deletes the subscription when no client has used it for this long.
     labels: Metadata for the application.
     webhook: A URL or a `Webhook`. The server then sends the messages there, and `pop` and `consume` fail.
+    principals: The principals and identity groups that may receive the messages. Defaults to the creator, unless that
+        is an administrator. If empty, anyone with the consume permission may.
     """
 
     start: Position | None
@@ -106,6 +108,7 @@ class SubscriptionOptions(TypedDict, total=False):
     delete_after_idle: Seconds | None
     labels: Mapping[str, str | None] | None
     webhook: str | Webhook | None
+    principals: list[str] | None
 
 
 _PATHS = {
@@ -137,6 +140,8 @@ def encode_options(kind: type, options: Mapping[str, Any], is_update: bool = Fal
                 raise ValueError("max_attempts must be at least 1; for no limit, set no dead_letter_topic")
             case "dead_letter_discard", False if not is_update:
                 continue
+            case "principals", str():
+                raise TypeError(f"principals must be a list of names, such as [{value!r}]")
             case "webhook", str():
                 value = {"url": value}
             case _, Mapping() if is_update:

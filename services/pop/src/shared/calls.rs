@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod pacing;
+pub(crate) mod receiver;
 pub(crate) mod validate;
 
 use std::collections::VecDeque;
@@ -21,6 +22,7 @@ use trunkline_types::TopicName;
 use trunkline_wire::internal::{AnonymousPop, PausedStream};
 
 use crate::error::PopError;
+use receiver::Receiver;
 
 /// A validated and decoded Pop.
 #[derive(Clone, Debug)]
@@ -30,6 +32,7 @@ pub(crate) struct PopCall {
     pub(crate) report: ClientReport,
     /// The principal to which `ack_tokens` and the tokens of the response are bound.
     pub(crate) principal: Option<PrincipalTag>,
+    pub(crate) receiver: Receiver,
     /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) ack_tokens: Vec<Token>,
     /// See [`trunkline_delivery::dispatcher::Pop::acked_pops`].

@@ -551,6 +551,11 @@ pub(crate) fn history(progress: &PartitionProgress) -> Result<History, PopError>
     History::from_message(progress.history.as_ref()).ok_or(PopError::MalformedResponse("history"))
 }
 
+/// Returns the principals and identity groups that may receive from the subscription. Empty if it admits all.
+pub(crate) fn principals(stored: &StoredSubscription) -> &[String] {
+    stored.options.as_ref().map_or(&[], |options| &options.principals)
+}
+
 /// Returns the subscription's dead letter topic, if it has one.
 pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<TopicName> {
     subscription.options.as_ref()?.dead_letter_topic()

@@ -19,7 +19,7 @@ use trunkline_wire::internal::{PopNode, StoredSubscription};
 
 use super::requested_options::OptionsUpdate;
 use super::routing::DispatchRouter;
-use super::to_public;
+use super::{principals, to_public};
 use crate::error::{AccessError, PopError};
 use crate::log::reading::reject_compacted;
 use crate::shared::Shared;
@@ -111,6 +111,10 @@ impl SubscriptionAdmin {
         for _ in 0..ATTEMPTS_MAX {
             let current = seen.options.clone().unwrap_or_default();
             let options = changes.apply_to(&current)?;
+            if options.principals != current.principals {
+                principals::check_supported(&self.shared, &options)?;
+                caller.add_to_record(|| format!("principals={}", options.principals.join(",")));
+            }
             if let Some(topic) = options.dead_letter_topic() {
                 caller.add_to_record(|| dead_letter_target(topic.as_str()));
             }

@@ -16,7 +16,7 @@ use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientReport, unpack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, MessageTracer, Operation, PendingSpan};
-use trunkline_rpc::{CallTrace, Caller, ResponseMeter, Traces};
+use trunkline_rpc::{Caller, ResponseMeter, Traces};
 use trunkline_types::{ConsumerName, TopicName};
 use trunkline_wire::internal::AnonymousPop;
 
@@ -32,21 +32,15 @@ pub(crate) struct Subscriber {
     pub(crate) topic: TopicName,
     consumer: ConsumerName,
     principal: Option<PrincipalTag>,
-    /// The trace of the call that receives or settles them.
-    trace: CallTrace,
+    /// The sender of the call that receives or settles them.
+    caller: Caller,
     /// Set if that call is an anonymous Pop.
     anonymous: Option<AnonymousPop>,
 }
 
 impl Subscriber {
     pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
-        Self {
-            topic,
-            consumer,
-            principal: caller.principal_tag(),
-            trace: caller.trace.clone(),
-            anonymous: None,
-        }
+        Self { topic, consumer, principal: caller.principal_tag(), caller: caller.clone(), anonymous: None }
     }
 
     /// Makes the Pop of this subscriber the anonymous one with `identity`, if there is one.
@@ -55,7 +49,7 @@ impl Subscriber {
     }
 
     fn tracer<'a>(&'a self, traces: &'a Traces) -> Option<MessageTracer<'a>> {
-        traces.messages(&self.trace, self.principal, self.topic.as_str(), self.consumer.as_str())
+        traces.messages(&self.caller.trace, self.principal, self.topic.as_str(), self.consumer.as_str())
     }
 }
 
@@ -82,8 +76,7 @@ impl DeliveryHandler {
         meter: Option<&dyn ResponseMeter>,
     ) -> Result<v1::PopResponse, PopError> {
         let make_call = |key: &SubscriptionKey| {
-            let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
-            let call = call.identified_as(subscriber.anonymous.as_ref());
+            let call = self.pop_call(subscriber, request, round, key, deadline)?;
             Ok(RoutedPop { call: PopCall { report: report.clone(), ..call }, request })
         };
         let wait = validate::wait(request.wait)?;
@@ -106,6 +99,20 @@ impl DeliveryHandler {
             record_deliveries(&tracer, &response.deliveries);
         }
         Ok(response)
+    }
+
+    /// Decodes a Pop of `subscriber`.
+    fn pop_call(
+        &self,
+        subscriber: &Subscriber,
+        request: &v1::PopRequest,
+        round: u64,
+        key: &SubscriptionKey,
+        deadline: Instant,
+    ) -> Result<PopCall, PopError> {
+        let receiver = self.shared.access.receiver(&subscriber.caller, &subscriber.consumer)?;
+        let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
+        Ok(PopCall { receiver, ..call.identified_as(subscriber.anonymous.as_ref()) })
     }
 
     /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
@@ -144,8 +151,7 @@ impl DeliveryHandler {
         let request = &v1::PopRequest { wait: None, ..request.clone() };
         let until = deadline.min(Instant::now() + self.shared.ctx.process.failure_timeout());
         let make_call = |key: &SubscriptionKey| {
-            let call = validate::pop_call(request, subscriber.principal, 0, key, until)?;
-            let call = call.identified_as(subscriber.anonymous.as_ref());
+            let call = self.pop_call(subscriber, request, 0, key, until)?;
             Ok(RoutedPop { call: PopCall { report: report.clone(), messages_max: 0, ..call }, request })
         };
         let _ = self.call_dispatcher(subscriber, until, make_call).await;

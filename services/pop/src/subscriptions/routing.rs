@@ -334,6 +334,7 @@ impl OwnerCall<SubscriptionKey, WorkerHandle> for RoutedPop<'_> {
             principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
             is_throttled: self.call.messages_max == 0,
             anonymous: self.call.identity(),
+            receiver: self.call.receiver.to_names(),
         };
         let (peer, options) = (peer_of(to.owner), trace::call_options(self.deadline()));
         Ok(match ctx.network.call(&peer, FORWARD_POP, &request, options).await?.outcome {

@@ -45,7 +45,7 @@ use crate::shared::calls::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::shared::ownership::Reply;
 use crate::shared::ownership::registry::Registration;
 use crate::shared::positions::{
-    CommitData, CommitResult, OwnerEpoch, SubscriptionChange, SubscriptionKey, policy,
+    CommitData, CommitResult, OwnerEpoch, SubscriptionChange, SubscriptionKey, policy, principals,
 };
 use crate::shared::stores::memory::{CachedMessage, MemoryReservation};
 use commands::{Command, Inbox, PendingCalls, WorkerHandle};
@@ -78,6 +78,8 @@ pub(crate) struct Worker {
     /// Tracks where pops come from, to move the dispatcher to their datacenter.
     locality: Locality,
     callers: PendingCalls,
+    /// The option `principals`.
+    principals: Box<[String]>,
     reads: Reads,
     growth: GrowthCheck,
     /// The rules for partitions that are added. `None` with one partition, because that dispatcher cannot add any.
@@ -116,6 +118,7 @@ impl Worker {
         Ok(Self {
             inbox,
             callers,
+            principals: principals(acquired).into(),
             growth: GrowthCheck::new(partitions),
             added_rules: (filters.len() > 1).then(|| Box::new(added_rules)),
             reads: Reads::new(&subscription, &dispatcher, filters),
@@ -359,6 +362,11 @@ impl Worker {
         is_local: bool,
         reply: oneshot::Sender<Reply<v1::PopResponse>>,
     ) {
+        if let Err(denied) = call.receiver.check(&self.principals, &self.subscription.key.consumer) {
+            // The caller may have cancelled.
+            let _ = reply.send(Err(PopError::from(denied).into()));
+            return;
+        }
         self.subscription.context.metrics.pops.inc();
         let Some(number) = self.callers.register_pop(&mut call, self.subscription.epoch.instance, reply)
         else {
@@ -524,7 +532,13 @@ impl Worker {
     /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, current: &StoredSubscription) {
         let policy = policy(current);
-        if !self.webhook.configure(current) || current.filter_changed || !self.dispatcher.configure(policy) {
+        // Waiting Pops are checked again when they reach the next dispatcher.
+        let has_other_principals = principals(current) != &*self.principals;
+        if has_other_principals
+            || !self.webhook.configure(current)
+            || current.filter_changed
+            || !self.dispatcher.configure(policy)
+        {
             return self.step(Event::Release);
         }
         self.ownership.record_revision(current.revision);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 use trunkline_api::batch::RecordBatch;
-use trunkline_api::{Message as _, Status, v1};
+use trunkline_api::{Message as _, Status, share_groups, v1};
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
 use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
@@ -18,8 +18,9 @@ use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::{
     AccessPolicy, Authority, AuthorityHolder, NamePattern, Permission, Principal, PrincipalQuota,
 };
-use trunkline_types::{ClusterMap, ConsumerGroupName, TopicId, TopicName};
+use trunkline_types::{ClusterMap, ConsumerGroupName, ConsumerName, TopicId, TopicName};
 
+use super::receiver::Receiver;
 use crate::error::{AccessError, PopError};
 use crate::limits::POP_BYTES_MAX;
 use crate::shared::stores::batches::{content_bytes, message_sizes};
@@ -79,6 +80,25 @@ impl AccessControl {
             return Ok(());
         }
         self.check(caller, Permission::Consume, topic)
+    }
+
+    /// Returns whether `caller` has the admin permission.
+    pub(crate) fn is_administrator(&self, caller: &Caller) -> bool {
+        self.authorizer.allows_all_topics(caller, Permission::Admin)
+    }
+
+    /// Identifies the caller of a Pop or a Subscribe on the subscription `consumer`.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` if the subscription belongs to a share group on which the caller lacks the group permission.
+    pub(crate) fn receiver(&self, caller: &Caller, consumer: &ConsumerName) -> Result<Receiver, PopError> {
+        let Some(principal) = caller.principal().filter(|_| !self.is_administrator(caller)) else {
+            return Ok(Receiver::default());
+        };
+        if let Some(Ok(group)) = share_groups::group_name(consumer.as_str()).map(ConsumerGroupName::new) {
+            self.check_consumer_group(caller, &group)?;
+        }
+        Ok(Receiver::restricted(principal.clone()))
     }
 
     /// Returns whether `caller` has the monitor permission.

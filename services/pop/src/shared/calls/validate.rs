@@ -22,6 +22,7 @@ use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, Topic
 use trunkline_wire::convert::{duration, timestamp};
 
 use super::PopCall;
+use super::receiver::Receiver;
 use crate::error::{DeliveryError, PopError, invalid};
 use crate::limits::POP_BYTES_MAX;
 use crate::shared::positions::SubscriptionKey;
@@ -187,6 +188,7 @@ pub(crate) fn pop_call(
             ..delivery_options(request.delivery)?
         },
         is_for_webhook: false,
+        receiver: Receiver::default(),
         wait_until: (now + wait).min(deadline),
         deadline,
     })

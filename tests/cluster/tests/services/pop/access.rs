@@ -1,7 +1,7 @@
 //! Permissions, and the binding of ack tokens, client IDs and dead-letter policies to principals.
 
 use trunkline_testkit::fixture::member;
-use trunkline_types::access::Permission::{Backup, Monitor, Operate};
+use trunkline_types::access::Permission::{Admin, Backup, Group, Monitor, Operate};
 use trunkline_types::access::Principal;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
@@ -90,7 +90,10 @@ async fn dead_letter_policy_needs_grants_to_the_principal_itself() {
     }
     cluster.set_policy(&policy(&grants));
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    // Other members can use the subscription.
+    // Other members can use the subscription, if it names their identity group.
+    grants.push(("carol", Manage, "t"));
+    cluster.set_policy(&policy(&grants));
+    set_principals(&cluster, &["group:corp:ops"]).await.unwrap();
     cluster.act_as(member("dave", "group:corp:ops"));
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
 }
@@ -440,4 +443,120 @@ async fn error_text_of_a_nack_needs_the_consume_permission() {
         cluster.act_as(principal(name));
         assert_eq!(cluster.describe("nyc").await.unwrap().1.oldest_attempts.unwrap().error, expected);
     }
+}
+
+fn only_for(names: &[&str]) -> v1::SubscriptionOptions {
+    v1::SubscriptionOptions {
+        principals: names.iter().map(|&name| name.to_owned()).collect(),
+        ..Default::default()
+    }
+}
+
+async fn set_principals(
+    cluster: &TestCluster,
+    names: &[&str],
+) -> Result<v1::UpdateSubscriptionResponse, Status> {
+    let request = v1::UpdateSubscriptionRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        options: Some(only_for(names)),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["principals".to_owned()] }),
+        ..Default::default()
+    };
+    cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &request, TIMEOUT).await
+}
+
+/// Returns a cluster with the topic t, from which alice, bob and the identity group of carol may consume. alice may also manage it.
+async fn two_teams() -> TestCluster {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.create("t");
+    cluster.set_policy(&policy(&[
+        ("alice", Consume, "t"),
+        ("alice", Manage, "t"),
+        ("bob", Consume, "t"),
+        ("group:corp:ops", Consume, "t"),
+        ("root", Admin, ""),
+    ]));
+    cluster.act_as(principal("alice"));
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_belongs_to_its_creator_until_it_names_others() {
+    let mut cluster = two_teams().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.topics.push("t", 2).await;
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 1, 900).await.unwrap()), [1]);
+
+    cluster.act_as(principal("bob"));
+    assert!(is_denied(cluster.subscribe("nyc", "t", "c", EARLIEST).await));
+    for datacenter in ["nyc", "sea"] {
+        let error = cluster.pop(datacenter, "b", Vec::new(), 1, 0).await.unwrap_err();
+        assert!(error.message().contains("belongs to other principals than bob"), "{error}");
+    }
+    assert!(is_denied(cluster.consume("nyc", start("c"), 1).await.receiver.next().await));
+
+    cluster.act_as(principal("alice"));
+    set_principals(&cluster, &["alice", "group:corp:ops"]).await.unwrap();
+    cluster.act_as(member("carol", "group:corp:ops"));
+    assert!(!ids(&cluster.pop("sea", "c", Vec::new(), 1, 900).await.unwrap()).is_empty());
+    cluster.act_as(principal("root"));
+    cluster.pop("nyc", "r", Vec::new(), 1, 0).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrator_creates_a_subscription_for_any_reader() {
+    let mut cluster = two_teams().await;
+    cluster.act_as(principal("root"));
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.topics.push("t", 1).await;
+    cluster.act_as(principal("bob"));
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    assert_eq!(ids(&cluster.pop("nyc", "b", Vec::new(), 1, 900).await.unwrap()), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn naming_other_principals_needs_the_manage_permission() {
+    let mut cluster = two_teams().await;
+    cluster.act_as(principal("bob"));
+    assert!(is_denied(cluster.subscribe_with("nyc", "t", "c", only_for(&["alice", "bob"])).await));
+    cluster.act_as(principal("alice"));
+    for _ in 0..2 {
+        cluster.subscribe_with("nyc", "t", "c", only_for(&["bob"])).await.unwrap();
+    }
+    assert!(is_denied(cluster.pop("nyc", "a", Vec::new(), 1, 0).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_principal_loses_its_waiting_stream() {
+    let mut cluster = two_teams().await;
+    cluster.subscribe_with("nyc", "t", "c", only_for(&["bob"])).await.unwrap();
+    cluster.topics.push("t", 1).await;
+    cluster.act_as(principal("bob"));
+    let start = v1::ConsumeStart { client_id: "b".to_owned(), ..start("c") };
+    let mut stream = cluster.consume("nyc", start, 9).await;
+    cluster.act_as(principal("alice"));
+    set_principals(&cluster, &["alice"]).await.unwrap();
+    let ended = async {
+        loop {
+            if let Err(error) = stream.receiver.next().await {
+                return error.code();
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(TIMEOUT, ended).await, Ok(Code::PermissionDenied));
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_of_a_share_group_needs_the_group_permission() {
+    let mut cluster = two_teams().await;
+    assert!(is_denied(cluster.subscribe("nyc", "t", "share.g", EARLIEST).await));
+    let members = ["alice", "bob"].map(|name| [(name, Consume, "t"), (name, Group, "g")]).concat();
+    cluster.set_policy(&policy(&[&members[..], &[("eve", Consume, "t")]].concat()));
+    for name in ["alice", "bob"] {
+        cluster.act_as(principal(name));
+        cluster.subscribe("nyc", "t", "share.g", EARLIEST).await.unwrap();
+    }
+    cluster.act_as(principal("eve"));
+    assert!(is_denied(cluster.consume("nyc", start("share.g"), 1).await.receiver.next().await));
 }

@@ -254,7 +254,7 @@ async fn apply_batch(
         }
     }
     if let Some(error) = errors.first().and_then(|error| error.status.as_ref()) {
-        subscriber.trace.fail_item(&from_message(error));
+        subscriber.caller.trace.fail_item(&from_message(error));
     }
     match op {
         AckOp::Ack(_) => AckResults { acked: succeeded, errors, ..AckResults::default() },
