@@ -287,7 +287,7 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
     // A stream cannot repeat its first message without delaying the others, so the topic is looked up instead.
     let found = timeout(LOOKUP_TIMEOUT, client.topic(&args.topic)).await;
     let mut is_new = found.is_ok_and(|found| found.is_err_and(|error| error.code() == Code::NotFound));
-    let options = StreamOptions { level: args.acks.level(), reopen: true, ..StreamOptions::default() };
+    let options = StreamOptions { level: args.acks.level(), ..StreamOptions::default() };
     let stream = client.push_stream(&args.topic, options);
     let (sent, mut pending) = mpsc::channel::<PendingPush>(options.window);
     let mut lines = read_lines(input);

@@ -104,7 +104,8 @@ pub struct StreamOptions {
     ///
     /// With or without this option, the client [resends](Options::resend_bytes_max) acknowledged messages that have no IDs
     /// before it uses another datacenter. If it has no copies of them, `CUT_OFF` ends the stream.
-    /// Defaults to false, which leaves the decision to the caller.
+    ///
+    /// Defaults to true. Without it, any transient error ends the stream, and the caller must open a new one.
     pub reopen: bool,
 }
 
@@ -115,7 +116,7 @@ impl Default for StreamOptions {
             linger: Duration::from_millis(1),
             batch_bytes: 256 << 10,
             window: 4_096,
-            reopen: false,
+            reopen: true,
         }
     }
 }

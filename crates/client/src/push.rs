@@ -334,7 +334,7 @@ impl Client {
         payload: impl PayloadSource,
         level: AckLevel,
     ) -> PushOutcome {
-        let options = StreamOptions { level, reopen: true, ..StreamOptions::default() };
+        let options = StreamOptions { level, ..StreamOptions::default() };
         let stream = self.push_stream(topic, options);
         stream.send_large(message, payload).await?.outcome().await
     }

@@ -47,7 +47,7 @@ async fn main() -> anyhow::Result<()> {
     let options = ConsumeOptions { one_per_key: false, ..ConsumeOptions::default() };
     let mut sources = client.consume(&from, &name, options);
     // At ORDERED, acknowledged outputs stay ahead of later ones even after a failover to another datacenter.
-    let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
+    let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let output = client.push_stream(&to, options);
     let mut in_flight = FuturesOrdered::new();
     loop {

@@ -94,13 +94,8 @@ struct TopicSender {
 
 impl TopicSender {
     fn new(bench: &RunState, origin: usize, topic: usize, window: usize) -> Self {
-        let options = StreamOptions {
-            level: bench.level,
-            linger: Duration::ZERO,
-            window,
-            reopen: true,
-            ..StreamOptions::default()
-        };
+        let options =
+            StreamOptions { level: bench.level, linger: Duration::ZERO, window, ..StreamOptions::default() };
         let client = &bench.clients[origin];
         let method = if bench.topics.len() > STREAMED_TOPICS_MAX {
             PushMethod::Calls(if bench.retries_pushes { client.clone() } else { client.without_retries() })

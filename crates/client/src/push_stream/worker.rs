@@ -178,7 +178,7 @@ impl Worker {
                 }
                 (attempts, retry_deadline) = self.new_retries();
             }
-            let client = self.client.for_pushes_to(&self.topic).into_owned();
+            let mut client = self.client.for_pushes_to(&self.topic).into_owned();
             let endpoint = client.select_endpoint(&attempts, retry_deadline).await;
             let end = match self.open(endpoint, &mut retry_deadline).await {
                 Ok(mut stream) => match self.serve(&mut stream).await {
@@ -221,7 +221,12 @@ impl Worker {
                 // failure.
                 (attempts, retry_deadline) = self.new_retries();
             }
-            attempts[endpoint] += u32::from(!is_conflict(&end.status));
+            // The datacenter works, and moving would need a resend. The retries of each message limit these streams.
+            let stays = has_results && reason_of(&end.status).as_deref() == Some(reason::ORDER_NOT_KEPT);
+            if stays {
+                client = client.without_retry_budget();
+            }
+            attempts[endpoint] += u32::from(!stays && !is_conflict(&end.status));
             let status = end.status.clone();
             self.requeue_or_fail(end);
             // The server has refused to break the order, and a stream to another datacenter would break it.

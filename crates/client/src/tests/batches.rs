@@ -153,7 +153,7 @@ async fn ids(pending: Vec<PendingPush>) -> Vec<Option<u64>> {
 async fn invalid_message_fails_no_other_of_its_compressed_request() {
     let fixture = compressing();
     let log = serve_limited_topic(&fixture);
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let pending = stream.send_batch(vec![message(100), message(1_001), message(100)]).await.unwrap();
     assert_eq!(ids(pending).await, [Some(4), None, Some(6)]);
     let pending = stream.send_batch(vec![message(100); 2]).await.unwrap();

@@ -17,8 +17,9 @@ use trunkline_api::v1::{
 };
 use trunkline_rpc::Router;
 
+use super::streams::without_reopen;
 use super::{Fixture, sleep_ms};
-use crate::{StreamOptions, TraceContext};
+use crate::TraceContext;
 
 fn message() -> Message {
     Message { payload: "m".into(), ..Message::default() }
@@ -55,7 +56,7 @@ async fn each_message_carries_the_context_of_its_send() {
     let (number, current) = tokio::sync::watch::channel(1_u8);
     let client = fixture.client.traced_by(move || Some(context(*current.borrow())));
     client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
-    let stream = client.push_stream("t", StreamOptions::default());
+    let stream = client.push_stream("t", without_reopen());
     // A context of zeros is invalid.
     for next in [2, 0] {
         number.send_replace(next);
@@ -170,7 +171,7 @@ async fn oversized_push_is_rejected_locally() {
     let expected = "large.payload_bytes is 100000001, at most 100000000 are allowed";
     assert_eq!((failure.status.code(), failure.status.message()), (Code::InvalidArgument, expected));
     assert!(is_not_stored(&failure.status));
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let mut outcomes = Vec::new();
     for next_message in [message(), large, message()] {
         outcomes.push(stream.send(next_message).await.expect("open").outcome().await);

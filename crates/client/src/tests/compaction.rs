@@ -123,7 +123,7 @@ async fn stream_keeps_its_order_after_a_conflict() {
     });
     let fixture = Fixture::new();
     fixture.server("nyc").add_routes(&fixture.network, router);
-    let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
+    let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let stream = fixture.client.push_stream("t", options);
     let messages = ["a", "b", "c"].map(|key| Message { key: key.to_owned(), ..Message::default() });
     for pending in stream.send_batch(messages.to_vec()).await.unwrap() {

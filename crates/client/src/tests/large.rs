@@ -15,8 +15,9 @@ use trunkline_api::{Code, Status, status};
 use trunkline_rpc::Router;
 use trunkline_testkit::fakes::delivery;
 
+use super::streams::without_reopen;
 use super::{Fixture, sleep_ms};
-use crate::{MessageFilter, Options, PayloadSource, SearchOrder, StreamOptions};
+use crate::{MessageFilter, Options, PayloadSource, SearchOrder};
 
 fn payload(bytes: usize) -> Bytes {
     (0..bytes).map(|at| u8::try_from(at % 251).expect("small")).collect::<Vec<_>>().into()
@@ -30,7 +31,7 @@ fn message_with(payload: &Bytes) -> Message {
 async fn large_message_keeps_stream_order() {
     let fixture = Fixture::new();
     let large = payload(3_000_001);
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let mut pending = Vec::new();
     for message in
         [message_with(&payload(5)), message_with(&large), message_with(&large), message_with(&payload(6))]
@@ -56,7 +57,7 @@ async fn rejected_upload_restarts_or_fails_alone() {
     assert_eq!(fixture.server("nyc").last_payload(), large);
     // Without `reopen`, the rejection is returned to the caller.
     fixture.server("nyc").reject_messages([not_stored(&disk_full("full"))]);
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let rejected = stream.send(message_with(&large)).await.expect("open");
     let small = stream.send(message_with(&payload(7))).await.expect("open");
     let failure = rejected.outcome().await.expect_err("refused");

@@ -20,6 +20,7 @@ use trunkline_api::{Status, check, partitions};
 use trunkline_rpc::Router;
 
 use super::Fixture;
+use super::streams::without_reopen;
 use crate::{
     ConsumeOptions, Event, MessageFilter, Options, Partition, PartitionCount, Partitioner, PendingPush,
     PushStream, SearchOrder, StartAt, StreamOptions, TopicSearch, TopicSeekPreview,
@@ -194,7 +195,7 @@ async fn keys_choose_partitions_with_and_without_producer_ids_and_compression() 
         for uses_stream in [false, true] {
             let (fixture, topic) = start(3, Options { producers, compression, ..Options::default() });
             if uses_stream {
-                send(&fixture.client.push_stream("t", StreamOptions::default()), (0..200).map(keyed)).await;
+                send(&fixture.client.push_stream("t", without_reopen()), (0..200).map(keyed)).await;
             } else {
                 push(&fixture, (0..200).map(keyed)).await;
             }
@@ -208,7 +209,7 @@ async fn keys_choose_partitions_with_and_without_producer_ids_and_compression() 
 #[tokio::test(start_paused = true)]
 async fn keys_leave_no_gaps_in_the_sequence_numbers_of_a_partition() {
     let (fixture, topic) = start(8, Options::default());
-    send(&fixture.client.push_stream("t", StreamOptions::default()), (0..20_000).map(keyed)).await;
+    send(&fixture.client.push_stream("t", without_reopen()), (0..20_000).map(keyed)).await;
     let topic = topic.lock().unwrap();
     topic.assert_stored_by_key(20_000);
     for log in topic.logs.values() {
@@ -223,8 +224,7 @@ async fn retry_across_growth_is_stored_once() {
         push(&fixture, (0..20).map(keyed)).await;
         topic.lock().unwrap().grows_unnoticed = Some(count(5));
         if uses_stream {
-            let stream =
-                fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+            let stream = fixture.client.push_stream("t", StreamOptions::default());
             let pending = stream.send_batch((20..40).map(keyed).collect()).await.unwrap();
             let outcomes = join_all(pending.into_iter().map(PendingPush::outcome)).await;
             assert!(outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|pushed| pushed.duplicate)));
@@ -241,7 +241,7 @@ async fn retry_across_growth_is_stored_once() {
 #[tokio::test(start_paused = true)]
 async fn stream_without_reopen_survives_growth() {
     let (fixture, topic) = start(1, Options::default());
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     send(&stream, (0..20).map(keyed)).await;
     topic.lock().unwrap().count = count(3);
     // Its result reports the new number.
@@ -277,7 +277,7 @@ async fn only_the_failed_partition_is_sent_again() {
 async fn producer_of_the_application_must_name_its_partition() {
     let (fixture, _topic) = start(3, Options::default());
     let message = Message { producer_id: vec![7; 16].into(), producer_sequence: 1, ..keyed(0) };
-    let stream = fixture.client.push_stream("t", StreamOptions { reopen: true, ..StreamOptions::default() });
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let streamed = stream.send(message.clone()).await.unwrap().outcome().await;
     for outcome in [streamed, fixture.client.push_one("t", message.clone(), AckLevel::Local).await] {
         let error = outcome.unwrap_err().status;

@@ -4,7 +4,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, not_stored, producer_limit, reason, reason_of, unavailable};
 use trunkline_api::v1::{AckLevel, Message};
 
-use super::streams::{message, outcomes, reopening, send};
+use super::streams::{message, outcomes, send, without_reopen};
 use super::{Fixture, sleep_ms};
 use crate::StreamOptions;
 
@@ -77,7 +77,7 @@ async fn message_error_keeps_earlier_uncertainty() {
 async fn reopened_stream_resends_in_order() {
     let fixture = Fixture::new();
     fixture.server("nyc").end_streams_after(2, Some(lost()));
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let all = outcomes(send(&stream, 0..5).await).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
     let later: Vec<_> = ["mci", "sea"].iter().flat_map(|name| fixture.server(name).payloads()).collect();
@@ -92,7 +92,7 @@ async fn reopened_stream_resends_in_order() {
 async fn outcome_is_unknown_without_reopen() {
     let fixture = Fixture::new();
     fixture.server("nyc").end_streams_after(2, Some(lost()));
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let all = outcomes(send(&stream, 0..4).await).await;
     assert!(
         all[2..].iter().all(|outcome| outcome.as_ref().is_err_and(|error| !is_not_stored(&error.status)))
@@ -107,7 +107,7 @@ async fn failed_stream_keeps_earlier_uncertainty() {
     fixture.server("nyc").end_streams_after(1, Some(lost()));
     let full = not_stored(&Status::resource_exhausted("too many topics"));
     ["mci", "sea"].iter().for_each(|name| fixture.server(name).fail_calls([full.clone()]));
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let pending = send(&stream, 0..2).await;
     let all = outcomes(pending).await;
     assert!(all[0].is_ok(), "{all:?}");
@@ -124,7 +124,7 @@ async fn producer_limit_disables_generated_ids() {
     }
     assert_eq!(fixture.server("nyc").sequences().0, [0, 0]);
     fixture.server("nyc").reject_messages([rejected.clone(), rejected]);
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let mut all = outcomes(send(&stream, 2..4).await).await;
     all.extend(outcomes(send(&stream, 4..6).await).await);
     assert!(all.iter().all(Result::is_ok), "{all:?}");

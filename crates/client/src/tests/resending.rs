@@ -21,7 +21,7 @@ use trunkline_types::{
     ClusterId, Incarnation, Lane, LogId, MutexExt as _, NodeId, Ordinal, Receipt, Sequence, TopicId,
 };
 
-use super::streams::{message, outcomes, reopening, send};
+use super::streams::{message, outcomes, send, without_reopen};
 use super::{Fixture, sleep_ms};
 use crate::{Options, PayloadSource, StreamOptions};
 
@@ -307,7 +307,7 @@ async fn ordered_push_follows_the_local_ones() {
 #[tokio::test(start_paused = true)]
 async fn stream_moves_behind_its_messages() {
     let cluster = start().await;
-    let stream = cluster.fixture.client.push_stream("t", StreamOptions::default());
+    let stream = cluster.fixture.client.push_stream("t", without_reopen());
     cluster.set_link(NYC, Link::CutOff);
     let mut pending = Vec::new();
     for first in (0..4_000).step_by(10) {
@@ -324,7 +324,7 @@ async fn stream_moves_behind_its_messages() {
 #[tokio::test(start_paused = true)]
 async fn messages_survive_two_failovers() {
     let cluster = start().await;
-    let stream = cluster.fixture.client.push_stream("t", reopening());
+    let stream = cluster.fixture.client.push_stream("t", StreamOptions::default());
     for at in [NYC, MCI] {
         cluster.set_link(at, Link::Slow);
         assert!(outcomes(send(&stream, 5 * at..5 * at + 5).await).await.iter().all(Result::is_ok));
@@ -394,7 +394,7 @@ async fn close_returns_soon_after_the_ids() {
 async fn pushes_wait_at_the_bound_while_ids_come() {
     for uses_stream in [false, true] {
         let cluster = Cluster::start(Options { resend_bytes_max: TEN_COPIES, ..Options::default() }).await;
-        let stream = cluster.fixture.client.push_stream("t", reopening());
+        let stream = cluster.fixture.client.push_stream("t", StreamOptions::default());
         for number in 0..100 {
             if uses_stream {
                 assert!(outcomes(send(&stream, number..number + 1).await).await[0].is_ok());

@@ -15,8 +15,8 @@ pub(super) fn message(text: &str) -> Message {
     Message { payload: text.as_bytes().to_vec().into(), ..Message::default() }
 }
 
-pub(super) fn reopening() -> StreamOptions {
-    StreamOptions { reopen: true, ..StreamOptions::default() }
+pub(super) fn without_reopen() -> StreamOptions {
+    StreamOptions { reopen: false, ..StreamOptions::default() }
 }
 
 pub(super) async fn send(stream: &PushStream, texts: std::ops::Range<usize>) -> Vec<PendingPush> {
@@ -42,7 +42,7 @@ fn order_not_kept(taken: u64) -> Status {
 #[tokio::test(start_paused = true)]
 async fn messages_arrive_in_order_and_in_batches() {
     let fixture = Fixture::new();
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let all = outcomes(send(&stream, 0..5_000).await).await;
     assert!(all.iter().all(Result::is_ok));
     assert_eq!(fixture.server("nyc").payloads(), numbers(0..5_000));
@@ -57,7 +57,7 @@ async fn unused_stream_fails_over() {
     fixture.client.push_one("t", message("x"), crate::api::AckLevel::Local).await.expect("measured");
     fixture.server("nyc").process.crash();
     fixture.server("mci").fail_calls([not_stored(&unavailable(reason::DRAINING, "ending"))]);
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let all = outcomes(send(&stream, 0..3).await).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
     assert_eq!(fixture.server("sea").payloads(), numbers(0..3));
@@ -67,7 +67,7 @@ async fn unused_stream_fails_over() {
 async fn stream_closes_without_reopen() {
     let fixture = Fixture::new();
     fixture.server("nyc").end_streams_after(2, Some(order_not_kept(2)));
-    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", without_reopen());
     let all = outcomes(send(&stream, 0..4).await).await;
     let errors: Vec<_> =
         all.iter().map(|outcome| outcome.as_ref().err().map(|error| is_not_stored(&error.status))).collect();
@@ -82,13 +82,20 @@ async fn stream_closes_without_reopen() {
 async fn reopen_resends_unstored_messages() {
     let fixture = Fixture::new();
     fixture.server("nyc").end_streams_after(2, Some(order_not_kept(2)));
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let all = outcomes(send(&stream, 0..4).await).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
-    let mut everywhere: Vec<_> =
-        ["nyc", "mci", "sea"].iter().flat_map(|name| fixture.server(name).payloads()).collect();
-    everywhere.sort();
-    assert_eq!(everywhere, numbers(0..4), "each exactly once");
+    assert_eq!(fixture.server("nyc").payloads(), numbers(0..4));
+    assert_eq!(fixture.accepted(), [4, 0, 0], "the stream stays in its datacenter");
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_that_make_progress_do_not_use_up_the_retry_budget() {
+    let fixture = Fixture::new();
+    fixture.server("nyc").end_streams_after(1, Some(order_not_kept(1)));
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    assert!(outcomes(send(&stream, 0..100).await).await.iter().all(Result::is_ok));
+    assert_eq!(fixture.server("nyc").payloads(), numbers(0..100));
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +105,7 @@ async fn reopen_leaves_a_cut_off_datacenter_only_if_its_messages_have_ids() {
         let cut_off = with_metadata(&unavailable(reason::CUT_OFF, "cut off"), "accepted", "1".to_owned());
         fixture.server("nyc").script_results([PushResult { message_id, ..PushResult::default() }]);
         fixture.server("nyc").end_streams_after(1, Some(cut_off));
-        let stream = fixture.client.push_stream("t", reopening());
+        let stream = fixture.client.push_stream("t", StreamOptions::default());
         let all = outcomes(send(&stream, 0..2).await).await;
         assert_eq!(all.iter().flatten().count(), accepted, "{all:?}");
         assert_eq!(fixture.accepted().iter().sum::<usize>(), accepted);
@@ -110,7 +117,7 @@ async fn rejected_message_stays_ahead_of_those_that_the_stream_has_not_accepted(
     let fixture = Fixture::new();
     fixture.server("nyc").reject_messages([not_stored(&unavailable(reason::ORDER_NOT_KEPT, "moved"))]);
     fixture.server("nyc").end_streams_after(1, Some(order_not_kept(1)));
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let pending = send(&stream, 0..4).await;
     assert!(outcomes(pending).await.iter().all(Result::is_ok));
     let stored = ["nyc", "mci", "sea"].map(|name| fixture.server(name).payloads());
@@ -121,7 +128,7 @@ async fn rejected_message_stays_ahead_of_those_that_the_stream_has_not_accepted(
 async fn unknown_outcome_needs_producer_to_resend() {
     let fixture = Fixture::without_producers();
     fixture.server("nyc").end_streams_after(2, Some(unavailable(reason::UNREACHABLE, "reset")));
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let all = outcomes(send(&stream, 0..4).await).await;
     assert!(
         all[2..].iter().all(|outcome| outcome.as_ref().is_err_and(|error| !is_not_stored(&error.status)))
@@ -137,7 +144,7 @@ async fn reopen_resends_rejected_messages() {
     let fixture = Fixture::new();
     let rejected = not_stored(&unavailable(reason::UNREACHABLE, "not handed over"));
     fixture.server("nyc").reject_messages([rejected.clone(), rejected.clone()]);
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     assert!(outcomes(send(&stream, 0..4).await).await.iter().all(Result::is_ok));
     let mut payloads = fixture.server("nyc").payloads();
     payloads.sort();
@@ -152,7 +159,7 @@ async fn reopen_resends_rejected_messages() {
 #[tokio::test(start_paused = true)]
 async fn reopen_leaves_server_without_stores() {
     let fixture = Fixture::new();
-    let stream = fixture.client.push_stream("t", reopening());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     assert!(outcomes(send(&stream, 0..2).await).await.iter().all(Result::is_ok));
     let cut_off = not_stored(&unavailable(reason::UNREACHABLE, "no store can be reached"));
     fixture.server("nyc").reject_messages(std::iter::repeat_n(cut_off, 100));
@@ -171,7 +178,7 @@ fn retries_continue_after_handle_drop() {
         nyc.set_delay(Duration::from_millis(100));
         let rejected = not_stored(&unavailable(reason::UNREACHABLE, "not handed over"));
         nyc.reject_messages([rejected.clone(), rejected]);
-        let options = reopening();
+        let options = StreamOptions::default();
         let stream = fixture.client.push_stream("t", options);
         let pending = send(&stream, 0..4).await;
         drop(stream);

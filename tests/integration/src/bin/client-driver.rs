@@ -147,7 +147,7 @@ impl Driver {
             let pushed = self.client.push_one(&self.topic, message.clone(), AckLevel::Local).await;
             return pushed.map(|_| Value::Null).map_err(|error| error.status);
         }
-        let options = StreamOptions { level: AckLevel::Local, reopen: true, ..StreamOptions::default() };
+        let options = StreamOptions { level: AckLevel::Local, ..StreamOptions::default() };
         let (stream, mut pending) = (self.client.push_stream(&self.topic, options), Vec::new());
         for message in messages {
             pending.push(stream.send(message).await?);
