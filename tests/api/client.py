@@ -227,10 +227,10 @@ class Client:
         wait_until(attempt)
         return received
 
-    def push_large(self, payload):
+    def push_large(self, payload, level=ACK_LEVEL_ORDERED):
         """Pushes a payload of more than 1 MiB in chunks, and returns its ID."""
         with self.push_stream() as stream:
-            stream.send(topic=self.topic, ack_level=ACK_LEVEL_ORDERED, large={"message": {}, "payload_bytes": len(payload)})
+            stream.send(topic=self.topic, ack_level=level, large={"message": {}, "payload_bytes": len(payload)})
             for offset in range(0, len(payload), MIB // 4):
                 stream.send(chunk={"data": payload[offset : offset + MIB // 4]})
             [result] = stream.results(1)

@@ -13,7 +13,7 @@ from google.protobuf.json_format import MessageToDict
 from kafka_api.wire import Record, batch, connect
 from operability.test_redrive import fail, subscribe
 from receiver import Receiver
-from trunkline.v1.message_pb2 import COMPRESSION_ZSTD
+from trunkline.v1.message_pb2 import ACK_LEVEL_LOCAL, COMPRESSION_ZSTD
 
 FIXTURES = ROOT / "tests/upgrade/fixtures"
 # The cluster map has the nodes' addresses. No other test uses this block of ports.
@@ -267,6 +267,44 @@ def check_deletions(cluster, client):
     assert not client.ListSubscriptions(consumer="").subscriptions
 
 
+def use_owners(cluster, client):
+    """Needs feature version 2. The topic's name is also that of a principal."""
+    name = client.topic
+    client.subscribe(principals=[name])
+    client.push(b"owned")
+    cluster.change_policy(f"acl grant {name} consume,create --topic {name}", f"acl grant {name}-other consume --topic {name}")
+    with connect(cluster) as broker:
+        # Allows reading one topic, from any host.
+        acl = {"resource_type": 2, "resource_pattern_type": 3, "host": "*", "operation": 3, "permission_type": 3}
+        [result] = broker.CreateAcls(creations=[acl | {"resource_name": name, "principal": f"User:{name}-kafka"}]).results
+        assert result.error_code == "NONE", result
+
+
+def check_owners(cluster, client):
+    name = client.topic
+    owner, other = (cluster.client(topic=name, credential=cluster.fixed_token(principal)) for principal in (name, f"{name}-other"))
+    wait_until(lambda: outcome(other.Read) == "OK")
+    assert outcome(other.poll) == "PERMISSION_DENIED"
+    assert payloads(owner.pop()) == [b"owned"]
+    with connect(cluster) as broker:
+        anything = {"resource_type_filter": 1, "pattern_type_filter": 1, "resource_name_filter": None, "host_filter": None}
+        found = broker.DescribeAcls(principal_filter=f"User:{name}-kafka", operation=1, permission_type=1, **anything).resources
+        assert [(one.resource_name, [acl.operation for acl in one.acls]) for one in found] == [(name, [3])]
+
+
+def use_mixed_sizes(cluster, client):
+    """With feature version 2, each batch names the one before it, which is in another origin log."""
+    client.push(b"before", level=ACK_LEVEL_LOCAL)
+    client.push_large(LARGE, ACK_LEVEL_LOCAL)
+    client.push(b"after", level=ACK_LEVEL_LOCAL)
+    client.read(3)
+
+
+def check_mixed_sizes(cluster, client):
+    assert client.push(b"new") == [4]
+    assert payloads(client.read(2, first=3)) == [b"after", b"new"]
+
+
 def use_restores(cluster, client):
     cluster.cli("backup", "restore", "--from", cluster.backups, "--topic", f"{PREFIXES[0]}offsets", "--as", client.topic)
 
@@ -303,6 +341,8 @@ FEATURES = {
     "access": (use_access, check_access),
     "seeks": (use_seeks, check_seeks),
     "deletions": (use_deletions, check_deletions),
+    "owners": (use_owners, check_owners),
+    "mixed-sizes": (use_mixed_sizes, check_mixed_sizes),
     "offsets": (kafka.use_offsets, kafka.check_offsets),
     "transactions": (kafka.use_transactions, kafka.check_transactions),
     "share-groups": (kafka.use_share_groups, kafka.check_share_groups),
@@ -318,10 +358,10 @@ LATE_FEATURES = {
 
 def read_all(client, partition):
     """Reads every page. A page ends where the compacted messages end."""
-    response = client.Read(partition=partition)
+    response = client.Read(partition=partition, include_redriven=True)
     messages = list(response.messages)
     while response.messages and response.next <= response.watermark:
-        response = client.Read(partition=partition, from_=response.next)
+        response = client.Read(partition=partition, from_=response.next, include_redriven=True)
         messages += response.messages
     return messages
 
