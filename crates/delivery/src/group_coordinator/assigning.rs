@@ -9,6 +9,9 @@
 //!
 //! No partition thus has two owners. A member releases partitions only when its epoch changes, so the epoch of a commit
 //! shows whether that was sent before the release. A share group's members own nothing, and get all partitions at once.
+//!
+//! A delayed heartbeat from before a member received a partition looks like its release. Step 2 therefore needs a heartbeat
+//! with the current epoch, and step 1 first changes the epoch of a member that has received partitions during it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -70,6 +73,10 @@ struct Session {
     due_ms: Option<u64>,
     /// The topics that its pattern may select. `None` until its first call to this group coordinator.
     allowed: Option<Vec<NamePattern>>,
+    /// The partitions that this group coordinator has given it, and that it has not reported yet.
+    unreported: Used,
+    /// Whether a report may have been a release, but was ignored because it could be a delayed one.
+    has_ignored_report: bool,
 }
 
 /// Checks the parts of a request that do not depend on the consumer group.
@@ -291,38 +298,37 @@ impl Assigning {
 
     /// Moves a member toward its target. It has the epoch `epoch_seen`, and uses the partitions `used`, if it reports them.
     fn advance(&mut self, now_ms: u64, index: usize, epoch_seen: i32, used: Option<&Used>) {
-        let (generation, before) =
-            (self.membership.generation, state(&self.membership.members[index]).clone());
-        let is_used = |topic: &str, partition: u32| {
-            used.is_none_or(|used| {
-                [topic, ANY_TOPIC].iter().any(|name| used.contains(&((*name).to_owned(), partition)))
-            })
+        let member = &mut self.membership.members[index];
+        let (generation, before) = (self.membership.generation, state(member).clone());
+        let is_classic = member.is_classic();
+        let session = self.sessions.get_mut(&member.member_id).expect("every member has a session");
+        let own = state_mut(member);
+        // This needs a save, so it is omitted for a member that has nothing to release.
+        if epoch_seen == own.epoch && own.partitions.values().any(|one| !one.owned.is_empty()) {
+            own.previous_epoch = own.epoch;
+        }
+        if let Some(used) = used {
+            session.unreported.retain(|partition| !used.contains(partition));
+        }
+        // A member that is new, or replaces one that has left, cannot have used any partition.
+        let is_current = is_classic || own.epoch <= 0 || (epoch_seen == own.epoch && !own.has_gained);
+        let is_used = |topic: &str, partition: u32| match used {
+            _ if !is_current => true,
+            Some(used) => has_partition(used, topic, partition),
+            // A client omits an unchanged report, so one that has missed a partition would never release it.
+            None => !(session.has_ignored_report && has_partition(&session.unreported, topic, partition)),
         };
-        let uses_revoking = |own: &MemberState| {
-            own.partitions
-                .iter()
-                .any(|(topic, one)| one.revoking.iter().any(|partition| is_used(topic, *partition)))
-        };
-        let own = state_mut(&mut self.membership.members[index]);
-        if own.epoch != generation && !uses_revoking(own) {
-            for one in own.partitions.values_mut() {
-                let (revoked, target) = (take(&mut one.revoking), &one.target);
-                let is_revoking = |partition: &u32| {
-                    target.binary_search(partition).is_err() || revoked.binary_search(partition).is_ok()
-                };
-                one.revoking = one.owned.keys().copied().filter(is_revoking).collect();
-            }
-            if !uses_revoking(own) {
-                release(own);
-                (own.previous_epoch, own.epoch) = (epoch_seen, generation);
-            }
+        if own.epoch != generation && try_release(own, is_used) {
+            (own.previous_epoch, own.epoch, own.has_gained) = (epoch_seen, generation, false);
         }
         let is_revoking = own.epoch != generation;
+        session.has_ignored_report = is_revoking && (session.has_ignored_report || !is_current);
         if !is_revoking {
-            for (topic, partition) in self.available(index) {
-                let own = state_mut(&mut self.membership.members[index]);
-                own.partitions.entry(topic).or_default().owned.insert(partition, generation);
-            }
+            self.grant_available(index, before.epoch, used.is_some());
+        } else if own.has_gained {
+            // The new epoch must differ from the generation, which marks the end of the revocation.
+            (own.previous_epoch, own.epoch, own.has_gained) = (epoch_seen, generation, false);
+            self.membership.generation = next_generation(generation);
         }
         let has_changed = *state(&self.membership.members[index]) != before;
         if has_changed || !is_revoking {
@@ -334,6 +340,29 @@ impl Assigning {
         if has_changed {
             self.changed();
         }
+    }
+
+    /// Gives a member the [available](Self::available) partitions. It had the epoch `epoch_before` when its call arrived.
+    fn grant_available(&mut self, index: usize, epoch_before: i32, has_report: bool) {
+        let granted = self.available(index);
+        let member = &mut self.membership.members[index];
+        let is_classic = member.is_classic();
+        let session = self.sessions.get_mut(&member.member_id).expect("every member has a session");
+        let own = state_mut(member);
+        for (topic, partition) in &granted {
+            own.partitions.entry(topic.clone()).or_default().owned.insert(*partition, own.epoch);
+        }
+        if is_classic {
+            return;
+        }
+        // A repeat with the previous epoch cannot be mistaken for a release later.
+        let is_report_behind =
+            own.previous_epoch == own.epoch && has_report && !session.unreported.is_empty();
+        own.has_gained |= own.epoch == epoch_before && (is_report_behind || !granted.is_empty());
+        session.unreported.extend(granted);
+        session.unreported.retain(|(topic, partition)| {
+            own.partitions.get(topic).is_some_and(|one| one.owned.contains_key(partition))
+        });
     }
 
     /// Limits the time in which a member must react, unless that time is running.
@@ -442,7 +471,7 @@ impl Assigning {
             has_changed |= self.membership != before;
         }
         if has_changed {
-            self.membership.generation = self.membership.generation.checked_add(1).unwrap_or(1);
+            self.membership.generation = next_generation(self.membership.generation);
             self.outbox.emit(Effect::GenerationStarted);
         }
         if has_changed || self.membership.state() != self.phase() {
@@ -537,7 +566,9 @@ impl Assigning {
         let allowed = self.sessions.values().flat_map(|session| session.allowed.iter().flatten());
         let allowed: usize = allowed.map(|pattern| pattern.prefix.len() + MAP_ENTRY_BYTES).sum();
         let offered: usize = self.offered_ids.keys().map(|id| id.len() + MAP_ENTRY_BYTES).sum();
-        self.membership.counted_bytes() + self.catalog.counted_bytes() + allowed + offered
+        let unreported = self.sessions.values().flat_map(|session| &session.unreported);
+        let unreported: usize = unreported.map(|(topic, _)| topic.len() + MAP_ENTRY_BYTES).sum();
+        self.membership.counted_bytes() + self.catalog.counted_bytes() + allowed + offered + unreported
     }
 
     pub(super) fn parts(&mut self) -> (&mut Membership, &mut Outbox) {
@@ -699,6 +730,7 @@ fn updated(
         *own = MemberState {
             epoch: own.epoch,
             previous_epoch: own.previous_epoch,
+            has_gained: own.has_gained,
             partitions: take(&mut own.partitions),
             ..Default::default()
         };
@@ -731,6 +763,39 @@ fn check_size<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), Group
     }
     let fits = count <= MEMBERS_MAX && bytes <= PART_BYTES_MAX && patterns.len() <= PATTERNS_MAX;
     if fits { Ok(()) } else { Err(GroupError::GroupMaxSizeReached) }
+}
+
+fn next_generation(generation: i32) -> i32 {
+    generation.checked_add(1).unwrap_or(1)
+}
+
+fn has_partition(partitions: &Used, topic: &str, partition: u32) -> bool {
+    [topic, ANY_TOPIC].iter().any(|name| partitions.contains(&((*name).to_owned(), partition)))
+}
+
+/// Marks the partitions outside a member's target as revoking, and releases them unless it uses one. Returns whether it has
+/// none left. The revoking partitions stay the same while it uses one of them.
+fn try_release(own: &mut MemberState, is_used: impl Fn(&str, u32) -> bool) -> bool {
+    let uses_revoking = |own: &MemberState| {
+        own.partitions
+            .iter()
+            .any(|(topic, one)| one.revoking.iter().any(|partition| is_used(topic, *partition)))
+    };
+    if uses_revoking(own) {
+        return false;
+    }
+    for one in own.partitions.values_mut() {
+        let (revoked, target) = (take(&mut one.revoking), &one.target);
+        let is_revoking = |partition: &u32| {
+            target.binary_search(partition).is_err() || revoked.binary_search(partition).is_ok()
+        };
+        one.revoking = one.owned.keys().copied().filter(is_revoking).collect();
+    }
+    if uses_revoking(own) {
+        return false;
+    }
+    release(own);
+    true
 }
 
 /// Gives up the revoking partitions.

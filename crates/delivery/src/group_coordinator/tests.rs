@@ -255,6 +255,58 @@ fn previous_epoch_is_valid_only_as_a_retry() {
 }
 
 #[test]
+fn delayed_heartbeat_of_an_earlier_epoch_releases_nothing() {
+    let mut driver = Driver::new([2, 0]);
+    driver.converge(&["1", "2"]);
+    let delayed = driver.next_request("1");
+    driver.leave("2", -1);
+    assert_eq!(driver.converge(&[]), [2]);
+    driver.beat("3");
+    assert_eq!(driver.send(delayed, "").error(), FencedMemberEpoch);
+    // A join reports no partitions either.
+    assert_eq!(driver.send(request("1", 0), "").error(), Unspecified);
+    driver.beat("3");
+    assert!(driver.clients["3"].used.is_empty());
+    assert_eq!(driver.converge(&[]), [1, 1]);
+}
+
+#[test]
+fn delayed_heartbeat_of_the_same_epoch_releases_nothing() {
+    let mut driver = Driver::new([4, 0]);
+    driver.converge(&["1"]);
+    driver.beat("2");
+    let delayed = driver.next_request("2");
+    assert_eq!(driver.converge(&[]), [2, 2]);
+    assert_eq!(driver.next_request("2").member, delayed.member);
+    driver.beat("3");
+    driver.beat("4");
+    for _ in 0..2 {
+        driver.machine = GroupCoordinator::new(driver.stored.clone(), 0);
+        driver.settle();
+        driver.send(delayed.clone(), "");
+        driver.beat("3");
+        driver.beat("4");
+    }
+    assert_eq!(driver.converge(&[]), [1, 1, 1, 1]);
+}
+
+#[test]
+fn member_that_has_missed_a_partition_releases_it_without_another_report() {
+    let mut driver = Driver::new([2, 0]);
+    driver.converge(&["2"]);
+    driver.beat("1");
+    driver.beat("2");
+    driver.beat("2");
+    let granted = driver.send(driver.next_request("1"), "");
+    assert_eq!(granted.assignment.unwrap().topics.len(), 1, "this response is lost");
+    let only_b = Some(TopicNames { names: vec!["b".into()] });
+    driver.exchange("1", |request| request.topics = only_b.clone());
+    driver.exchange("1", |request| (request.topics, request.owned) = (None, None));
+    driver.beat("2");
+    assert_eq!(driver.clients["2"].used.len(), 2);
+}
+
+#[test]
 fn member_that_does_not_release_in_time_is_removed() {
     let mut driver = Driver::new([2, 0]);
     driver.converge(&["1"]);
@@ -376,7 +428,8 @@ fn types_do_not_mix() {
 
 proptest! {
     #[test]
-    fn any_history_ends_with_one_owner_per_partition(steps in prop::collection::vec((0..9_u8, 0..4_usize), 0..60), is_classic: bool) {
+    fn any_history_ends_with_one_owner_per_partition(steps in prop::collection::vec((0..11_u8, 0..4_usize), 0..60), is_classic: bool) {
+        let mut delayed = BTreeMap::new();
         let mut driver = if is_classic { classic_group() } else { Driver::new([3, 3]) };
         driver.beat("anchor");
         for (step, index) in steps {
@@ -390,6 +443,8 @@ proptest! {
                 4 => driver.sizes[index % 2] += 1,
                 5 => drop(driver.exchange(id, |request| request.topics = Some(TopicNames { names: vec![NAMES[index % 2].into()] }))),
                 6 if is_classic => driver.beat(["classic-1", "classic-2"][index % 2]),
+                7 => drop(delayed.insert(id, driver.next_request(id))),
+                8 => drop(delayed.get(id).map(|late| driver.send(late.clone(), ""))),
                 _ => drop(driver.exchange(id, |_| {})),
             }
         }
