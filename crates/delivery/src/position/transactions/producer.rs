@@ -56,6 +56,9 @@ pub struct Producer {
     written_ms: u64,
     #[n(13)]
     written_hour: u64,
+    /// Whether the producer itself has ended the latest transaction. This only selects one of two errors, so snapshots omit it.
+    #[cbor(skip)]
+    has_ended_itself: bool,
 }
 
 /// The latest transaction since [`Action::Init`].
@@ -230,7 +233,10 @@ impl Producer {
             Action::End { commit, bump_epoch } if self.has_ended(commit) && (commit || bump_epoch) => {
                 return done;
             }
-            Action::End { bump_epoch: true, .. } => TransactionError::InvalidState,
+            // Java's producer cannot recover from this error, so it must not get it because of a timeout or an operator.
+            Action::End { bump_epoch: true, .. } if self.has_ended_itself || self.has_ended(true) => {
+                TransactionError::InvalidState
+            }
             _ if self.has_ended(false) => TransactionError::Aborted,
             _ => TransactionError::Fenced,
         })
@@ -282,10 +288,12 @@ impl Producer {
                     self.bump_epoch(change.unused_producer_id);
                 }
                 (self.number, self.latest) = (next, Latest::Ended { commit });
+                self.has_ended_itself = true;
             }
             Action::Abort => {
                 self.bump_epoch(change.unused_producer_id);
                 (self.number, self.latest) = (next, Latest::Ended { commit: false });
+                self.has_ended_itself = false;
             }
             Action::Release => (self.number, self.admits) = (next, false),
             Action::Released => self.participants.clear(),
