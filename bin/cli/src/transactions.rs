@@ -95,7 +95,10 @@ async fn list(topic: &str, connection: &Connection, context: &mut Context) -> Re
     // A transaction that has only offsets delays the members of their consumer group.
     let open = if topic.is_empty() { client.open_transactions().await } else { Ok(Vec::new()) };
     let open = match open {
-        Err(error) if error.code() == Code::PermissionDenied => Vec::new(),
+        Err(error) if error.code() == Code::PermissionDenied => {
+            context.note("transactions without messages are omitted, because listing them needs the transaction or the monitor permission");
+            Vec::new()
+        }
         other => other?,
     };
     if listed.is_empty() && open.is_empty() {

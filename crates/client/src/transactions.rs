@@ -13,8 +13,19 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn held_partitions(&self, topic: &str) -> Result<Vec<v1::HeldPartition>, Status> {
-        let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned() };
-        Ok(self.call_idempotent(transaction_service::LIST_HELD_PARTITIONS, &request).await?.partitions)
+        let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned(), ..Default::default() };
+        let mut all = Vec::new();
+        self.list_until(
+            transaction_service::LIST_HELD_PARTITIONS,
+            &request,
+            |request| &mut request.page_token,
+            |page| {
+                all.extend_from_slice(&page.partitions);
+                (false, &page.next_page_token)
+            },
+        )
+        .await?;
+        Ok(all)
     }
 
     /// Returns all open transactions that the caller may describe, including those without messages.

@@ -157,6 +157,7 @@ def test_timeout_aborts_and_ends_the_epoch(broker, producer, topic):
     producer.start(timeout_ms=3000).write(topic, b"abandoned")
     wait_until(lambda: broker.offset(topic, **COMMITTED).offset == 1)
     assert (producer.produce(topic, b"late"), producer.commit(version=3)) == ("INVALID_PRODUCER_EPOCH", "PRODUCER_FENCED")
+    assert producer.commit() == "PRODUCER_FENCED"
     assert producer.protocol == 1 or producer.abort() == "NONE"
     assert producer.start().write(topic, b"next").commit() == "NONE"
     assert log(broker, topic) == [b"next"]
@@ -252,6 +253,42 @@ def test_tools_find_and_abort_a_transaction(broker, producer, topic):
     assert [mark(transaction_result=True), mark(producer_epoch=99), mark()] == ["INVALID_REQUEST", "INVALID_PRODUCER_EPOCH", "NONE"]
     assert (listed(), producer.commit(version=3)) == ([(topic, "CompleteAbort")], "PRODUCER_FENCED")
     assert (broker.offset(topic, partition=1, **COMMITTED).offset, log(broker, topic, 1)) == (1, [])
+
+
+def abort_by_marker(broker, producer, topic):
+    marker = producer.producer | {"topics": [{"name": topic, "partition_indexes": [0]}]}
+    return broker.WriteTxnMarkers(markers=[marker]).markers[0].topics[0].partitions[0].error_code
+
+
+@only(1)
+def test_marker_succeeds_only_if_the_transaction_is_aborted(broker, producer, topic):
+    assert producer.write(topic, b"kept").commit() == "NONE"
+    assert abort_by_marker(broker, producer, topic) == "INVALID_TXN_STATE"
+    assert producer.add(topic) == "NONE"
+    assert [abort_by_marker(broker, producer, topic) for _ in range(2)] == ["NONE", "NONE"]
+    assert producer.commit() == "PRODUCER_FENCED"
+    producer.producer["producer_id"] += 1
+    assert abort_by_marker(broker, producer, topic) == "INVALID_PRODUCER_ID_MAPPING"
+
+
+@slow
+def test_listings_have_open_transactions_beyond_their_first_page(shared, broker, topic):
+    def errors(response):
+        return {found.error_code for found in response.responses[0].partition_responses}
+
+    partitions = list(range(256))
+    assert broker.create(topic, len(partitions)) == "NONE"
+    producers = [Transactional(shared, f"{topic}-{number}-".ljust(1024, "x"), 2).start() for number in range(9)]
+    for one in producers:
+        records = batch([b"x"], "none", *one.epoch, 0, is_transactional=True)
+        data = [{"name": topic, "partition_data": [{"index": index, "records": records} for index in partitions]}]
+        fields = {"transactional_id": one.name, "acks": -1, "timeout_ms": 30_000, "topic_data": data}
+        wait_until(lambda fields=fields: errors(broker.Produce(**fields)) == {"NONE"})
+    described = broker.DescribeProducers(topics=[{"name": topic, "partition_indexes": partitions}]).topics[0].partitions
+    assert {len(one.active_producers) for one in described} == {len(producers)}
+    assert len(shared.cli("transactions", "list", "--topic", topic, "--json").stdout.splitlines()) == len(producers) * len(partitions)
+    assert {abort_by_marker(broker, one, topic) for one in reversed(producers)} == {"NONE"}
+    assert producers[-1].commit() == "PRODUCER_FENCED"
 
 
 @pytest.mark.parametrize("protocol", [1, 2])

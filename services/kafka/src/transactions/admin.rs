@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_api::Status;
 use trunkline_api::convert::{duration, timestamp};
-use trunkline_api::v1::{self, TransactionState, transaction_service as service};
+use trunkline_api::v1::{self, TransactionError, TransactionState, transaction_service as service};
 use trunkline_cluster::pattern::Pattern;
 use trunkline_kafka_wire::messages::{
     ActiveProducer, DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest,
@@ -134,19 +134,26 @@ async fn describe(call: &Call, transactional_id: String) -> (DescribedTransactio
 struct OpenTransactions {
     /// Has an entry for each partition that exists.
     by_partition: BTreeMap<i32, Vec<v1::HeldPartition>>,
-    reservation: Option<Reservation>,
+    reserved: Vec<Reservation>,
 }
 
 impl OpenTransactions {
     async fn read(call: &Call, topics: &Topics, topic: &str) -> Result<Self, Status> {
         let count = topics.find(call, topic).await?.summary.partitions.cast_signed();
-        let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned() };
-        let (found, reservation) = read_part(call, service::LIST_HELD_PARTITIONS, request).await?;
         let mut by_partition = BTreeMap::from_iter((0..count).map(|index| (index, Vec::new())));
-        for held in found.partitions {
-            by_partition.entry(held.partition.cast_signed()).or_default().push(held);
+        let (mut reserved, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListHeldPartitionsRequest { topic: topic.to_owned(), page_token };
+            let (page, reservation) = read_part(call, service::LIST_HELD_PARTITIONS, request).await?;
+            reserved.extend(reservation);
+            for held in page.partitions {
+                by_partition.entry(held.partition.cast_signed()).or_default().push(held);
+            }
+            if page.next_page_token.is_empty() {
+                return Ok(Self { by_partition, reserved });
+            }
+            page_token = page.next_page_token;
         }
-        Ok(Self { by_partition, reservation })
     }
 
     fn of(&self, index: i32) -> Result<&[v1::HeldPartition], ErrorCode> {
@@ -170,7 +177,7 @@ async fn producers_of(
     call: &Call,
     topics: &Topics,
     topic: Topic<i32>,
-) -> (Topic<PartitionProducers>, Option<Reservation>) {
+) -> (Topic<PartitionProducers>, Vec<Reservation>) {
     let open = OpenTransactions::read(call, topics, &topic.name).await;
     let open = open.map_err(|error| call.fail(&error, Operation::Read).code);
     let now_ms = call.backend.process.wall_clock_ms().cast_signed();
@@ -193,7 +200,7 @@ async fn producers_of(
             },
             Err(error_code) => PartitionProducers { index, error_code, ..Default::default() },
         });
-    (topic, open.ok().and_then(|open| open.reservation))
+    (topic, open.map(|open| open.reserved).unwrap_or_default())
 }
 
 /// Aborts whole transactions. Kafka aborts only the named partitions, which tears a transaction that still commits.
@@ -204,12 +211,26 @@ pub(crate) async fn write_markers(
 ) -> WriteTxnMarkersResponse {
     let mut markers = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
-        let mut results = Vec::with_capacity(marker.topics.len());
+        // All partitions share the outcome, because one call aborts the transaction in all of them.
+        let (mut results, mut outcome) = (Vec::with_capacity(marker.topics.len()), None);
         for topic in &marker.topics {
+            let open = if marker.committed {
+                Err(Status::invalid_argument("only its producer can commit a transaction"))
+            } else {
+                OpenTransactions::read(call, topics, &topic.name).await
+            };
+            let open = open.map_err(|error| call.fail(&error, Operation::Admin).code);
             let mut partitions = Vec::with_capacity(topic.partitions.len());
             for &index in &topic.partitions {
-                let aborted = abort(call, topics, &marker, &topic.name, index).await;
-                let error_code = aborted.unwrap_or_else(|error| call.fail(&error, Operation::Admin).code);
+                let found = open.as_ref().map_err(|code| *code).and_then(|open| open.of(index).map(|_| open));
+                let error_code = match (found, outcome) {
+                    (Err(code), _) | (Ok(_), Some(code)) => code,
+                    (Ok(open), None) => {
+                        let aborted = abort(call, &marker, open).await;
+                        *outcome
+                            .insert(aborted.unwrap_or_else(|error| call.fail(&error, Operation::Admin).code))
+                    }
+                };
                 partitions.push(PartitionResult { index, error_code });
             }
             results.push(Topic::new(&topic.name, partitions));
@@ -219,26 +240,33 @@ pub(crate) async fn write_markers(
     WriteTxnMarkersResponse { markers }
 }
 
-/// Succeeds without an effect if the marker's producer has no open transaction in the partition.
-async fn abort(
-    call: &Call,
-    topics: &Topics,
-    marker: &TxnMarker,
-    topic: &str,
-    index: i32,
-) -> Result<ErrorCode, Status> {
-    if marker.committed {
-        return Err(Status::invalid_argument("only its producer can commit a transaction"));
-    }
-    let open = OpenTransactions::read(call, topics, topic).await?;
-    let held = match open.of(index) {
-        Ok(all) => all.iter().find(|held| kafka_producer(held.producer).0 == marker.producer_id),
-        Err(code) => return Ok(code),
+/// Aborts the latest transaction of the marker's producer. Succeeds only if that is aborted afterward, also by an earlier call.
+async fn abort(call: &Call, marker: &TxnMarker, open: &OpenTransactions) -> Result<ErrorCode, Status> {
+    let mut held = open.by_partition.values().flatten();
+    let transactional_id = match held.find(|held| kafka_producer(held.producer).0 == marker.producer_id) {
+        Some(held) => held.transactional_id.clone(),
+        // The transaction has ended, or has no record in this topic yet.
+        None => {
+            let filter = ListTransactionsRequest {
+                producer_ids: vec![marker.producer_id],
+                longer_than_ms: -1,
+                ..Default::default()
+            };
+            match list(call, &filter).await?.pop() {
+                None => return Ok(ErrorCode::INVALID_PRODUCER_ID_MAPPING),
+                Some(found) if found.state == state_name(TransactionState::Aborted) => {
+                    return Ok(ErrorCode::NONE);
+                }
+                Some(found) => found.transactional_id,
+            }
+        }
     };
-    let Some(held) = held else { return Ok(ErrorCode::NONE) };
-    let request = v1::AbortTransactionRequest {
-        transactional_id: held.transactional_id.clone(),
-        producer: native_producer(marker.producer_id, marker.producer_epoch),
-    };
-    Ok(code_of(call.native(service::ABORT_TRANSACTION, request).await?.error, false))
+    let producer = native_producer(marker.producer_id, marker.producer_epoch);
+    let request = v1::AbortTransactionRequest { transactional_id, producer };
+    let response = call.native(service::ABORT_TRANSACTION, request).await?;
+    Ok(if response.error() == TransactionError::Aborted {
+        ErrorCode::NONE
+    } else {
+        code_of(response.error, false)
+    })
 }

@@ -1,7 +1,6 @@
 //! The calls that describe transactions. All their reads are linearizable.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,7 +16,7 @@ use trunkline_wire::internal::{
     TransactionalIdPattern,
 };
 
-use crate::error::PopError;
+use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::validate;
 use crate::shared::partitions::try_all;
@@ -64,7 +63,8 @@ pub(super) async fn describe(
     let mut found = scan(shared, group, query, deadline).await?.transactions.pop();
     if let Some(summary) = found.as_mut().filter(|summary| summary.state() == v1::TransactionState::Open) {
         let mut topics = BTreeMap::<String, BTreeSet<u32>>::new();
-        for open in open_partitions(shared, None, name, deadline).await? {
+        let mut listing = OpenListing::start(shared, None, name, "", deadline).await?;
+        while let Some(open) = listing.next().await? {
             topics.entry(open.topic).or_default().insert(TopicId(open.topic_id).partition().get());
         }
         for entry in summary.topics.drain(..) {
@@ -82,31 +82,38 @@ pub(super) async fn describe(
 pub(super) async fn held_partitions(
     shared: &Shared,
     caller: &Caller,
-    topic: &str,
+    request: &v1::ListHeldPartitionsRequest,
     deadline: Instant,
 ) -> Result<v1::ListHeldPartitionsResponse, PopError> {
     let mut only = None;
-    if !topic.is_empty() {
-        let name = validate::topic(topic)?;
+    if !request.topic.is_empty() {
+        let name = validate::topic(&request.topic)?;
         shared.access.check_visible(caller, &[Permission::Push, Permission::Manage], &name)?;
         only = Some(shared.find_topic(&name, deadline).await?);
     }
-    let mut all = open_partitions(shared, only, "", deadline).await?;
-    let (visible, mut bytes) = (shared.access.visible_topics(caller), 0);
-    all.retain(|open| visible.iter().any(|pattern| pattern.matches(&open.topic)));
-    all.sort_by_key(|open| Reverse(open.age_ms));
-    let partitions = all.into_iter().map_while(|open| {
+    let mut listing = OpenListing::start(shared, only, "", &request.page_token, deadline).await?;
+    let visible = shared.access.visible_topics(caller);
+    let (mut page, mut bytes) = (v1::ListHeldPartitionsResponse::default(), 0);
+    while let Some(open) = listing.next().await? {
+        if !visible.iter().any(|pattern| pattern.matches(&open.topic)) {
+            continue;
+        }
         bytes += open.encoded_len();
-        (bytes <= 2 * PAGE_BYTES_MAX).then(|| v1::HeldPartition {
+        if bytes > 2 * PAGE_BYTES_MAX {
+            page.next_page_token = listing.page_token();
+            break;
+        }
+        listing.mark_listed(&open);
+        page.partitions.push(v1::HeldPartition {
             topic: open.topic,
             partition: TopicId(open.topic_id).partition().get(),
             first_id: open.first_id,
             transactional_id: open.transactional_id,
             producer: Some(v1::ProducerEpoch { id: open.producer_id, epoch: open.producer_epoch }),
             age: Duration::from_millis(open.age_ms).try_into().ok(),
-        })
-    });
-    Ok(v1::ListHeldPartitionsResponse { partitions: partitions.collect() })
+        });
+    }
+    Ok(page)
 }
 
 async fn scan(
@@ -120,27 +127,117 @@ async fn scan(
     Ok(shared.peers.call_voters(group, SCAN_TRANSACTIONS, &request, deadline).await?)
 }
 
-/// Asks the ordering groups for the partitions with records of open transactions. An empty `transactional_id` selects all.
-async fn open_partitions(
-    shared: &Shared,
-    topic: Option<TopicId>,
-    transactional_id: &str,
+/// Merges the ordering groups' pages of the partitions with records of open transactions, oldest first.
+struct OpenListing<'a> {
+    shared: &'a Shared,
     deadline: Instant,
-) -> Result<Vec<OpenTransaction>, PopError> {
-    let (map, mut calls) = (shared.ctx.map(), Vec::new());
-    for group in (0..map.ordering_groups).map(GroupId::ordering) {
-        if topic.is_none_or(|id| map.ordering_group(id.bucket()) == group) {
-            let request = ListOpenTransactionsRequest {
+    /// One entry per ordering group, by its number.
+    groups: Vec<GroupPages>,
+}
+
+struct GroupPages {
+    group: GroupId,
+    /// The request for the next page. `None` after the last one, and for a group that lacks the topic.
+    request: Option<ListOpenTransactionsRequest>,
+    page: VecDeque<OpenTransaction>,
+    /// The place of the last entry that the client has received. A page token must not reveal any other.
+    listed: Place,
+}
+
+/// The sort key of an entry within its ordering group. See `ListOpenTransactionsRequest.after`.
+type Place = [u64; 3];
+
+fn place(open: &OpenTransaction) -> Place {
+    [open.since_ms, open.first_id, open.topic_id]
+}
+
+impl<'a> OpenListing<'a> {
+    /// Reads the first page of each group. An empty `transactional_id` selects all.
+    async fn start(
+        shared: &'a Shared,
+        topic: Option<TopicId>,
+        transactional_id: &str,
+        page_token: &str,
+        deadline: Instant,
+    ) -> Result<Self, PopError> {
+        let (map, mut calls) = (shared.ctx.map(), Vec::new());
+        let places = parse_page_token(page_token, map.ordering_groups.into())
+            .ok_or_else(|| invalid("page_token", "is not from an earlier response"))?;
+        for (group, listed) in (0..map.ordering_groups).map(GroupId::ordering).zip(places) {
+            let is_selected = topic.is_none_or(|id| map.ordering_group(id.bucket()) == group);
+            let request = is_selected.then(|| ListOpenTransactionsRequest {
                 envelope: Some(shared.ctx.envelope()),
                 group: group.to_u32(),
                 topic_id: topic.map_or(0, |id| id.0),
                 transactional_id: transactional_id.to_owned(),
                 confirmed: true,
-            };
-            calls.push(async move {
-                shared.peers.call_voters(group, LIST_OPEN_TRANSACTIONS, &request, deadline).await
+                after: listed.to_vec(),
             });
+            let mut pages = GroupPages { group, request, page: VecDeque::new(), listed };
+            calls.push(async move { pages.refill(shared, deadline).await.map(|()| pages) });
+        }
+        Ok(Self { shared, deadline, groups: try_all(calls).await? })
+    }
+
+    /// Returns the oldest remaining entry.
+    async fn next(&mut self) -> Result<Option<OpenTransaction>, PopError> {
+        for pages in &mut self.groups {
+            pages.refill(self.shared, self.deadline).await?;
+        }
+        let oldest = self.groups.iter_mut().max_by_key(|pages| pages.page.front().map(|open| open.age_ms));
+        Ok(oldest.and_then(|pages| pages.page.pop_front()))
+    }
+
+    /// Makes [`Self::page_token`] continue after `open`, which is the latest result of [`Self::next`].
+    fn mark_listed(&mut self, open: &OpenTransaction) {
+        let group = self.shared.ctx.map().ordering_group(TopicId(open.topic_id).bucket());
+        if let Some(pages) = self.groups.get_mut(usize::from(group.number)) {
+            pages.listed = place(open);
         }
     }
-    Ok(try_all(calls).await?.into_iter().flat_map(|response| response.transactions).collect())
+
+    fn page_token(&self) -> String {
+        let numbers = self.groups.iter().flat_map(|pages| pages.listed);
+        Vec::from_iter(numbers.map(|number| number.to_string())).join(".")
+    }
+}
+
+impl GroupPages {
+    /// Reads the next page, if the current one is used up.
+    async fn refill(&mut self, shared: &Shared, deadline: Instant) -> Result<(), PopError> {
+        let Some(mut request) = self.request.take_if(|_| self.page.is_empty()) else { return Ok(()) };
+        let response =
+            shared.peers.call_voters(self.group, LIST_OPEN_TRANSACTIONS, &request, deadline).await?;
+        if let Some(last) = response.transactions.last().filter(|_| response.more) {
+            request.after = place(last).to_vec();
+            self.request = Some(request);
+        }
+        self.page = response.transactions.into();
+        Ok(())
+    }
+}
+
+/// Returns the place of each of the `groups` in a result of [`OpenListing::page_token`], or in an empty token.
+fn parse_page_token(token: &str, groups: usize) -> Option<Vec<Place>> {
+    if token.is_empty() {
+        return Some(vec![Place::default(); groups]);
+    }
+    let numbers: Vec<u64> = token.split('.').map(|text| text.parse().ok()).collect::<Option<_>>()?;
+    let (places, rest) = numbers.as_chunks();
+    (places.len() == groups && rest.is_empty()).then(|| places.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_token_has_one_place_per_group() {
+        assert_eq!(parse_page_token("", 2), Some(vec![[0; 3]; 2]));
+        assert_eq!(parse_page_token("1.2.3.4.5.6", 2), Some(vec![[1, 2, 3], [4, 5, 6]]));
+        assert_eq!(
+            ["1.2.3", "1.2.3.4.5.6.7", "1.2.3.4.5.x"].map(|token| parse_page_token(token, 2)),
+            [None, None, None]
+        );
+    }
 }
