@@ -150,7 +150,10 @@ fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Statu
     let (bytes, sequence) = (message.producer_id.len(), message.producer_sequence);
     let field_path = |field: &str| format!("{path}.{field}");
     match (bytes, sequence) {
-        _ if message.producer_id[..] == ProducerId::RESTORE.0 => {
+        _ if [ProducerId::RESTORE, ProducerId::RESTORE_ABORTED]
+            .iter()
+            .any(|id| message.producer_id[..] == id.0) =>
+        {
             Err(invalid(field_path("producer_id"), "is reserved for restores; choose another ID"))
         }
         _ if message.producer_id[..] == ProducerId::RELEASE.0 => {

@@ -5,10 +5,10 @@
 //! these steps for all topics before it starts the next:
 //!
 //! 1. The producer state and the waiting delayed messages.
-//! 2. The subscriptions, and the offsets of consumer groups. Steps 1 and 2 are repeated once, for the topics that have
-//!    appeared meanwhile.
+//! 2. The subscriptions. Steps 1 and 2 are repeated once, for the topics that have appeared meanwhile. Then the
+//!    [boundary](crate::boundary) of transactions, together with the offsets of all consumer groups.
 //! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
-//! 4. The messages. This waits for the transactions that were open in step 3, so no saved offset lacks its output.
+//! 4. The messages. This waits for the transactions that were open in step 3.
 //!
 //! Step 2 concerns a whole topic, and the others each partition. Step 3 also decides how many partitions are saved, so
 //! they include all those in which a saved subscription has made progress.
@@ -17,7 +17,8 @@
 //! them. Another pass then saves the later state of the cluster. It reuses the saved messages, and copies only new ones.
 //!
 //! A compaction can remove a message in favor of one that got its ID after step 1. Steps 1, 3 and 4 are then repeated for that
-//! partition alone. That is safe, because no message leaves it for a place that was read earlier.
+//! partition alone. That is safe, because no message leaves it for a place that was read earlier. If a transaction has
+//! committed since the boundary, the compacted messages may include a part of it, so another pass follows.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,13 +36,14 @@ use trunkline_api::{Code, Status};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cutoff, DueKey};
-use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, MessageId};
+use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, FeatureVersion, MessageId};
 
+use crate::boundary::{Boundary, last_stable_id};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
-    Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, entry_count,
-    id_count, id_of, large_of, partitioned, progress_in,
+    Contents, FORMAT, FORMAT_OF_FIRST_VERSION, MessageRange, Messages, ObjectReference, PartitionEntry,
+    TopicEntry, TopicIndex, entry_count, id_count, id_of, large_of, partitioned, progress_in,
 };
 use crate::gaps::{GapFinder, compacted_part};
 use crate::location::Location;
@@ -140,6 +142,8 @@ pub async fn create(
         omitted,
         restoring,
         prepared,
+        copied: BTreeSet::new(),
+        overtaken: RefCell::default(),
     };
     let (saved, expired) = run.save_all().await?;
     let topics: Vec<TopicEntry> =
@@ -152,11 +156,12 @@ pub async fn create(
     let object = run.put("contents", contents.encode_to_vec().into()).await?;
     // An upgrade may have been finalized during the copy. A node can use a version before the one that responds here knows
     // that it is active, so the required version counts.
-    let feature_version = Some(cluster.features().await?.required);
+    let required = cluster.features().await?.required;
+    let format = if required >= FeatureVersion::SECOND { FORMAT } else { FORMAT_OF_FIRST_VERSION };
     let summary = Backup {
         number,
         cluster_id,
-        feature_version,
+        feature_version: Some(required),
         started,
         finished: (options.now)(),
         topics: contents.topics.len() as u64,
@@ -169,7 +174,7 @@ pub async fn create(
     };
     retained.push(number);
     let root = Root { summary: summary.clone(), contents: object };
-    Manifest::new(number, cluster_id, retained, Some(root)).commit(location).await?;
+    Manifest::new(format, number, cluster_id, retained, Some(root)).commit(location).await?;
     Ok(summary)
 }
 
@@ -246,6 +251,8 @@ struct Draft {
     producers: Producers,
     /// The producer state covers the messages up to this ID, apart from producers that have been forgotten.
     covered_id: u64,
+    /// The transactions of the messages up to this ID had ended when `covered_id` was read. It is at most that ID.
+    stable_id: u64,
     /// The due time of each saved waiting message, and its position in the partition's delay log.
     waiting_keys: Vec<DueKey>,
     /// The lowest position of a saved subscription in the partition.
@@ -273,6 +280,10 @@ struct Run<'a, C> {
     cluster_id: u64,
     /// The indexes whose objects can be reused.
     bases: BTreeMap<PartitionKey, ObjectReference>,
+    /// The partitions whose entry in `bases` is from an earlier pass.
+    copied: BTreeSet<PartitionKey>,
+    /// The names of the topics in which the current pass has read compacted messages that may be newer than its boundary.
+    overtaken: RefCell<BTreeSet<String>>,
     missing: RefCell<Vec<Gap>>,
     /// The names of the topics that were found deleted, or in the middle of a restore.
     skipped: RefCell<BTreeSet<String>>,
@@ -285,12 +296,12 @@ struct Run<'a, C> {
 }
 
 impl<C: Cluster> Run<'_, C> {
-    /// Runs passes until one loses no message, or more than half as many as the previous one. Returns the partitions of
-    /// the last pass, sorted by name and number, and [`Backup::expired`].
+    /// Runs passes until one has whole transactions, and loses no message or more than half as many as the previous one.
+    /// Returns the partitions of the last pass, sorted by name and number, and [`Backup::expired`].
     async fn save_all(&mut self) -> Result<(Vec<Saved>, Vec<Gap>), Error> {
         // By partition: the first ID and the number of the messages that the first pass with a loss should have saved.
         let mut wanted = BTreeMap::new();
-        let mut expired_before = u64::MAX;
+        let (mut expired_before, mut overtaken_passes) = (u64::MAX, 0);
         let mut saved = loop {
             let saved = self.pass().await?;
             for Saved { topic, entry, wanted_id, .. } in
@@ -301,14 +312,25 @@ impl<C: Cluster> Run<'_, C> {
                     .or_insert((*wanted_id, entry.first_id - *wanted_id + entry.range().count()));
             }
             let expired: u64 = saved.iter().map(Saved::expired_count).sum();
-            if expired == 0 || expired > expired_before / 2 {
+            let overtaken = self.overtaken.take();
+            overtaken_passes += usize::from(!overtaken.is_empty());
+            let loses_fewer = expired > 0 && expired <= expired_before / 2;
+            if !loses_fewer && (overtaken.is_empty() || overtaken_passes >= COPY_ATTEMPTS) {
+                let problem = format!(
+                    "transactions may be saved in part, because a compaction has overtaken the copy {COPY_ATTEMPTS} times"
+                );
+                let gaps = overtaken.into_iter().map(|topic| Gap { topic, problem: problem.clone() });
+                self.missing.get_mut().extend(gaps);
                 break saved;
             }
-            expired_before = expired;
+            if loses_fewer {
+                expired_before = expired;
+            }
             self.missing.get_mut().clear();
             self.omitted.get_mut().clear();
             for Saved { topic, entry, .. } in saved {
                 self.bases.insert(key(&topic), entry.index);
+                self.copied.insert(key(&topic));
                 // The name is removed again if the last pass has the topic.
                 self.skipped.get_mut().insert(topic.name);
             }
@@ -340,6 +362,18 @@ impl<C: Cluster> Run<'_, C> {
             others.extend(further.map(|draft| (key(&draft.topic), draft)));
             topics.extend(self.each(new, |draft| self.read_subscriptions(draft)).await?);
         }
+        let boundary = match Boundary::read_with_offsets(self.cluster).await? {
+            Some((boundary, mut offsets)) => {
+                for draft in &mut topics {
+                    draft.index.offsets = offsets.remove(&draft.topic.topic_id).unwrap_or_default();
+                }
+                Some(boundary)
+            }
+            None => {
+                topics = self.each(topics, |draft| self.read_offsets(draft)).await?;
+                None
+            }
+        };
         let mut drafts = self.each(topics, |draft| self.read_last_id(draft)).await?;
         let mut further = Vec::new();
         for TopicIndex { topic, subscriptions, .. } in drafts.iter().map(|draft| &draft.index) {
@@ -352,7 +386,15 @@ impl<C: Cluster> Run<'_, C> {
             }
         }
         drafts.extend(self.each(further, |draft| self.read_last_id(draft)).await?);
-        let mut saved = self.each(drafts, |draft| self.copy_messages(draft)).await?;
+        let mut saved = self.each(drafts, |draft| self.copy_messages(draft, boundary.as_ref())).await?;
+        let is_overtaken = !self.overtaken.borrow().is_empty();
+        let may_have_parts = match boundary {
+            Some(boundary) if is_overtaken => boundary.is_outdated(self.cluster).await?,
+            _ => false,
+        };
+        if !may_have_parts {
+            self.overtaken.borrow_mut().clear();
+        }
         saved.retain(|saved| !self.omitted.borrow().contains(&saved.topic.topic_id));
         Ok(saved)
     }
@@ -422,6 +464,7 @@ impl<C: Cluster> Run<'_, C> {
     async fn read_producers_and_waiting(&self, mut draft: Draft) -> Result<Draft, Error> {
         let range = topic_range(self.cluster, &draft.topic).await?;
         (draft.index.first_id, draft.covered_id) = (range.first_id, range.last_id);
+        draft.stable_id = last_stable_id(&range);
         draft.producers = self.producers(&draft.topic).await?;
         draft.index.waiting =
             self.waiting(&draft.topic, &mut draft.producers, &mut draft.waiting_keys).await?;
@@ -430,8 +473,13 @@ impl<C: Cluster> Run<'_, C> {
 
     async fn read_subscriptions(&self, mut draft: Draft) -> Result<Draft, Error> {
         draft.index.subscriptions = subscriptions(self.cluster, &draft.topic).await?;
-        draft.index.offsets = offsets(self.cluster, &draft.topic).await?;
         draft.lowest_position = lowest_position(&draft.index.subscriptions, 0);
+        Ok(draft)
+    }
+
+    /// Reads the offsets in a cluster that has no boundary, because it lacks feature version 2.
+    async fn read_offsets(&self, mut draft: Draft) -> Result<Draft, Error> {
+        draft.index.offsets = offsets(self.cluster, &draft.topic).await?;
         Ok(draft)
     }
 
@@ -457,16 +505,20 @@ impl<C: Cluster> Run<'_, C> {
         Ok(draft)
     }
 
-    async fn copy_messages(&self, mut draft: Draft) -> Result<Saved, Error> {
+    async fn copy_messages(&self, mut draft: Draft, boundary: Option<&Boundary>) -> Result<Saved, Error> {
         let (mut base, wanted_id) = (None, draft.index.first_id);
         if let Some(object) = self.bases.get(&key(&draft.topic)) {
             let earlier: TopicIndex = self.location.decode(object).await?;
             base = Some((object, earlier.clone()));
+            if self.copied.contains(&key(&draft.topic)) {
+                // These objects only have messages that existed when the backup began.
+                draft.index.removed_ids = earlier.removed_ids;
+            }
             reuse(&mut draft.index, earlier);
             self.drop_expired(&mut draft.index).await?;
         }
         let mut attempts = CopyAttempts::new();
-        while !self.copy_new_messages(&mut draft).await? {
+        while !self.copy_new_messages(&mut draft, boundary).await? {
             if !attempts.try_again(first_uncopied(&draft.index), draft.index.last_id) {
                 return Err(Status::data_loss(format!(
                     "a compaction has overtaken the copy {COPY_ATTEMPTS} times"
@@ -479,6 +531,7 @@ impl<C: Cluster> Run<'_, C> {
             draft = self.read_last_id(self.read_producers_and_waiting(draft).await?).await?;
             (draft.index.first_id, draft.index.topic, draft.index.removed_ids) =
                 (first_id, topic, removed_ids);
+            self.overtaken.borrow_mut().insert(draft.topic.name.clone());
         }
         let index = TopicIndex { producers: draft.producers.into_saved(), ..draft.index };
         self.put_index(index, base, wanted_id).await
@@ -500,12 +553,13 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     /// Copies the messages that the draft's objects lack. Returns `false` if a compaction has overtaken the copy.
-    async fn copy_new_messages(&self, draft: &mut Draft) -> Result<bool, Error> {
+    async fn copy_new_messages(&self, draft: &mut Draft, boundary: Option<&Boundary>) -> Result<bool, Error> {
         let (index, covered_id) = (&mut draft.index, draft.covered_id);
         let from = first_uncopied(index);
-        // A compacted message has no deduplication key, so the producer state must cover it.
+        // A compacted message has no deduplication key, so the producer state must cover it. It names no transaction either.
         let mut reader = Reader::new(self.cluster, self.transfer, draft.topic.clone(), from, index.last_id)
-            .with_uncompacted_id(covered_id + 1)
+            .with_uncompacted_id(draft.stable_id + 1)
+            .within(boundary)
             .after_compaction(draft.compaction)
             .continuing(index.ranges.last().map(|_| index.compacted_below));
         let (mut batch, mut is_complete) = (Batch::default(), true);
@@ -524,6 +578,11 @@ impl<C: Cluster> Run<'_, C> {
                 Item::Message(message, payload) => {
                     if id_of(&message) > covered_id {
                         draft.producers.add_message(&message);
+                    }
+                    if index.excluded_from == 0 && reader.has_excluded_until(id_of(&message)) {
+                        // The next backup can reuse the objects before this message.
+                        index.ranges.extend(self.put_batch(mem::take(&mut batch)).await?);
+                        index.excluded_from = id_of(&message);
                     }
                     let content = payload.as_ref().map(|payload| payload.content.clone());
                     index.ranges.extend(self.add(&mut batch, *message, content).await?);
@@ -692,7 +751,8 @@ fn first_uncopied(index: &TopicIndex) -> u64 {
     index.ranges.last().map_or(index.first_id, |range| range.last_id + 1)
 }
 
-/// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired.
+/// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired
+/// and precede its [`TopicIndex::excluded_from`].
 /// Gives it none if a compaction has removed messages since, because any object may have one of those.
 fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     // A topic never shrinks, unless the whole cluster was reset to a copy of its disks.
@@ -705,7 +765,8 @@ fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     index.first_id = index.first_id.max(base.first_id);
     index.compacted_below = base.compacted_below;
     index.ranges = base.ranges;
-    index.ranges.retain(|range| range.last_id >= index.first_id);
+    let end = if base.excluded_from > 0 { base.excluded_from } else { u64::MAX };
+    index.ranges.retain(|range| (index.first_id..end).contains(&range.last_id));
 }
 
 #[cfg(test)]

@@ -9,7 +9,9 @@ use trunkline_types::{MessageId, Partition, PartitionedId};
 
 /// The version of the manifests, the data objects and the JSON Lines. Each version only adds fields to the previous one,
 /// so all earlier ones are readable. Raise it for a new field, because an older release would drop that field silently.
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 4;
+/// The version that is written for a cluster with feature version 1.
+pub(crate) const FORMAT_OF_FIRST_VERSION: u32 = 3;
 
 /// The name and the size of a data object.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
@@ -203,6 +205,10 @@ pub(crate) struct TopicIndex {
     /// The number of IDs that the latest compaction before the copy had left without a message. A restore does not need it.
     #[prost(uint64, tag = "19")]
     pub(crate) removed_ids: u64,
+    /// From this ID on, messages can be saved as aborted only because their transaction had not ended. The next backup must
+    /// copy them again. 0 if there are none. A restore does not need it.
+    #[prost(uint64, tag = "20")]
+    pub(crate) excluded_from: u64,
 }
 
 impl TopicIndex {

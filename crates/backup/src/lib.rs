@@ -20,6 +20,7 @@
 //! A run that starts from manifest N − 1 writes only under `data/<N>/`, and commits by creating manifest N. If
 //! another run has taken that number, it has committed nothing. This needs no lock and no clock.
 
+mod boundary;
 mod cluster;
 mod create;
 mod error;

@@ -1,10 +1,10 @@
 //! Exports a topic as JSON Lines, and imports it.
 
 mod json;
+mod spool;
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::{self, BufRead, BufWriter, Read as _, Seek as _, SeekFrom, Write};
+use std::io::{BufRead, Read as _, Write};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -17,13 +17,15 @@ use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
 use self::json::{parse_header, parse_message, write_header, write_message};
+use self::spool::Spool;
+use crate::boundary::Boundary;
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{FORMAT, IdRange, id_of, partitioned, placeholder};
+use crate::format::{FORMAT, FORMAT_OF_FIRST_VERSION, IdRange, id_of, partitioned, placeholder};
 use crate::gaps::GapFinder;
 use crate::manifest::SavedTopic;
 use crate::producers::Producers;
-use crate::reader::{CopyAttempts, Item, Reader, reference_to, topic_range};
+use crate::reader::{Item, Reader, reference_to, topic_range};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 use crate::writer::{RestoredTopic, TopicWriter};
 
@@ -52,6 +54,7 @@ pub struct ImportReport {
 /// ends at its entry in `last_ids`, or else at its current end. A message that expires meanwhile or is declared lost gets
 /// a line with `"lost":true`. Delayed messages that have no ID yet are omitted, as are the IDs that compaction has
 /// removed. The export waits for open transactions, and an aborted or redriven ID gets `"aborted":true` in addition to `lost`.
+/// So do the IDs of a transaction that ends after the export has begun, because its later messages are beyond the ends.
 ///
 /// A compacted topic is first copied to a temporary file. If a compaction overtakes that copy, the partition's range grows
 /// to its new end. If messages expire before they are read, the range starts after them.
@@ -65,6 +68,8 @@ pub async fn export(
     mut output: impl Write,
     progress: OnProgress<'_>,
 ) -> Result<ExportReport, Error> {
+    let boundary = Boundary::read(cluster).await?;
+    let format = if boundary.is_some() { FORMAT } else { FORMAT_OF_FIRST_VERSION };
     let found =
         topic_range(cluster, &v1::TopicReference { name: topic.to_owned(), ..Default::default() }).await?;
     let first = range_of(&found);
@@ -88,18 +93,16 @@ pub async fn export(
     let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
     let is_compacted = topic.options.as_ref().is_some_and(v1::TopicOptions::is_compacted);
     if is_compacted || compacted_below.iter().any(|&below| below > 0) {
-        let mut spool = Spool::create()?;
-        for ((partition, range), limit) in (0_u32..).zip(&mut partitions).zip(id_limits) {
-            *range = spool.add(cluster, &transfer, &reference_to(&topic, partition), *range, limit).await?;
-        }
-        write_header(&mut output, found.cluster_id, &topic, &partitions)?;
+        let mut spool = Spool::create(cluster, &transfer, &topic, &partitions, &id_limits)?;
+        partitions = spool.fill(boundary.is_some()).await?;
+        write_header(&mut output, format, found.cluster_id, &topic, &partitions)?;
         spool.copy_to(&mut output)?;
     } else {
-        write_header(&mut output, found.cluster_id, &topic, &partitions)?;
+        write_header(&mut output, format, found.cluster_id, &topic, &partitions)?;
         let readers = (0_u32..).zip(&partitions).map(|(partition, range)| {
             let reference = reference_to(&topic, partition);
             let reader = Reader::new(cluster, &transfer, reference, range.first_id, range.last_id);
-            (partition, reader.with_uncompacted_id(0))
+            (partition, reader.with_uncompacted_id(0).within(boundary.as_ref()))
         });
         // Each new reader reports its messages, so the progress starts with their total.
         for (partition, reader) in Vec::from_iter(readers) {
@@ -285,80 +288,5 @@ impl<R: BufRead> Lines<R> {
 
     fn invalid(&self, problem: impl Display) -> Error {
         Error::InvalidLine { line: self.number, problem: problem.to_string() }
-    }
-}
-
-/// Collects the lines of a compacted topic in a temporary file, because the header of an export must state their ranges, and
-/// a compaction can change those. The file is deleted when this is dropped.
-struct Spool(BufWriter<File>);
-
-impl Spool {
-    fn create() -> io::Result<Self> {
-        Ok(Self(BufWriter::new(tempfile::tempfile()?)))
-    }
-
-    /// Appends the lines of one partition, and returns their range. After a compaction it continues to the partition's new
-    /// end, but not beyond `id_limit`, because a message there may have replaced one in `range`.
-    async fn add(
-        &mut self,
-        cluster: &impl Cluster,
-        transfer: &Transfer<'_>,
-        topic: &v1::TopicReference,
-        range: IdRange,
-        id_limit: u64,
-    ) -> Result<IdRange, Error> {
-        let IdRange { mut first_id, mut last_id, .. } = range;
-        let start = self.0.stream_position()?;
-        let (mut next_id, mut finder, mut compacted_below) = (first_id, GapFinder::new(first_id), 0);
-        let mut attempts = CopyAttempts::new();
-        loop {
-            let mut reader = Reader::new(cluster, transfer, topic.clone(), next_id, last_id)
-                .continuing((next_id > first_id).then_some(compacted_below));
-            let mut is_complete = true;
-            while let Some(item) = reader.next().await? {
-                let discards_lines = match item {
-                    Item::Message(message, payload) => {
-                        finder.add(id_of(&message));
-                        next_id = id_of(&message) + 1;
-                        write_message(
-                            &mut self.0,
-                            topic.partition,
-                            *message,
-                            payload.map(|payload| payload.content),
-                        )?;
-                        false
-                    }
-                    // The expired IDs may include a tombstone for an earlier line.
-                    Item::Expired(ids) => {
-                        first_id = ids.end;
-                        true
-                    }
-                    Item::Overtaken { missed_tombstones } => {
-                        is_complete = false;
-                        missed_tombstones
-                    }
-                };
-                if discards_lines {
-                    self.0.seek(SeekFrom::Start(start))?;
-                    self.0.get_ref().set_len(start)?;
-                    (next_id, finder) = (first_id, GapFinder::new(first_id));
-                }
-            }
-            if is_complete {
-                return Ok(IdRange { first_id, last_id, compacted: finder.compacted() });
-            }
-            let found = topic_range(cluster, topic).await?;
-            if !attempts.try_again(next_id, last_id) || found.compacted_below > id_limit.saturating_add(1) {
-                return Err(Error::Compacted(topic.name.clone()));
-            }
-            (last_id, compacted_below) = (found.last_id.min(id_limit), reader.compacted_below());
-        }
-    }
-
-    /// Writes all lines to `output`.
-    fn copy_to(mut self, output: &mut impl Write) -> io::Result<()> {
-        // A seek flushes the buffer.
-        self.0.rewind()?;
-        io::copy(self.0.get_mut(), output).map(drop)
     }
 }

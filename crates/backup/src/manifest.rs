@@ -82,7 +82,7 @@ pub(crate) struct Root {
 /// One commit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    format: u32,
+    pub(crate) format: u32,
     pub(crate) number: u64,
     #[serde(with = "as_text")]
     pub(crate) cluster_id: u64,
@@ -99,9 +99,15 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    pub(crate) fn new(number: u64, cluster_id: u64, retained: Vec<u64>, backup: Option<Root>) -> Self {
+    pub(crate) fn new(
+        format: u32,
+        number: u64,
+        cluster_id: u64,
+        retained: Vec<u64>,
+        backup: Option<Root>,
+    ) -> Self {
         let (run_id, sha256) = (rand::random(), String::new());
-        let mut manifest = Self { format: FORMAT, number, cluster_id, run_id, retained, backup, sha256 };
+        let mut manifest = Self { format, number, cluster_id, run_id, retained, backup, sha256 };
         manifest.sha256 = manifest.hash();
         manifest
     }

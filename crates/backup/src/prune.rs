@@ -74,7 +74,7 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
     // A backup that can still commit has a higher number, and shares objects only with the retained backups.
     let number = latest.number + u64::from(!removed.is_empty());
     if number > latest.number && !options.dry_run {
-        let manifest = Manifest::new(number, latest.cluster_id, retained.clone(), None);
+        let manifest = Manifest::new(latest.format, number, latest.cluster_id, retained.clone(), None);
         manifest.commit(&location.with_stored_recipients().await?).await?;
     }
     let mut unused = location.list("data").await?;

@@ -11,6 +11,7 @@ use trunkline_api::v1::{self, backup_service};
 use trunkline_api::{Code, Status};
 use trunkline_types::access::PrincipalQuota;
 
+use crate::boundary::Boundary;
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{describe_payload, id_count, id_of, large_of, partitioned, placeholder};
@@ -71,6 +72,10 @@ pub(crate) struct Reader<'a, C> {
     compacted_below: Option<u64>,
     /// See [`Self::after_compaction`].
     compaction_min: (u64, u64),
+    /// See [`Self::within`].
+    boundary: Option<&'a Boundary>,
+    /// The first ID whose transaction is not in `boundary`.
+    first_excluded: Option<u64>,
     /// The next messages.
     page: VecDeque<v1::SavedMessage>,
 }
@@ -93,6 +98,8 @@ impl<'a, C: Cluster> Reader<'a, C> {
             compacted_below_max: last_id.saturating_add(1),
             compacted_below: None,
             compaction_min: (0, 0),
+            boundary: None,
+            first_excluded: None,
             page: VecDeque::new(),
         }
     }
@@ -107,6 +114,17 @@ impl<'a, C: Cluster> Reader<'a, C> {
     /// `tombstones_removed_below`, so that it returns no message that the compaction has removed.
     pub(crate) fn after_compaction(self, compaction_min: (u64, u64)) -> Self {
         Self { compaction_min, ..self }
+    }
+
+    /// Makes the reader return the messages of transactions outside `boundary` as aborted. A compacted message no longer names its
+    /// transaction, so the caller must also limit the compactions with [`Self::with_uncompacted_id`].
+    pub(crate) fn within(self, boundary: Option<&'a Boundary>) -> Self {
+        Self { boundary, ..self }
+    }
+
+    /// Returns whether a message up to `id` was replaced because of [`Self::within`].
+    pub(crate) fn has_excluded_until(&self, id: u64) -> bool {
+        self.first_excluded.is_some_and(|first| first <= id)
     }
 
     /// Continues an earlier reader, whose [`Self::compacted_below`] was this value.
@@ -158,6 +176,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
             }
             self.transfer.done(0, response.encoded_len() as u64).await;
             self.page = response.messages.into();
+            self.exclude_later_transactions(&response.transactions);
             if response.earliest > from {
                 return Ok(Some(self.skip_to(response.earliest).await));
             }
@@ -169,6 +188,18 @@ impl<'a, C: Cluster> Reader<'a, C> {
             }
         }
         Ok(None)
+    }
+
+    /// Replaces the messages of the page whose transactions are outside the boundary. `transactions` has their numbers.
+    fn exclude_later_transactions(&mut self, transactions: &[u64]) {
+        let Some(boundary) = self.boundary else { return };
+        for (message, &number) in self.page.iter_mut().zip(transactions) {
+            if number != 0 && !boundary.contains(number) {
+                let id = id_of(message);
+                *message = v1::SavedMessage { aborted: true, ..placeholder(id, message.commit_time) };
+                self.first_excluded.get_or_insert(id);
+            }
+        }
     }
 
     async fn wait_for_store(&self, since: Instant) -> Result<(), Error> {
@@ -270,7 +301,8 @@ pub(crate) async fn offsets(
 ) -> Result<Vec<v1::SavedOffsets>, Status> {
     let (mut offsets, mut page_token) = (Vec::new(), String::new());
     loop {
-        let request = v1::ListSavedOffsetsRequest { topic: Some(topic.clone()), page_token };
+        let request =
+            v1::ListSavedOffsetsRequest { topic: Some(topic.clone()), page_token, all_topics: false };
         let page = cluster.call(backup_service::LIST_SAVED_OFFSETS, request).await?;
         offsets.extend(page.consumer_groups);
         page_token = page.next_page_token;

@@ -8,6 +8,7 @@ mod formats;
 mod offsets;
 mod partitions;
 mod store;
+mod transactions;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

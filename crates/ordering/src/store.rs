@@ -61,5 +61,5 @@ pub use release::{ReleaseFailover, RoundBuilder};
 pub use reports::{Reporter, TopicProgressReporter};
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};
-pub use topic::{IndexRun, TopicIndex, TransactionBounds};
+pub use topic::{Hold, IndexRun, TopicIndex, TransactionBounds};
 pub use unknown::UnknownTopics;

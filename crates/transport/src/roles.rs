@@ -73,6 +73,8 @@ const RULES: &[Rule] = &[
     (offset::SCAN_CONSUMER_GROUPS.path(), &[POP], &[POSITION]),
     (transaction::CHANGE_TRANSACTION.path(), &[POP], &[POSITION]),
     (transaction::SCAN_TRANSACTIONS.path(), &[POP], &[POSITION]),
+    (transaction::READ_BOUNDARY.path(), &[POP], &[POSITION]),
+    (transaction::PAUSE_COMMITS.path(), &[POP], &[POSITION]),
     (transaction::ADVANCE_OFFSETS.path(), &[POSITION], &[POSITION]),
     (membership::FORWARD_MEMBER_CALL.path(), &[POP], &[POP]),
     (order::SESSION.path(), &[STORE], &[ID]),

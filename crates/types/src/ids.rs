@@ -484,6 +484,10 @@ impl ProducerId {
     /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
     pub const RESTORE: Self = Self(*b"trunkline-import");
 
+    /// Like [`Self::RESTORE`], for the placeholders of aborted records. The ordering group reports their IDs as aborted.
+    /// Needs feature version 2.
+    pub const RESTORE_ABORTED: Self = Self(*b"trunkline-aborts");
+
     /// The reserved producer of the records that copy a delayed message to its topic. Their sequence number is the
     /// message's release number. The ordering group discards such a record unless it has the next number.
     pub const RELEASE: Self = Self(*b"trunkline-delays");
@@ -522,10 +526,10 @@ impl ProducerId {
             || self.is_transactional()
     }
 
-    /// Returns `true` for [`Self::RESTORE`], [`Self::RELEASE`] and [`Self::COMPACTION`]. Clients cannot use them, and the
+    /// Returns `true` for the producers of restores, delayed delivery and compaction. Clients cannot use them, and the
     /// cluster keeps no deduplication state for them.
     pub fn is_reserved(&self) -> bool {
-        [Self::RESTORE, Self::RELEASE, Self::COMPACTION].contains(self)
+        [Self::RESTORE, Self::RESTORE_ABORTED, Self::RELEASE, Self::COMPACTION].contains(self)
     }
 
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the

@@ -283,6 +283,8 @@ pub const TRANSACTION_PARTITIONS_MAX: usize = 8_192;
 pub const TRANSACTION_RANGES_MAX: usize = 1 << 21;
 /// The age in milliseconds from which `trunkline status`, the console and the metrics name an open transaction.
 pub const TRANSACTION_LONG_MS: u64 = 5_000;
+/// The longest time for which one call of a backup can delay the commits of transactions, in milliseconds.
+pub const COMMIT_PAUSE_MS_MAX: u32 = 30_000;
 /// Maximum length of a transactional ID. Every Raft entry of its transactions contains it.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1_024;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the

@@ -295,9 +295,7 @@ impl Topics {
             compaction: existing.and_then(Topic::compacted).map(Into::into),
             ..OrderFindTopicResponse::default()
         };
-        let commit_time_ms = self.voter.clocks.range(member.id()).map_or(0, |range| {
-            range.at_least(member.view().commit_ms_min()).estimate_ms(self.voter.clocks.own_ms())
-        });
+        let commit_time_ms = member.estimated_ms(&self.voter.clocks).unwrap_or(0);
         Ok(member.read(|state| {
             let response = match request.name.as_str() {
                 "" => {
@@ -472,9 +470,8 @@ async fn has_backlog(ctx: &NodeContext, member: &Member, topic: TopicId, deadlin
     for some in partitions.chunks(POSITION_QUERIES_MAX) {
         unread.extend(timeout_at(deadline, acknowledged(ctx.clone(), some.to_vec())).await.ok()?);
     }
-    let consumed = Vec::from_iter(unread.keys().copied().filter(|id| unread[id] != NO_CONSUMER));
     // The stores come first, so that a message that gets its ID meanwhile is found in one of the two places.
-    let has_unordered = has_unordered(ctx, &consumed, deadline).await;
+    let has_unordered = ask_stores(ctx, &mut unread, deadline).await;
     member.confirm(deadline).await.ok()?;
     member.read(|state| {
         for partition in state.topics().partitions(topic) {
@@ -488,13 +485,19 @@ async fn has_backlog(ctx: &NodeContext, member: &Member, topic: TopicId, deadlin
     })
 }
 
-/// Returns whether a store has messages of `partitions` that have no ID yet. An acknowledged message is on two stores (I1), so
-/// one replica of each partition need not respond.
-async fn has_unordered(ctx: &NodeContext, partitions: &[TopicId], deadline: Instant) -> Option<bool> {
+/// Returns whether a store has messages without an ID in a partition that has a consumer. An acknowledged message is on two
+/// stores (I1), so one replica of each partition need not respond.
+///
+/// `unread` has the first unacknowledged ID of each partition. If only aborted IDs follow it, it is moved past them.
+async fn ask_stores(
+    ctx: &NodeContext,
+    unread: &mut BTreeMap<TopicId, MessageId>,
+    deadline: Instant,
+) -> Option<bool> {
     let map = ctx.map();
     let (mut by_store, mut needed) =
         (BTreeMap::<&str, Vec<TopicQuery>>::new(), BTreeMap::<u64, usize>::new());
-    for id in partitions {
+    for (id, first) in unread.iter().filter(|(_, first)| **first != NO_CONSUMER) {
         let mut stores = replicas(&map, id.bucket());
         stores.retain(|store| map.datacenter(&store.datacenter).is_some_and(|datacenter| !datacenter.lost));
         needed.insert(id.0, stores.len().max(2) - 1);
@@ -502,7 +505,7 @@ async fn has_unordered(ctx: &NodeContext, partitions: &[TopicId], deadline: Inst
             by_store
                 .entry(store.address.as_str())
                 .or_default()
-                .push(TopicQuery { topic_id: id.0, message_id: 0 });
+                .push(TopicQuery { topic_id: id.0, message_id: first.0.max(1) });
         }
     }
     let (until, mut calls) =
@@ -525,6 +528,11 @@ async fn has_unordered(ctx: &NodeContext, partitions: &[TopicId], deadline: Inst
     for (query, found) in join_all(calls).await.into_iter().flatten() {
         if found.has_unordered {
             return Some(true);
+        }
+        let end = found.watermark.saturating_add(1);
+        let readable = end.saturating_sub(query.message_id.max(found.earliest));
+        if !found.unavailable && (found.only_aborted || found.compacted_after >= readable) {
+            unread.entry(TopicId(query.topic_id)).and_modify(|first| *first = MessageId(end).max(*first));
         }
         needed
             .entry(query.topic_id)

@@ -9,6 +9,7 @@
 //! - `offsets` does both for the offsets of consumer groups.
 //! - `record` converts between saved messages and records.
 
+mod boundary;
 mod offsets;
 mod record;
 mod restore;
@@ -106,6 +107,8 @@ impl BackupService for BackupServer {
         reading(Limits::BULK_READ, Audit::Denials);
     const LIST_SAVED_OFFSETS: Declaration<v1::ListSavedOffsetsRequest> =
         reading(Limits::BULK_READ, Audit::Denials);
+    const GET_TRANSACTION_BOUNDARY: Declaration<v1::GetTransactionBoundaryRequest> =
+        reading(Limits::BULK_READ, Audit::Denials);
     const LIST_SAVED_PRODUCERS: Declaration<v1::ListSavedProducersRequest> =
         reading(Limits::BULK_READ, Audit::Denials);
     const GET_TOPIC_RANGE: Declaration<v1::GetTopicRangeRequest> =
@@ -146,6 +149,14 @@ impl BackupService for BackupServer {
         request: v1::ListSavedOffsetsRequest,
     ) -> Result<v1::ListSavedOffsetsResponse, PopError> {
         self.offsets.list(request, validate::deadline(&context)).await
+    }
+
+    async fn get_transaction_boundary(
+        &self,
+        context: CallContext,
+        request: v1::GetTransactionBoundaryRequest,
+    ) -> Result<v1::GetTransactionBoundaryResponse, PopError> {
+        boundary::read(&self.saver.shared, request, validate::deadline(&context)).await
     }
 
     async fn list_saved_producers(
@@ -250,6 +261,8 @@ struct FoundTopic {
     earliest_id: MessageId,
     /// The partition's next ID.
     next_id: MessageId,
+    /// The first ID that an open transaction holds back, or 0.
+    open_from: MessageId,
     /// The partition's latest compaction.
     compaction: Option<Compaction>,
 }
@@ -305,6 +318,7 @@ impl FoundTopic {
             partition_id: topics.layout().partition_id(id, partition),
             earliest_id,
             next_id,
+            open_from: MessageId(range.open_from),
             compaction,
         })
     }

@@ -30,6 +30,9 @@ use crate::error::{PopError, invalid};
 use crate::shared::Shared;
 use crate::shared::calls::validate::{at_most, deadline};
 
+/// A paused commit fails this long before its deadline, because it would have too little time left.
+const PAUSE_MARGIN: Duration = Duration::from_millis(500);
+
 /// Serves the calls of `TransactionService`.
 pub(crate) struct TransactionServer {
     pub(crate) shared: Arc<Shared>,
@@ -106,9 +109,21 @@ impl Call<'_> {
             let admitted = Caller { is_admitted: true, ..self.caller.clone() };
             guard.admit(&admitted, Cost::Change, request.encoded_len() as u64, self.deadline).await?;
             request.stamp = Some(response.number);
-            let answer = peers.propose_to_voters(group, CHANGE_TRANSACTION, &request, self.deadline).await?;
-            response = answer.response;
-            if !answer.is_only_attempt && response.error() != TransactionError::Unspecified {
+            let mut is_only_attempt = true;
+            response = loop {
+                let answer =
+                    peers.propose_to_voters(group, CHANGE_TRANSACTION, &request, self.deadline).await?;
+                is_only_attempt &= answer.is_only_attempt;
+                // A voter waits before it reports a pause, so this needs no backoff until the deadline is near.
+                if answer.response.outcome() != TransactionOutcome::Paused {
+                    break answer.response;
+                }
+                if Instant::now() + PAUSE_MARGIN >= self.deadline {
+                    let message = "a backup has paused the commits of transactions; retry";
+                    return Err(status::unavailable(reason::STALE, message).into());
+                }
+            };
+            if !is_only_attempt && response.error() != TransactionError::Unspecified {
                 // An earlier attempt may have taken effect, so the rejection could be untrue.
                 response.set_outcome(TransactionOutcome::Conflict);
             }
@@ -303,6 +318,6 @@ impl TransactionService for TransactionServer {
         context: CallContext,
         request: v1::ListHeldPartitionsRequest,
     ) -> Result<v1::ListHeldPartitionsResponse, PopError> {
-        listings::held_partitions(&self.shared, &context.caller, &request.topic, deadline(&context)).await
+        listings::held_partitions(&self.shared, &context.caller, &request, deadline(&context)).await
     }
 }

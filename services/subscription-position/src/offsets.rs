@@ -130,6 +130,7 @@ fn page(groups: &ConsumerGroups, request: &ScanConsumerGroupsRequest) -> ScanCon
             let mut stored = convert::stored(group.name(), group.header(), false);
             if request.with_offsets {
                 stored.offsets = convert::stored_offsets(group, topic, groups.hour());
+                stored.pending_transactions = group.pending_transactions().map(|number| number.0).collect();
             }
             bytes += stored.encoded_len();
             page.consumer_groups.push(stored);

@@ -1,9 +1,12 @@
 //! The gRPC service `TransactionCoordinatorService`.
 
 mod coordinator;
+mod pause;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_api::v1::ProducerEpoch;
 use trunkline_cluster::peers::PeerSelector;
@@ -13,14 +16,15 @@ use trunkline_ports::NodeContext;
 use trunkline_ports::services::TransactionCoordinatorService;
 use trunkline_rpc::CallContext;
 use trunkline_types::access::NamePattern;
-use trunkline_types::limits::{PAGE_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX};
+use trunkline_types::limits::{COMMIT_PAUSE_MS_MAX, PAGE_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX};
 use trunkline_types::transactions::{Advance, TransactionNumber};
 use trunkline_types::{ClusterMap, GroupId, ProducerOwner};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::change_transaction_request::Change as Requested;
 use trunkline_wire::internal::{
     AdvanceTransactionRequest, AdvanceTransactionResponse, ChangeTransactionRequest,
-    ChangeTransactionResponse, DecideTransaction, ScanTransactionsRequest, ScanTransactionsResponse,
+    ChangeTransactionResponse, DecideTransaction, PauseCommitsRequest, PauseCommitsResponse,
+    ReadBoundaryRequest, ReadBoundaryResponse, ScanTransactionsRequest, ScanTransactionsResponse,
     StartProducer, TransactionOutcome,
 };
 
@@ -28,11 +32,16 @@ use crate::error::{PositionError, at_most};
 use crate::groups::{PositionGroups, admit};
 use crate::{convert, offsets};
 use coordinator::Coordinator;
+use pause::CommitPause;
+
+/// The longest time for which one call waits for the end of a pause. Its caller would take a slower voter for a failed one.
+const PAUSE_WAIT: Duration = Duration::from_millis(400);
 
 /// Serves the calls that concern transactions.
 pub(crate) struct TransactionServer {
     peers: PeerSelector,
     groups: Arc<PositionGroups>,
+    pause: CommitPause,
 }
 
 impl TransactionServer {
@@ -42,7 +51,7 @@ impl TransactionServer {
         for member in groups.iter() {
             ctx.process.spawn("transaction-timers", Coordinator::new(&peers, &groups, member).run_timers());
         }
-        Self { peers, groups }
+        Self { peers, groups, pause: CommitPause::new() }
     }
 }
 
@@ -66,6 +75,11 @@ impl TransactionCoordinatorService for TransactionServer {
             owner: request.owner.map(|owner| ProducerOwner(owner.to_be_bytes())),
             ..coordinator.change(name, TransactionNumber(request.stamp.unwrap_or(0)), action)
         };
+        let is_commit = request.stamp.is_some() && matches!(change.action, Action::End { commit: true, .. });
+        if is_commit && !self.pause.wait(until.min(Instant::now() + PAUSE_WAIT)).await {
+            let outcome = TransactionOutcome::Paused.into();
+            return Ok(ChangeTransactionResponse { outcome, ..Default::default() });
+        }
         let decision = match request.stamp {
             Some(_) => Decision::Answer(coordinator.write(&change, until).await?),
             None => coordinator.stamp(&change, until).await?,
@@ -98,6 +112,29 @@ impl TransactionCoordinatorService for TransactionServer {
             page.transactions.push(summary);
         }
         Ok(page)
+    }
+
+    async fn read_boundary(
+        &self,
+        context: CallContext,
+        request: ReadBoundaryRequest,
+    ) -> Result<ReadBoundaryResponse, PositionError> {
+        let until = admit(self.peers.ctx(), &context, request.envelope.as_ref())?;
+        let group = GroupId::from_u32(request.position_group).ok_or(Malformed("position_group"))?;
+        let member = self.groups.get(group)?;
+        member.group.confirm(until).await?;
+        let boundary = member.state.read().transactions().boundary();
+        Ok(ReadBoundaryResponse { boundary: Some(boundary) })
+    }
+
+    async fn pause_commits(
+        &self,
+        context: CallContext,
+        request: PauseCommitsRequest,
+    ) -> Result<PauseCommitsResponse, PositionError> {
+        admit(self.peers.ctx(), &context, request.envelope.as_ref())?;
+        self.pause.set(Duration::from_millis(request.pause_ms.min(COMMIT_PAUSE_MS_MAX).into()));
+        Ok(PauseCommitsResponse {})
     }
 
     async fn advance_offsets(

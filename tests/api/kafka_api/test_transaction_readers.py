@@ -13,7 +13,7 @@ from operability.test_console import Console
 from web import Web, take
 
 from kafka_api.libraries import Librdkafka
-from kafka_api.wire import connect, values
+from kafka_api.wire import Record, connect, values
 
 COMPACT = {"cleanup_policy": "CLEANUP_POLICY_COMPACT", "compaction_lag_max": seconds(1)}
 
@@ -84,6 +84,68 @@ def test_aborted_end_is_no_lag_and_ends_a_search(shared, nyc, topic):
     assert [line["payload"] for line in lines(shared.cli("tail", topic, "--last", "1", "--json"))] == ["first"]
     with trunkline.connect(shared.endpoints["nyc"]) as package:
         assert list(package.tail(topic, start=2, follow=False)) == []
+
+
+def test_aborted_records_neither_count_in_a_copy_nor_prevent_a_deletion(shared, nyc, broker, topic):
+    nyc.CreateTopic()
+    broker.write(topic, Record(b"undated", timestamp=-1))
+    Writer(shared, topic).open(*[b"aborted"] * 100).abort()
+    copy = nyc.using(topic=f"{topic}-copy")
+    shared.cli("import", f"{topic}-copy", input=shared.cli("export", topic).stdout)
+    copy.subscribe(start={"message_id": 2})
+    assert copy.push(b"new") == [102]
+    wait_until(lambda: copy.GetSubscription().status.lag_messages == 1)
+    undated = broker.read(f"{topic}-copy", 2)[0]
+    assert (undated.timestamp, undated.has_append_time) == (-1, False)
+
+    google = PubSub(shared.endpoints["nyc"])
+    assert broker.commit(topic, topic, 1) == "NONE"
+    google.publisher.delete_topic(topic=google.topic_path(topic))
+    with fails("NOT_FOUND"):
+        nyc.GetTopic()
+
+
+@pytest.mark.slow
+def test_ttl_does_not_run_while_a_transaction_is_open(shared, nyc, topic):
+    nyc.CreateTopic(options={"default_ttl": seconds(5)})
+    writer = Writer(shared, topic).open(b"debit")
+    nyc.push(b"other")
+    stays(lambda: not nyc.Read(from_=1).messages, 6)
+    writer.client.produce(topic, b"credit", partition=0)
+    writer.commit()
+    nyc.subscribe(start={"message_id": 1})
+    deliveries = nyc.pop(3)
+    assert payloads(deliveries) == [b"debit", b"other", b"credit"]
+    assert deliveries[0].message.expire_time == deliveries[2].message.expire_time
+
+
+@pytest.mark.slow
+def test_backups_of_a_running_job_have_whole_transactions(dev, tmp_path):
+    client, topics = dev.client(), ("debits", "credits")
+    for name in (*topics, "input"):
+        client.CreateTopic(topic=name)
+    client.using(topic="input").push(*[b"task"] * 1000)
+    job, group = Writer(dev, "debits"), confluent_kafka.Consumer({"group.id": "g"}).consumer_group_metadata()
+    job.client.list_topics("credits", TIMEOUT)
+
+    def transfer(number):
+        job.open(b"debit").client.produce("credits", b"credit", partition=0)
+        job.client.send_offsets_to_transaction([confluent_kafka.TopicPartition("input", 0, number)], group, TIMEOUT)
+        job.commit()
+
+    transfer(count := 1)
+    with ThreadPoolExecutor() as pool, connect(dev) as broker:
+        for nth in range(3):
+            before, backup = count, pool.submit(dev.cli, "backup", "create", "--to", tmp_path / "backups")
+            while not backup.done():
+                transfer(count := count + 1)
+            backup.result()
+            for name in (*topics, "input"):
+                dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", name, "--as", f"{name}-{nth}")
+            offset = broker.committed("g")[f"input-{nth}", 0]
+            exported = [lines(dev.cli("export", f"{name}-{nth}")) for name in topics]
+            assert [sum("payload" in line for line in one) for one in exported] == [offset, offset]
+            assert offset >= before
 
 
 def test_latest_is_before_an_open_transaction(shared, nyc, topic):

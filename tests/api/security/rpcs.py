@@ -96,7 +96,7 @@ BY_NAME = {method.name: method for method in METHODS}
 BACKUP_CALLS = [
     f"BackupService/{name}"
     for name in (
-        *"ListSavedSubscriptions ListSavedOffsets ListSavedProducers GetTopicRange ReadSavedMessages".split(),
+        *"ListSavedSubscriptions ListSavedOffsets ListSavedProducers GetTransactionBoundary GetTopicRange ReadSavedMessages".split(),
         *"BeginRestore RestoreSubscription RestoreOffsets RestoreProducers RestoreMessages RestoreLargeMessage FinishRestore".split(),
     )
 ]
@@ -168,8 +168,8 @@ PERMISSIONS = {
     **dict.fromkeys(consumer_group_requests("any", "any"), {"group"}),
     **dict.fromkeys(transaction_requests("any", "any"), {"transaction"}),
     "TransactionService/ListHeldPartitions": {"push", "consume", "manage"},
-    **dict.fromkeys(BACKUP_CALLS[:5], {"backup"}),
-    **dict.fromkeys(BACKUP_CALLS[5:], {"admin"}),
+    **dict.fromkeys(BACKUP_CALLS[:6], {"backup"}),
+    **dict.fromkeys(BACKUP_CALLS[6:], {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
 # The calls on dead letters also need the consume permission on this topic. A redrive also needs push on its own topic.
@@ -218,6 +218,7 @@ class Target:
         restore = {"restore_id": 1, "source_cluster_id": 1, "source_topic_id": self.topic_id, "first_id": 1, "last_id": 1}
         return {
             **dict.fromkeys(BACKUP_CALLS, reference),
+            "BackupService/GetTransactionBoundary": {},
             "BackupService/ReadSavedMessages": reference | {"from": 1, "last_id": 1},
             "BackupService/BeginRestore": {"topic": f"{self.topic}.new", "restore": restore},
             "BackupService/RestoreSubscription": reference | {"subscription": {"consumer": "new"}},

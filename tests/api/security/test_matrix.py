@@ -54,7 +54,7 @@ INTERNAL = {
         ("LowestPositions", {ID}),
     ),
     **rows("OffsetService", {POSITION}, ("ChangeConsumerGroup FindConsumerGroup ScanConsumerGroups", {POP})),
-    **rows("TransactionCoordinatorService", {POSITION}, ("ChangeTransaction ScanTransactions", {POP}), ("AdvanceOffsets", {POSITION})),
+    **rows("TransactionCoordinatorService", {POSITION}, ("ChangeTransaction ScanTransactions ReadBoundary PauseCommits", {POP}), ("AdvanceOffsets", {POSITION})),
     **rows("MembershipService", {POP}, ("ForwardMemberCall", {POP})),
     **rows("BrokerService", {ID}, ("ExchangeGateways", {POP})),
     **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch FindStalls SubscriptionChanged Ping", {POP})),
@@ -243,7 +243,7 @@ MONITOR = {
 # All that each permission allows, beyond the calls of every principal.
 CLUSTER_WIDE = {
     "monitor": MONITOR,
-    "backup": {*MONITOR, *BACKUP_CALLS[:5], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
+    "backup": {*MONITOR, *BACKUP_CALLS[:6], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
     "operate": {*MONITOR, "TransactionService/AbortTransaction", *(name for name in ADMIN if name.startswith("AdminService/"))},
 }
 

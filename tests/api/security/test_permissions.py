@@ -64,9 +64,9 @@ def test_backup_calls_need_admin(secured):
 
     secured.change_policy("acl grant backup-admin admin", "acl grant backup-user push,consume,manage --prefix backup.")
     requests = Target(secured, "backup.", with_large_message=False).public_requests()
-    assert results("backup-user") == ["PERMISSION_DENIED"] * 12
+    assert results("backup-user") == ["PERMISSION_DENIED"] * 13
     # The last six calls name a topic that is not being restored.
-    assert results("backup-admin") == ["OK"] * 6 + ["FAILED_PRECONDITION"] * 6
+    assert results("backup-admin") == ["OK"] * 7 + ["FAILED_PRECONDITION"] * 6
 
 
 def test_denial_does_not_reveal_whether_a_topic_exists(secured, tenant):

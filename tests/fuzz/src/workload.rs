@@ -244,6 +244,8 @@ async fn back_up(near: &Client) -> Result<(), Status> {
     let source = reference(range.topic).unwrap_or_default();
     let list = message!(ListSavedSubscriptionsRequest { topic: source.clone() });
     near.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?;
+    near.call(backup_service::GET_TRANSACTION_BOUNDARY, &v1::GetTransactionBoundaryRequest::default())
+        .await?;
     let list = message!(ListSavedOffsetsRequest { topic: source.clone() });
     let offsets = near.call(backup_service::LIST_SAVED_OFFSETS, &list).await?.consumer_groups.pop();
     let list = message!(ListSavedProducersRequest { topic: source.clone() });

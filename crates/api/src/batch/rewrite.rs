@@ -41,6 +41,13 @@ impl RecordBatch {
         self.with_header(attributes(&self.bytes) | LOG_APPEND_TIME, push_time_ms.cast_signed())
     }
 
+    /// Returns a copy for which Kafka's clients show the timestamp -1 instead of the push time. The batch must come from
+    /// [`Self::encode`], and none of its messages may have a timestamp.
+    #[must_use]
+    pub fn without_push_time(&self) -> Self {
+        self.with_header(attributes(&self.bytes) & !LOG_APPEND_TIME, NO_TIMESTAMP)
+    }
+
     /// Returns a copy that has `algorithm`, even if that makes it larger. For `level`, see `BatchRules.compression_level`.
     #[must_use]
     pub fn with_compression(&self, opened: &Records, algorithm: Compression, level: Option<i32>) -> Self {

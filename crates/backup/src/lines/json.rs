@@ -12,12 +12,13 @@ use trunkline_json::{CONTENT_FIELDS, from_json, json_name, to_json, with_fields}
 use trunkline_types::hash64;
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 
-use crate::format::{CompactedPart, FORMAT, IdRange, describe_payload, placeholder};
+use crate::format::{CompactedPart, IdRange, describe_payload, placeholder};
 use crate::writer::{Source, restored_partition};
 
 /// Writes the first line.
 pub(super) fn write_header(
     output: &mut impl Write,
+    format: u32,
     cluster_id: u64,
     topic: &v1::Topic,
     partitions: &[IdRange],
@@ -27,7 +28,7 @@ pub(super) fn write_header(
         Vec::from_iter([cluster_id, topic.topic_id].into_iter().chain(ids).flat_map(u64::to_be_bytes));
     let header = json!({
         "kind": "topic",
-        "format": FORMAT,
+        "format": format,
         // Equal in exports of the same messages, so that either can resume an import.
         "restoreId": hash64(&identity).to_string(),
         "clusterId": cluster_id.to_string(),
@@ -84,7 +85,8 @@ pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, O
     let mut special = take(&mut line, &["kind", "payload", "payload_base64", "timestamp"]);
     let content = [&CONTENT_FIELDS[..], &["null_payload", "producer_id", "producer_sequence"][..]].concat();
     let mut message: v1::Message = from_json(take(&mut line, &content))?;
-    let saved: v1::SavedMessage = from_json(take(&mut line, &["commit_time", "lost", "aborted"]))?;
+    let saved: v1::SavedMessage =
+        from_json(take(&mut line, &["commit_time", "lost", "aborted", "no_timestamp"]))?;
     let mut received: v1::ReceivedMessage = from_json(line)?;
     let (partition, commit_time) =
         (std::mem::take(&mut received.partition), Some(saved.commit_time.unwrap_or_default()));

@@ -10,8 +10,9 @@ use prost::Message;
 use trunkline_api::convert::timestamp;
 use trunkline_api::method::Unary;
 use trunkline_api::{Status, entries, v1};
-use trunkline_types::FeatureState;
 use trunkline_types::access::AccessPolicy;
+use trunkline_types::transactions::TransactionNumber;
+use trunkline_types::{FeatureState, GroupId};
 
 use crate::Cluster;
 use crate::format::{describe_payload, id_of};
@@ -207,7 +208,27 @@ pub(super) struct FakeCluster {
     pub(super) messages_read: Cell<usize>,
     /// The end of a transaction that holds back all messages.
     pub(super) held_until: Cell<Option<tokio::time::Instant>>,
+    /// The cluster has no boundaries while this is `None`.
+    pub(super) transactions: RefCell<Option<Transactions>>,
     hook: RefCell<Option<Hook>>,
+}
+
+/// The transactions of one producer. Each has the index of its predecessor's commit, and the first has 1.
+#[derive(Debug, Default)]
+pub(super) struct Transactions {
+    pub(super) commits: u64,
+    pub(super) is_paused: bool,
+    /// The committed transactions whose offsets are still pending.
+    pub(super) pending: Vec<u64>,
+    /// The transaction of each message that has one, by partition and ID.
+    pub(super) numbers: BTreeMap<(String, u64), u64>,
+}
+
+impl Transactions {
+    /// Returns the number of the open transaction.
+    pub(super) fn number(&self) -> u64 {
+        TransactionNumber::new(GroupId::position(0), self.commits + 1).0
+    }
 }
 
 impl FakeCluster {
@@ -298,6 +319,7 @@ impl Cluster for FakeCluster {
         Ok(match method.path().rsplit('/').next() {
             Some("ListSavedSubscriptions") => convert(&self.list_saved_subscriptions(convert(&request))?),
             Some("ListSavedOffsets") => convert(&self.list_saved_offsets(convert(&request))?),
+            Some("GetTransactionBoundary") => convert(&self.get_transaction_boundary(convert(&request))?),
             Some("ListSavedProducers") => convert(&self.list_saved_producers(convert(&request))?),
             Some("GetTopicRange") => convert(&self.get_topic_range(convert(&request))?),
             Some("ReadSavedMessages") => convert(&self.read_saved_messages(convert(&request))?),
@@ -397,10 +419,55 @@ impl FakeCluster {
         &self,
         request: v1::ListSavedOffsetsRequest,
     ) -> Result<v1::ListSavedOffsetsResponse, Status> {
+        if request.all_topics {
+            self.record_call("offsets")?;
+            let mut all = Vec::new();
+            for topic in self.topics.borrow().values() {
+                all.extend(topic.content.offsets.iter().map(|saved| (topic.id, saved.clone())));
+            }
+            let (entries, next_page_token) = page(&all, &request.page_token);
+            let (topic_ids, consumer_groups) = entries.into_iter().unzip();
+            let pending_transactions = self.transactions.borrow().as_ref().unwrap().pending.clone();
+            return Ok(v1::ListSavedOffsetsResponse {
+                consumer_groups,
+                next_page_token,
+                topic_ids,
+                pending_transactions,
+            });
+        }
         // A backup reads both in the same step.
         let topic = self.find("subscriptions", request.topic.as_ref())?;
         let (consumer_groups, next_page_token) = page(&topic.content.offsets, &request.page_token);
-        Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token })
+        Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token, ..Default::default() })
+    }
+
+    fn get_transaction_boundary(
+        &self,
+        request: v1::GetTransactionBoundaryRequest,
+    ) -> Result<v1::GetTransactionBoundaryResponse, Status> {
+        if self.transactions.borrow().is_none() {
+            return Ok(v1::GetTransactionBoundaryResponse::default());
+        }
+        self.record_call("boundary")?;
+        let mut transactions = self.transactions.borrow_mut();
+        let Transactions { commits, is_paused, .. } = transactions.as_mut().unwrap();
+        *is_paused = request.pause_commits_ms.map_or(*is_paused, |pause_ms| pause_ms > 0);
+        let index = *commits + 1;
+        let boundary =
+            v1::CoordinatorBoundary { last_index: index, last_commit_index: index, unfinished: vec![index] };
+        Ok(v1::GetTransactionBoundaryResponse { coordinators: vec![boundary] })
+    }
+
+    /// Returns the transaction of a message, or 0.
+    fn transaction_of(&self, topic: &v1::TopicReference, id: u64) -> u64 {
+        let key = (partition_name(&topic.name, topic.partition), id);
+        self.transactions.borrow().as_ref().and_then(|all| all.numbers.get(&key).copied()).unwrap_or(0)
+    }
+
+    /// Returns the first ID of the open transaction in a partition, or 0.
+    fn open_from(&self, topic: &v1::TopicReference, next_id: u64) -> u64 {
+        let Some(open) = self.transactions.borrow().as_ref().map(Transactions::number) else { return 0 };
+        (1..next_id).find(|id| self.transaction_of(topic, *id) == open).unwrap_or(0)
     }
 
     fn list_saved_producers(
@@ -417,6 +484,7 @@ impl FakeCluster {
         request: v1::GetTopicRangeRequest,
     ) -> Result<v1::GetTopicRangeResponse, Status> {
         let topic = self.find("range", request.topic.as_ref())?.clone();
+        let open_from = self.open_from(request.topic.as_ref().unwrap(), topic.content.next_id);
         let name = request.topic.unwrap().name;
         let described = self.topic(&name).describe(&name);
         let waiting = topic.content.waiting.iter().flatten().map(|(saved, _)| id_of(saved));
@@ -435,6 +503,7 @@ impl FakeCluster {
             tombstones_removed_below: topic.compacted.tombstones_below,
             messages: topic.content.messages.len() as u64,
             next_position: topic.next_position(),
+            open_from,
         })
     }
 
@@ -462,7 +531,15 @@ impl FakeCluster {
         let messages = topic.content.messages.range(request.from..=request.last_id).take(PAGE_MESSAGES);
         let messages: Vec<_> = messages.map(|(_, message)| message.clone()).collect();
         self.messages_read.set(self.messages_read.get() + messages.len());
+        let number = |id| {
+            if id < topic.compacted.below {
+                0
+            } else {
+                self.transaction_of(request.topic.as_ref().unwrap(), id)
+            }
+        };
         Ok(v1::ReadSavedMessagesResponse {
+            transactions: messages.iter().map(id_of).map(number).collect(),
             messages,
             earliest: topic.earliest(),
             compacted_below: topic.compacted.below,

@@ -14,7 +14,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
-use trunkline_api::v1::TransactionError;
+use trunkline_api::v1::{CoordinatorBoundary, TransactionError};
 use trunkline_types::ProducerOwner;
 use trunkline_types::access::NamePattern;
 use trunkline_types::transactions::TransactionNumber;
@@ -30,6 +30,8 @@ pub use timers::{Step, Timers};
 pub struct Transactions {
     producers: BTreeMap<Arc<str>, Producer>,
     last_index: u64,
+    /// No commit has a higher Raft index. It is not in snapshots, so it can differ between voters.
+    last_commit_index: u64,
     // The other fields are derived from `producers`.
     active: BTreeSet<Arc<str>>,
     /// The others, by owner, by whether they were reused, and then from the oldest to the newest.
@@ -55,6 +57,23 @@ impl Transactions {
     /// Returns the Raft index of the latest change, or 0.
     pub fn last_index(&self) -> u64 {
         self.last_index
+    }
+
+    /// Returns which transactions have ended. Its time is linear in the number of transactional IDs.
+    pub fn boundary(&self) -> CoordinatorBoundary {
+        let mut unfinished =
+            Vec::from_iter(self.producers.values().map(|producer| producer.number().index()));
+        unfinished.sort_unstable();
+        let mut previous = 0;
+        for index in &mut unfinished {
+            let difference = *index - previous;
+            previous = std::mem::replace(index, difference);
+        }
+        CoordinatorBoundary {
+            last_index: self.last_index,
+            last_commit_index: self.last_commit_index,
+            unfinished,
+        }
     }
 
     /// Returns the state of a transactional ID, if it exists.
@@ -98,6 +117,9 @@ impl Transactions {
             _ => return Outcome::Conflict,
         }
         self.last_index = index;
+        if matches!(change.action, Action::End { commit: true, .. }) {
+            self.last_commit_index = index;
+        }
         for name in self.evictions(&change).unwrap_or_default() {
             self.take(&name);
         }
@@ -123,7 +145,7 @@ impl Transactions {
     }
 
     pub(super) fn restore(Snapshot { last_index, producers }: Snapshot) -> Self {
-        let mut restored = Self { last_index, ..Self::default() };
+        let mut restored = Self { last_index, last_commit_index: last_index, ..Self::default() };
         for producer in producers {
             restored.put(producer);
         }

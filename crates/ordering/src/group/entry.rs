@@ -179,6 +179,17 @@ pub enum Entry {
     /// Ends the transaction of a transactional ID, and admits the records of its next one.
     #[n(16)]
     AdvanceTransaction(#[n(0)] Advance),
+    /// Like [`Self::AdvanceTransaction`], with the time until which the transaction has held back readers. Needs feature version 2.
+    #[n(17)]
+    AdvanceTransactionAt {
+        /// The state of the transactional ID.
+        #[n(0)]
+        advance: Advance,
+        /// The proposer's estimate of the commit time, in milliseconds since the Unix epoch. The group's own time can be seconds
+        /// old. This one only extends TTLs, and does not change the group's.
+        #[n(1)]
+        commit_ms: u64,
+    },
 }
 
 /// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.

@@ -166,6 +166,10 @@ pub enum OrderEvent {
         /// The first ID of that transaction, which may have expired. `None` if no transaction is open.
         #[n(1)]
         first: Option<MessageId>,
+        /// The commit time at which the previous oldest transaction has ended, in milliseconds since the Unix epoch. Only an
+        /// [`Entry::AdvanceTransactionAt`](super::Entry::AdvanceTransactionAt) sets it.
+        #[n(2)]
+        ended_ms: Option<u64>,
     },
     /// Consecutive records of a transaction are aborted. This precedes the `OpenFrom` event that lets readers reach them.
     #[n(13)]

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
+use trunkline_types::transactions::Advance;
 use trunkline_types::{
     Bucket, DatacenterName, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
 };
@@ -322,6 +323,9 @@ impl GroupState {
                 let result = self.transactions.advance(advance, &mut self.producers, &mut events);
                 ApplyResult::Advanced { outdated: result.is_err() }
             }
+            Entry::AdvanceTransactionAt { advance, commit_ms } => {
+                self.advance_transaction_at(advance, *commit_ms, &mut events)
+            }
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -331,6 +335,22 @@ impl GroupState {
     /// leader's blank entry.
     pub fn skip(&mut self, index: u64) {
         self.applied = self.applied.max(index);
+    }
+
+    /// Ends a transaction at the commit time `commit_ms`, or at the group's if that is later.
+    fn advance_transaction_at(
+        &mut self,
+        advance: &Advance,
+        commit_ms: u64,
+        events: &mut Vec<OrderEvent>,
+    ) -> ApplyResult {
+        let result = self.transactions.advance(advance, &mut self.producers, events);
+        for event in events {
+            if let OrderEvent::OpenFrom { ended_ms, .. } = event {
+                *ended_ms = Some(commit_ms.max(self.time.commit_ms));
+            }
+        }
+        ApplyResult::Advanced { outdated: result.is_err() }
     }
 
     fn create_topic(&mut self, index: u64, new: &NewTopic<'_>, events: &mut Vec<OrderEvent>) -> ApplyResult {
@@ -552,13 +572,25 @@ impl GroupState {
                     .expect("the topic is live");
                 sequenced.push(run.topic, first_id, run.count, None)
             }
-            (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
+            (
+                TopicStatus::Live,
+                Some(ProducerSeq {
+                    producer: producer @ (ProducerId::RESTORE | ProducerId::RESTORE_ABORTED),
+                    sequence,
+                }),
+            ) => {
                 // **Invariant**: a restored record is numbered with its original ID, and gets that ID or none.
                 let (count, first_id) = self.sequence_numbered_run(run, sequence, Some(next_id), sequenced);
                 assert!(
                     first_id.is_none_or(|id| id.0 == next_id),
                     "a restored record must get its original ID"
                 );
+                if let Some((first, topic)) = first_id.zip(self.topics.get(run.topic))
+                    && producer == ProducerId::RESTORE_ABORTED
+                {
+                    events.push(OrderEvent::Aborted { topic: run.topic, ids: first..topic.next_id });
+                    sequenced.max -= 1;
+                }
                 count
             }
             (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence })) => {

@@ -142,7 +142,11 @@ impl TransactionTable {
                 *self.ranges.entry(producer.owner()).or_default() += 1;
             }
         }
-        (self.open_from(topic) == Some(first)).then_some(OrderEvent::OpenFrom { topic, first: Some(first) })
+        (self.open_from(topic) == Some(first)).then_some(OrderEvent::OpenFrom {
+            topic,
+            first: Some(first),
+            ended_ms: None,
+        })
     }
 
     /// Ends a transaction, and admits the next. If that has another epoch, no record of the old one can follow, so its
@@ -209,7 +213,7 @@ impl TransactionTable {
     fn close(&mut self, topic: TopicId, first: MessageId) -> Option<OrderEvent> {
         let was_oldest = self.open_from(topic) == Some(first);
         self.open.remove(&(topic, first));
-        was_oldest.then(|| OrderEvent::OpenFrom { topic, first: self.open_from(topic) })
+        was_oldest.then(|| OrderEvent::OpenFrom { topic, first: self.open_from(topic), ended_ms: None })
     }
 
     /// Notes that a partition is deleted. Its transactions can still commit.
@@ -251,7 +255,7 @@ mod tests {
         let last = OrderEvent::Aborted { topic: TOPIC, ids: MessageId(1)..MessageId(2) };
         assert_eq!(
             advance(&mut table, 2),
-            (vec![last, OrderEvent::OpenFrom { topic: TOPIC, first: None }], true)
+            (vec![last, OrderEvent::OpenFrom { topic: TOPIC, first: None, ended_ms: None }], true)
         );
         assert!(table.ranges.is_empty());
     }

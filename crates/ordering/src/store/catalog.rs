@@ -289,8 +289,8 @@ impl Catalog {
             OrderEvent::Compacted { topic, compaction } => {
                 self.topics.stage_compaction(topic, compaction, rows)
             }
-            OrderEvent::OpenFrom { topic, first } => {
-                self.topics.stage_open_from(topic, first, rows);
+            OrderEvent::OpenFrom { topic, first, ended_ms } => {
+                self.topics.stage_open_from(topic, first, ended_ms, rows);
                 changes.push(StagedChange::OpenFrom { topic });
             }
             OrderEvent::Aborted { topic, ids } => self.topics.stage_aborted(topic, ids, rows),

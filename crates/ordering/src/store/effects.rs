@@ -5,7 +5,7 @@ use std::ops::Range;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::log::LogNo;
-use super::topic::IndexRun;
+use super::topic::{Hold, IndexRun};
 use crate::group::OrderedRun;
 
 /// An action, such as a disk read or waking readers, that the message-store service must take after a change to the
@@ -91,6 +91,13 @@ pub enum RowWrite {
         topic: TopicId,
         /// The IDs, of which there is at least one.
         ids: Range<MessageId>,
+    },
+    /// Write a range of IDs that transactions have held back.
+    Hold {
+        /// The topic of the messages.
+        topic: TopicId,
+        /// The IDs, and the end of their wait.
+        hold: Hold,
     },
     /// Write an index row, which maps message IDs to records.
     Index {

@@ -2,6 +2,7 @@
 //! which all messages are readable.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use trunkline_api::Message as _;
@@ -57,28 +58,40 @@ impl IndexRun {
     }
 }
 
-/// The IDs of a topic that transactions can hide from readers. The aborted ranges themselves are only on disk.
+/// The IDs of a topic that transactions can hide from readers. The aborted ranges and the holds are only on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionBounds {
     /// The first ID of the oldest open transaction. It may have expired.
     pub open_from: Option<MessageId>,
     /// The ID after the last aborted one, or 0.
     pub aborted_below: MessageId,
+    /// The ID after the last [`Hold`], or 0.
+    pub held_below: MessageId,
 }
 
 impl TransactionBounds {
     /// Returns the fields as rows and messages have them, with 0 for `None`.
-    pub fn to_raw(self) -> (u64, u64) {
-        (self.open_from.unwrap_or_default().0, self.aborted_below.0)
+    pub fn to_raw(self) -> (u64, u64, u64) {
+        (self.open_from.unwrap_or_default().0, self.aborted_below.0, self.held_below.0)
     }
 
     /// Reverses [`Self::to_raw`].
-    pub fn from_raw((open_from, aborted_below): (u64, u64)) -> Self {
+    pub fn from_raw((open_from, aborted_below, held_below): (u64, u64, u64)) -> Self {
         Self {
             open_from: (open_from > 0).then_some(MessageId(open_from)),
             aborted_below: MessageId(aborted_below),
+            held_below: MessageId(held_below),
         }
     }
+}
+
+/// Consecutive IDs that open transactions have held back from readers until the same time. Their TTLs have not run meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// The IDs, of which there is at least one.
+    pub ids: Range<MessageId>,
+    /// The commit time at which they became readable, in milliseconds since the Unix epoch.
+    pub ended_ms: u64,
 }
 
 /// The reason why a topic's watermark cannot advance further.

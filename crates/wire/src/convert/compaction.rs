@@ -36,6 +36,11 @@ pub fn recipient_bits(consumer: &str) -> u64 {
     hash.to_le_bytes()[..4].iter().fold(0, |bits, byte| bits | (1 << (byte % 64)))
 }
 
+impl OriginalTimestamp {
+    /// The timestamp -1 of a Kafka record that has none.
+    pub const NONE: Self = Self { ms: -1, is_append_time: false };
+}
+
 impl RecordProperties {
     /// Returns whether the record has no content, and only stands for a message that was lost or aborted.
     pub fn is_placeholder(&self) -> bool {

@@ -10,7 +10,8 @@ use trunkline_types::{Checksum, ProducerSeq, TopicId};
 use super::malformed::Malformed;
 use super::producer_seq::{from_producer_seq, producer_seq_run};
 use crate::internal::{
-    BatchProperties, ProducerRun, PropertyRun, ReadResponse, RecordProperties, SelectedBatch, StoredBatch,
+    BatchProperties, OriginalTimestamp, ProducerRun, PropertyRun, ReadResponse, RecordProperties,
+    SelectedBatch, StoredBatch,
 };
 
 /// One message with everything that a store keeps about it.
@@ -50,7 +51,13 @@ impl StoredBatch {
         compression: v1::Compression,
     ) -> Self {
         let push_time_ms = messages.last().map_or(0, |last| last.properties.push_time_ms);
-        let records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
+        let mut records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
+        if messages
+            .iter()
+            .all(|message| message.properties.original_timestamp == Some(OriginalTimestamp::NONE))
+        {
+            records = records.without_push_time();
+        }
         let uncompressed_bytes = records.as_bytes().len();
         let properties = messages
             .chunk_by(|one, next| continues_run(&one.properties, &next.properties))
@@ -354,6 +361,17 @@ mod tests {
         let runs = batch.property_runs().unwrap().into_iter().map(|(offsets, _)| offsets);
         assert_eq!(Vec::from_iter(runs), [0..3, 3..5, 5..7]);
         assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
+    }
+
+    #[test]
+    fn restored_record_without_a_timestamp_shows_none() {
+        let mut restored = message(9, None);
+        restored.properties.original_timestamp = Some(OriginalTimestamp::NONE);
+        let batch =
+            StoredBatch::encode(TopicId(1), &[restored.clone(), restored.clone()], v1::Compression::Zstd);
+        let opened = batch.open().unwrap();
+        let shown = opened.records().shown_timestamp(1);
+        assert_eq!((shown.ms, shown.is_append_time, opened.message(1)), (-1, false, restored));
     }
 
     #[test]

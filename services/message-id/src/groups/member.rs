@@ -56,6 +56,12 @@ impl Member {
         by_clocks_ms.max(self.view.commit_ms_min())
     }
 
+    /// Estimates the current commit time in milliseconds since the Unix epoch. Returns `None` until the voters' clocks agree.
+    pub(crate) fn estimated_ms(&self, clocks: &Clocks) -> Option<u64> {
+        let range = clocks.range(self.id())?;
+        Some(range.at_least(self.view.commit_ms_min()).estimate_ms(clocks.own_ms()))
+    }
+
     /// Returns whether this voter has a leader and is applying that leader's commits.
     pub(crate) fn keeps_up(&self) -> bool {
         self.leadership().leader.is_some() && !self.raft.is_behind()

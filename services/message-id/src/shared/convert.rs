@@ -147,7 +147,8 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
             topic_id: topic.0,
             compaction: compaction.map(Into::into),
         }),
-        OrderEvent::OpenFrom { topic, first } => order_event::Kind::OpenFrom(internal::OpenFrom {
+        OrderEvent::OpenFrom { topic, first, ended_ms } => order_event::Kind::OpenFrom(internal::OpenFrom {
+            ended_ms: ended_ms.unwrap_or(0),
             topic_id: topic.0,
             first_id: first.map_or(0, |first| first.0),
         }),

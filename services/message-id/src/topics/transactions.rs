@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 use trunkline_api::Message as _;
-use trunkline_ordering::group::{ApplyResult, Entry};
+use trunkline_ordering::group::{ApplyResult, Entry, OpenRecords};
+use trunkline_types::FeatureVersion;
 use trunkline_types::limits::{FRAME_BYTES_MAX, TRANSACTION_LONG_MS};
 use trunkline_types::transactions::Advance;
 use trunkline_wire::internal::{
@@ -29,7 +30,13 @@ pub(crate) async fn advance(
     let advance = Advance::try_from(request.advance.unwrap_or_default())
         .map_err(|malformed| InvalidField::new(malformed.0, "is out of range"))?;
     while !member.read(|state| state.transactions().is_applied(&advance)) {
-        match member.commit(&Entry::AdvanceTransaction(advance.clone()), deadline).await? {
+        let entry = if voter.ctx.map().features.active >= FeatureVersion::SECOND {
+            let commit_ms = member.estimated_ms(&voter.clocks).unwrap_or(0);
+            Entry::AdvanceTransactionAt { advance: advance.clone(), commit_ms }
+        } else {
+            Entry::AdvanceTransaction(advance.clone())
+        };
+        match member.commit(&entry, deadline).await? {
             (index, ApplyResult::Advanced { outdated: false }) => {
                 member.wait_applied(index, deadline).await?
             }
@@ -53,7 +60,7 @@ pub(crate) async fn list(
     if request.confirmed {
         member.confirm(deadline).await?;
     }
-    Ok(ListOpenTransactionsResponse { transactions: open(member, &request) })
+    Ok(open(member, &request))
 }
 
 /// Returns the oldest transactions that have been open for [`TRANSACTION_LONG_MS`], once per topic. Only a leader reports them,
@@ -61,7 +68,7 @@ pub(crate) async fn list(
 pub(crate) fn long(members: &Members) -> Vec<OpenTransaction> {
     let (mut long, mut seen) = (Vec::new(), BTreeSet::new());
     for member in members.iter().filter(|member| member.leadership().is_leader && member.keeps_up()) {
-        let all = open(member, &ListOpenTransactionsRequest::default()).into_iter();
+        let all = open(member, &ListOpenTransactionsRequest::default()).transactions.into_iter();
         let old = all.take_while(|one| one.age_ms >= TRANSACTION_LONG_MS);
         let distinct = old.filter(|one| seen.insert((one.topic.clone(), one.transactional_id.clone())));
         long.extend(distinct.take(LONG_TRANSACTIONS_MAX));
@@ -69,16 +76,18 @@ pub(crate) fn long(members: &Members) -> Vec<OpenTransaction> {
     long
 }
 
-/// Returns the oldest open transactions that the filters of `request` select, according to this voter's state.
-fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTransaction> {
+/// Returns a page of the open transactions that `request` selects, according to this voter's state.
+fn open(member: &Member, request: &ListOpenTransactionsRequest) -> ListOpenTransactionsResponse {
+    let place = |records: &OpenRecords<'_>| [records.since_ms, records.first.0, records.topic.0];
     let now_ms = member.view().retention_ms();
     member.read(|state| {
         let mut found = Vec::from_iter(state.transactions().open_records().filter(|records| {
             [0, state.layout().partitions().topic_of(records.topic).0].contains(&request.topic_id)
                 && (request.transactional_id.is_empty()
                     || request.transactional_id == records.producer.transactional_id)
+                && place(records)[..] > request.after[..]
         }));
-        found.sort_by_key(|records| (records.since_ms, records.first));
+        found.sort_by_key(place);
         let listed = found.iter().map(|records| OpenTransaction {
             topic_id: records.topic.0,
             topic: state.topics().get(records.topic).map(|topic| topic.name.to_string()).unwrap_or_default(),
@@ -88,12 +97,14 @@ fn open(member: &Member, request: &ListOpenTransactionsRequest) -> Vec<OpenTrans
             producer_id: records.producer.id,
             producer_epoch: records.producer.epoch.into(),
             age_ms: now_ms.saturating_sub(records.since_ms),
+            since_ms: records.since_ms,
         });
         let mut bytes = 0;
         let page = listed.take_while(|one| {
             bytes += one.encoded_len();
             bytes <= FRAME_BYTES_MAX / 4
         });
-        page.collect()
+        let transactions = Vec::from_iter(page);
+        ListOpenTransactionsResponse { more: transactions.len() < found.len(), transactions }
     })
 }

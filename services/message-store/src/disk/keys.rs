@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use trunkline_api::Message as _;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
-    Dependency, Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC, TopicIndex, TransactionBounds,
+    Dependency, Discarded, Hold, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC, TopicIndex,
+    TransactionBounds,
 };
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
@@ -69,7 +70,7 @@ pub(crate) const CHUNKS: ColumnFamily =
 /// Topic → [`TopicRow`].
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
-/// The topic's [`TransactionBounds`] follow, unless they are the default.
+/// The topic's [`TransactionBounds`] follow, unless they are the default. The last one is omitted if it is 0.
 pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
 /// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
 pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
@@ -86,6 +87,8 @@ pub(crate) const DELAYS: ColumnFamily = ColumnFamily::new("delays");
 /// (partition, last ID) → the first ID of a range of aborted records. A partition is no
 /// delay log, so the two can share a column family, and a store without transactions needs no new one.
 pub(crate) const ABORTED: ColumnFamily = DELAYS;
+/// [`hold_key`] → (first ID, end time) of a [`Hold`]. The rows of a partition follow its rows of [`ABORTED`].
+pub(crate) const HOLDS: ColumnFamily = DELAYS;
 /// Topic → the runs of its key index. See `compaction::index`.
 pub(crate) const KEY_INDEXES: ColumnFamily = ColumnFamily::new("key-indexes");
 /// (run number, last entry) → a block of a key index. See `compaction::runs`.
@@ -393,8 +396,11 @@ pub(crate) fn decode_pair(value: &[u8]) -> Option<(u64, u64)> {
 pub(crate) fn marks_value(topic: &TopicIndex) -> Bytes {
     let ids = pair_value(topic.staged_next.0, topic.watermark().0 + 1);
     match topic.transactions.to_raw() {
-        (0, 0) => ids,
-        (open_from, aborted_below) => [ids, pair_value(open_from, aborted_below)].concat().into(),
+        (0, 0, 0) => ids,
+        (open_from, aborted_below, 0) => [ids, pair_value(open_from, aborted_below)].concat().into(),
+        (open_from, aborted_below, held_below) => {
+            [&ids[..], &pair_value(open_from, aborted_below), &held_below.to_be_bytes()].concat().into()
+        }
     }
 }
 
@@ -402,8 +408,25 @@ pub(crate) fn marks_value(topic: &TopicIndex) -> Bytes {
 pub(crate) fn decode_transactions(value: &[u8]) -> Option<TransactionBounds> {
     match value.get(16..)? {
         [] => Some(TransactionBounds::default()),
-        rest => decode_pair(rest).map(TransactionBounds::from_raw),
+        rest => {
+            let mut fields = FieldReader(rest);
+            Some(TransactionBounds::from_raw((fields.u64()?, fields.u64()?, fields.u64().unwrap_or(0))))
+        }
     }
+}
+
+/// Distinguishes the keys of [`HOLDS`] from those of [`ABORTED`]. No ID has this bit.
+const HOLD_BIT: u64 = 1 << 63;
+
+/// Returns the key of the [`Hold`] whose last ID is `last`.
+pub(crate) fn hold_key(topic: TopicId, last: MessageId) -> Bytes {
+    id_key(topic, MessageId(last.0 | HOLD_BIT))
+}
+
+/// Decodes a row of [`HOLDS`].
+pub(crate) fn decode_hold(key: &[u8], value: &[u8]) -> Option<Hold> {
+    let (last, (first, ended_ms)) = (FieldReader(key.get(8..)?).u64()? & !HOLD_BIT, decode_pair(value)?);
+    (first <= last).then_some(Hold { ids: MessageId::range(first..last + 1), ended_ms })
 }
 
 /// Decodes a row of [`ABORTED`].

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use trunkline_ordering::group::OrderedRun;
-use trunkline_ordering::store::{Discarded, IndexRun, LogNo};
+use trunkline_ordering::store::{Discarded, Hold, IndexRun, LogNo};
 use trunkline_ports::storage::Row;
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
@@ -111,13 +111,36 @@ pub(crate) async fn aborted(
     ids: Range<MessageId>,
     max: usize,
 ) -> Result<Vec<Range<MessageId>>, StorageError> {
-    let (from, to) = (keys::id_key(topic, ids.start), keys::topic_end_key(topic));
+    let (from, to) = (keys::id_key(topic, ids.start), keys::hold_key(topic, MessageId(0)));
     let mut ranges = Vec::new();
     for (key, value) in storage.scan(keys::ABORTED, from, to, ScanLimit::rows(max)).await? {
         let range = keys::decode_aborted(&key, &value).ok_or_else(|| corrupt(keys::ABORTED.name))?;
         ranges.extend((range.start < ids.end).then_some(range));
     }
     Ok(ranges)
+}
+
+/// Reads all holds that overlap `ids`, in ascending order. The caller must limit `ids`.
+pub(crate) async fn holds(
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+) -> Result<Vec<Hold>, StorageError> {
+    let (mut holds, mut next) = (Vec::new(), ids.start);
+    while next < ids.end {
+        // Each hold has at least one ID.
+        let limit =
+            ScanLimit::rows(usize::try_from(ids.end - next).map_or(ROWS_MAX, |count| count.min(ROWS_MAX)));
+        let page =
+            storage.scan(keys::HOLDS, keys::hold_key(topic, next), keys::topic_end_key(topic), limit).await?;
+        next = ids.end;
+        for (key, value) in page {
+            let hold = keys::decode_hold(&key, &value).ok_or_else(|| corrupt(keys::HOLDS.name))?;
+            next = hold.ids.end;
+            holds.extend((hold.ids.start < ids.end).then_some(hold));
+        }
+    }
+    Ok(holds)
 }
 
 /// Reads at most `max` rows of `sequence-ids` whose first ID is in `ids`, including those of forgotten producers.

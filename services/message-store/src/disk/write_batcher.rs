@@ -333,12 +333,13 @@ impl WriteBatcher {
             RowWrite::Topic(id) => put_topic(batch, catalog, id),
             RowWrite::Watermark(id) => self.save_watermark(id),
             RowWrite::Aborted { topic, ids } => {
-                batch.put(
-                    keys::ABORTED,
-                    keys::id_key(topic, ids.end - 1),
-                    ids.start.0.to_be_bytes().to_vec(),
-                );
+                let first = ids.start.0.to_be_bytes().to_vec();
+                batch.put(keys::ABORTED, keys::id_key(topic, ids.end - 1), first);
                 self.open.completion.has_aborts = true;
+            }
+            RowWrite::Hold { topic, hold } => {
+                let value = keys::pair_value(hold.ids.start.0, hold.ended_ms);
+                batch.put(keys::HOLDS, keys::hold_key(topic, hold.ids.end - 1), value);
             }
             RowWrite::Index { topic, run } => {
                 batch.put(keys::INDEX, keys::id_key(topic, run.first), keys::index_value(&run));

@@ -6,7 +6,6 @@ use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, StoreFindTimeRequest, TopicDescription, TopicQuery};
 
-use crate::disk::rows::PAGE_LIMIT;
 use crate::hidden_logs::delay::Schedulers;
 use crate::read::compacted::CompactedLog;
 use crate::read::lookup::{last_restored, open_bounds};
@@ -17,6 +16,9 @@ use crate::shared::error::{StoreError, WorkerStopped};
 use crate::shared::input::{DescribeInput, DescribedTopic};
 use crate::shared::rpc_context::RpcContext;
 use crate::shared::state::StoreState;
+
+/// The maximum number of aborted ranges that one query reads from disk.
+const ABORTED_RANGES_MAX: usize = 1 << 16;
 
 /// Handles the call. The worker describes the topics, and this task reads the older commit times from disk.
 pub(crate) async fn serve(
@@ -74,7 +76,7 @@ async fn describe_aborted(
 ) -> Result<(), StoreError> {
     let (topic, id, end) = (TopicId(query.topic_id), query.message_id, found.watermark + 1);
     let ids = id.max(found.earliest).max(found.compacted_below)..found.aborted_below.min(end);
-    let aborted = rpc.aborted(topic, MessageId::range(ids), PAGE_LIMIT.rows).await?;
+    let aborted = rpc.aborted(topic, MessageId::range(ids), ABORTED_RANGES_MAX).await?;
     found.compacted_after += aborted.len();
     let next = aborted.iter().next().filter(|gap| gap.start == id).map_or(end, |gap| gap.end);
     if next < end {

@@ -32,6 +32,7 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
     (response.watermark, response.indexed) = (end.0 - 1, indexed_end.0 - 1);
     (response.open_from, response.open_watermark) = open_bounds(topic);
     response.aborted_below = topic.transactions.aborted_below.0;
+    response.held_below = topic.transactions.held_below.0;
     if response.topic_deleted {
         return ReadLookup::Ready(response);
     }
@@ -162,9 +163,18 @@ pub(super) fn times(
     let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
     let (id, last_restored) = (query.id.max(earliest), last_restored(topic));
     let commit_time_ms = topic.recent_commit_time(id).filter(|_| id > last_restored);
-    let compaction = topic.compaction;
+    let (compaction, held_below) = (topic.compaction, topic.transactions.held_below);
     let on_disk = (query.all_rows || id <= last_restored).then(|| store.batcher.when_durable());
-    Ok(Some(TopicTimes { deleted, earliest, compaction, next, last_restored, commit_time_ms, on_disk }))
+    Ok(Some(TopicTimes {
+        deleted,
+        earliest,
+        compaction,
+        next,
+        last_restored,
+        held_below,
+        commit_time_ms,
+        on_disk,
+    }))
 }
 
 /// Returns the last ID of the topic's restore, or 0 if it was not restored.

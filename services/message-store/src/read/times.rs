@@ -12,7 +12,7 @@ use trunkline_ports::{Storage, StorageError};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{CommitTimeRow, StoreFindTimeRequest, StoreFindTimeResponse};
+use trunkline_wire::internal::{CommitTimeRow, Hold, StoreFindTimeRequest, StoreFindTimeResponse};
 
 use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
@@ -97,7 +97,7 @@ async fn find_with_compaction(
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
     let times = CommitTimes::new(storage, topic, state.last_restored);
-    response.next_id = state.next.0;
+    (response.next_id, response.held_below) = (state.next.0, state.held_below.0);
     response.first_id = match at_ms {
         0 => state.next.0,
         _ => times.first_at(at_ms, state.earliest..state.next).await?.0,
@@ -115,6 +115,13 @@ async fn find_with_compaction(
         }
         if rows_from <= last {
             response.rows = times.rows(rows_from..last + 1).await?;
+            for hold in rows::holds(storage, topic, rows_from..state.held_below.min(last + 1)).await? {
+                response.holds.push(Hold {
+                    first_id: hold.ids.start.0,
+                    end_id: hold.ids.end.0,
+                    ended_ms: hold.ended_ms,
+                });
+            }
         }
     }
     Ok((response, compaction))

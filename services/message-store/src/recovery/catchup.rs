@@ -572,6 +572,7 @@ impl IndexCopy {
         stream.copied.producers.extend(part.producers);
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| RowWrite::CommitTime { topic, id, ms }));
         rows.extend(part.aborted.into_iter().map(|(topic, ids)| RowWrite::Aborted { topic, ids }));
+        rows.extend(part.holds.into_iter().map(|(topic, hold)| RowWrite::Hold { topic, hold }));
         for copied_log in part.logs {
             // A log that is already closed here is also ordered to its end here.
             if !store.catalog.logs().is_closed(&copied_log.name) {

@@ -227,7 +227,7 @@ impl Purger {
             } else {
                 self.purge_topic(store, loaded, &page.payloads);
                 if !is_copying && loaded.times_from.is_some() {
-                    delete_aborted(store, loaded.purge.topic);
+                    delete_transaction_rows(store, loaded.purge.topic);
                 }
             }
         }
@@ -353,11 +353,17 @@ impl Purger {
     }
 }
 
-/// Deletes the ranges of aborted IDs whose messages have all been purged.
-fn delete_aborted(store: &mut StoreState, id: TopicId) {
-    if let Some(topic) = store.catalog.topic(id).filter(|topic| topic.transactions.aborted_below.0 > 0) {
-        let (from, to) = (keys::topic_key(id), keys::id_key(id, topic.purged_below));
+/// Deletes the ranges of aborted IDs and the holds whose messages have all been purged.
+fn delete_transaction_rows(store: &mut StoreState, id: TopicId) {
+    let Some(topic) = store.catalog.topic(id) else { return };
+    let (bounds, below) = (topic.transactions, topic.purged_below);
+    if bounds.aborted_below.0 > 0 {
+        let (from, to) = (keys::topic_key(id), keys::id_key(id, below));
         store.batcher.edit_batch(|batch| batch.delete_range(keys::ABORTED, from, to));
+    }
+    if bounds.held_below.0 > 0 {
+        let (from, to) = (keys::hold_key(id, MessageId(0)), keys::hold_key(id, below));
+        store.batcher.edit_batch(|batch| batch.delete_range(keys::HOLDS, from, to));
     }
 }
 

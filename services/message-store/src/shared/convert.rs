@@ -145,7 +145,12 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         },
         order_event::Kind::OpenFrom(open) => {
             let first = MessageId(number(open.first_id, "open_from.first_id")?);
-            OrderEvent::OpenFrom { topic: TopicId(open.topic_id), first: (first.0 > 0).then_some(first) }
+            let ended_ms = Some(number(open.ended_ms, "open_from.ended_ms")?).filter(|ms| *ms > 0);
+            OrderEvent::OpenFrom {
+                topic: TopicId(open.topic_id),
+                first: (first.0 > 0).then_some(first),
+                ended_ms,
+            }
         }
         order_event::Kind::Aborted(event) => OrderEvent::Aborted {
             topic: TopicId(event.topic_id),

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{CopiedTopic, Discarded, IndexRun, LogNo};
+use trunkline_ordering::store::{CopiedTopic, Discarded, Hold, IndexRun, LogNo};
 use trunkline_ports::{Batch, Span};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{
@@ -279,6 +279,8 @@ pub(crate) struct TopicTimes {
     pub(crate) next: MessageId,
     /// The last restored ID, or 0 if the topic was not restored.
     pub(crate) last_restored: MessageId,
+    /// The ID after the last hold, or 0.
+    pub(crate) held_below: MessageId,
     /// The commit time of the requested ID, if it is recent enough to be in memory.
     pub(crate) commit_time_ms: Option<u64>,
     /// Resolves when the rows of all IDs below `next` are on disk.
@@ -369,6 +371,7 @@ pub(crate) struct IndexPart {
     /// Tuples of topic, first ID and commit time in milliseconds.
     pub(crate) times: Vec<(TopicId, MessageId, u64)>,
     pub(crate) aborted: Vec<(TopicId, Range<MessageId>)>,
+    pub(crate) holds: Vec<(TopicId, Hold)>,
     /// The number of records whose order the rest of the stream contains, as far as its logs have been listed.
     pub(crate) records_left: u64,
     /// True for the last message of a complete copy.

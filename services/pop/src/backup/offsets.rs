@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use trunkline_api::{Status, v1};
-use trunkline_types::limits::{OFFSET_METADATA_BYTES_MAX, PAGE_SIZE_MAX};
+use trunkline_api::{Message as _, Status, v1};
+use trunkline_types::limits::{OFFSET_METADATA_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::internal::change_consumer_group_request::Change;
 use trunkline_wire::internal::{
     ConsumerGroupOutcome, ScanConsumerGroupsRequest, StoredConsumerGroup, StoredOffset, WriteOffsets,
@@ -29,22 +29,43 @@ impl OffsetCopier {
         request: v1::ListSavedOffsetsRequest,
         deadline: Instant,
     ) -> Result<v1::ListSavedOffsetsResponse, PopError> {
-        let reference = with_id(request.topic.as_ref())?;
+        let reference = if request.all_topics { None } else { Some(with_id(request.topic.as_ref())?) };
         if !request.page_token.is_empty() {
             validate::consumer_group("page_token", &request.page_token)?;
         }
-        let found = FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
+        let topic_id = match reference {
+            Some(reference) => {
+                FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?.id.0
+            }
+            None => 0,
+        };
         let query = ScanConsumerGroupsRequest {
             after: request.page_token,
             limit: u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX),
             confirmed: true,
-            topic_id: found.id.0,
+            topic_id,
             with_offsets: true,
             ..Default::default()
         };
         let page = self.shared.offsets.scan_all(query, deadline).await?;
-        let consumer_groups = page.consumer_groups.into_iter().map(to_saved).collect();
-        Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token: page.next_after })
+        let mut response =
+            v1::ListSavedOffsetsResponse { next_page_token: page.next_after, ..Default::default() };
+        let mut bytes = 0;
+        for stored in &page.consumer_groups {
+            for in_topic in stored.offsets.chunk_by(|one, next| one.topic_id == next.topic_id) {
+                let saved = to_saved(stored, in_topic);
+                bytes += saved.encoded_len();
+                response.consumer_groups.push(saved);
+                response.topic_ids.extend(request.all_topics.then_some(in_topic[0].topic_id));
+            }
+            response.pending_transactions.extend_from_slice(&stored.pending_transactions);
+            // Each entry repeats the name, so the response can be larger than the page.
+            if bytes >= 2 * PAGE_BYTES_MAX {
+                name_of(stored).clone_into(&mut response.next_page_token);
+                break;
+            }
+        }
+        Ok(response)
     }
 
     pub(super) async fn restore(
@@ -75,11 +96,11 @@ impl OffsetCopier {
     }
 }
 
-fn to_saved(stored: StoredConsumerGroup) -> v1::SavedOffsets {
-    let consumer_group = name_of(&stored).to_owned();
-    let offsets = stored.offsets.into_iter().filter_map(|stored| stored.committed);
+/// Converts those offsets of a consumer group that are in one topic.
+fn to_saved(stored: &StoredConsumerGroup, in_topic: &[StoredOffset]) -> v1::SavedOffsets {
+    let offsets = in_topic.iter().filter_map(|stored| stored.committed.clone());
     let offsets = offsets.map(|offset| v1::CommittedOffset { topic: String::new(), ..offset }).collect();
-    v1::SavedOffsets { consumer_group, owner: stored.owner, offsets }
+    v1::SavedOffsets { consumer_group: name_of(stored).to_owned(), owner: stored.owner, offsets }
 }
 
 /// Validates a saved offset, and lowers it to the end of its partition, because higher IDs will belong to new messages.

@@ -13,7 +13,9 @@ use trunkline_types::limits::{
 };
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::convert::{KeptId, KeptIds, StoredMessage, from_producer_seq, producer_seq, timestamp};
-use trunkline_wire::internal::{ChunkedPayload, RecordProperties, RestoredRecord, StoredBatch, TaggedBatch};
+use trunkline_wire::internal::{
+    ChunkedPayload, OriginalTimestamp, RecordProperties, RestoredRecord, StoredBatch, TaggedBatch,
+};
 
 use crate::error::{PopError, invalid};
 use crate::shared::calls::validate;
@@ -98,6 +100,9 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         received = v1::ReceivedMessage::default();
     }
     let content = received.message.unwrap_or_default();
+    if saved.no_timestamp && content.timestamp.is_some() {
+        return Err(invalid(format!("{field}.no_timestamp"), "cannot be combined with a timestamp"));
+    }
     let path = format!("{field}.received.message");
     check_content(&path, &content, received.large.is_some())?;
     let (producer_id, producer_sequence) = (content.producer_id.clone(), content.producer_sequence);
@@ -115,7 +120,7 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
         due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,
         relative_times: None,
-        original_timestamp: None,
+        original_timestamp: saved.no_timestamp.then_some(OriginalTimestamp::NONE),
     };
     let headers: usize =
         content.all_headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len)).sum();
@@ -124,6 +129,14 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
     let key = ProducerSeq { producer: ProducerId::RESTORE, sequence: id.0 };
     let stored = StoredMessage { content, properties, producer_seq: Some(key) };
     Ok(RestoredMessage { id, waiting: saved.waiting, stored, large: received.large })
+}
+
+/// Makes the ordering group report the ID of `record` as aborted, if it is the placeholder of an aborted message. Stores can
+/// then subtract it from backlogs without reading it.
+pub(super) fn mark_if_aborted(record: &mut StoredMessage) {
+    if let Some(key) = record.producer_seq.as_mut().filter(|_| record.properties.is_aborted()) {
+        key.producer = ProducerId::RESTORE_ABORTED;
+    }
 }
 
 /// Validates the fields of the message at `path`, which the encoder would otherwise drop or change.

@@ -13,7 +13,7 @@ use trunkline_api::{Message as _, v1};
 use trunkline_rpc::Caller;
 use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::{Cutoff, DueKey, Releases};
-use trunkline_types::{GroupId, MessageId, TopicId};
+use trunkline_types::{FeatureVersion, GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
@@ -196,6 +196,7 @@ impl Saver {
                 + next_id
                     .saturating_since(compaction.map_or(found.earliest_id, |compaction| compaction.below)),
             next_position,
+            open_from: found.open_from.0,
         })
     }
 
@@ -211,28 +212,40 @@ impl Saver {
         if last < from {
             return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
         }
-        let FoundTopic { name, partition_id, .. } =
+        let FoundTopic { name, partition_id, topic, .. } =
             FoundTopic::nearby(self.shared.topics.client(), reference, deadline).await?;
-        let response = if request.waiting {
+        let restored = topic.options.map(|options| options.restored_ranges()).unwrap_or_default();
+        let last_restored = restored.get(partition_id.partition().index()).map_or(0, |range| range.last_id);
+        let mut response = if request.waiting {
             self.waiting_messages(partition_id, from, last, deadline).await?
         } else {
-            self.ordered_messages(partition_id, from, last, deadline).await?
+            self.ordered_messages(partition_id, from, last, MessageId(last_restored), deadline).await?
         };
+        if self.shared.ctx.map().features.active < FeatureVersion::SECOND {
+            response.messages.iter_mut().for_each(|saved| saved.no_timestamp = false);
+        }
         let messages = response.messages.iter().filter_map(|saved| saved.received.as_ref());
         // Only a cluster-wide permission allows this call.
         self.shared.ctx.data_access.read(caller, &name, true, messages.map(received_amount));
         Ok(response)
     }
 
-    /// Returns the first messages from `from` to `last` of a partition.
+    /// Returns the first messages from `from` to `last` of a partition, whose restore ends at the ID `last_restored`.
     async fn ordered_messages(
         &self,
         topic: TopicId,
         from: MessageId,
         last: MessageId,
+        last_restored: MessageId,
         deadline: Instant,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        let mut range = read_range(topic, from..last + 1, deadline);
+        // A restored placeholder has the original commit time of its ID.
+        let (isolation, read_until) = if from <= last_restored {
+            (Isolation::Restored, last.min(last_restored))
+        } else {
+            (Isolation::WithPlaceholders, last)
+        };
+        let mut range = ReadRange { isolation, ..read_range(topic, from..read_until + 1, deadline) };
         let batch = loop {
             let read = timeout_at(deadline, self.shared.stores.read(range)).await;
             let batch = read.map_err(|_| PopError::StoresUnreadable)??;
@@ -241,16 +254,21 @@ impl Saver {
                 break batch;
             }
             range.from = batch.earliest;
-            if range.from > last {
+            if range.from > read_until {
                 break batch;
             }
         };
         let compacted_below = batch.compacted_below.0;
+        // A compacted log has only committed messages, and its next one can be beyond the restored IDs.
+        let until = if batch.first_id < batch.compacted_below { last } else { read_until };
         let mut messages =
-            if compacted_below > last.0 + 1 { Vec::new() } else { saved_messages(&batch, last) };
+            if compacted_below > last.0 + 1 { Vec::new() } else { saved_messages(&batch, until) };
         self.add_commit_times(topic, &mut messages, deadline).await?;
+        let mut transactions = batch.transactions;
+        transactions.truncate(messages.len());
         Ok(v1::ReadSavedMessagesResponse {
             messages,
+            transactions,
             earliest: batch.earliest.0,
             held: batch.open_from.is_some_and(|first| first <= range.from),
             compacted_below,
@@ -362,7 +380,10 @@ fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     let aborted = aborted.start.up_to(aborted.end.min(last + 1));
     let aborted = aborted.map(|id| v1::SavedMessage { aborted: true, ..record::placeholder(id) });
     messages
-        .map(|message| record::save(message.id(), message.stored()))
+        .map(|message| {
+            let saved = record::save(message.id(), message.stored());
+            v1::SavedMessage { no_timestamp: !saved.lost && message.shows_no_timestamp(), ..saved }
+        })
         .chain(aborted)
         .take(READ_MESSAGES_MAX)
         .collect()

@@ -92,6 +92,8 @@ pub(crate) enum Isolation {
     Committed,
     /// The same, but the placeholders that a restore or a compaction has written for aborted IDs count as messages.
     WithPlaceholders,
+    /// The same for restored IDs. Stores skip the aborted ones, unless they are asked for uncommitted records.
+    Restored,
     /// The records of open and aborted transactions count as messages.
     Uncommitted,
 }
@@ -100,6 +102,11 @@ impl Isolation {
     /// Converts the flag of a request.
     pub(crate) fn new(uncommitted: bool) -> Self {
         if uncommitted { Self::Uncommitted } else { Self::Committed }
+    }
+
+    /// Returns whether the read returns the records as a backup needs them.
+    fn is_for_backup(self) -> bool {
+        matches!(self, Self::WithPlaceholders | Self::Restored)
     }
 }
 
@@ -527,7 +534,7 @@ impl StoreClient {
                     }
                     may_wait = true;
                 }
-                ReadOutcome::Batch(batch) if batch.has_relative_times => {
+                ReadOutcome::Batch(batch) if batch.has_unresolved_times => {
                     let resolved = Box::pin(self.resolve_times(topic, response)).await?;
                     return Ok(self.decode(range, form, &resolved, candidate));
                 }
@@ -536,22 +543,33 @@ impl StoreClient {
         }
     }
 
-    /// Returns a copy of `response` in which the relative times of the records are replaced with absolute ones.
+    /// Returns a copy of `response` whose records have their final due times and ends of TTLs.
     async fn resolve_times(&self, topic: TopicId, response: &ReadResponse) -> Result<SharedResponse, Status> {
         let (mut first, last) = (MessageId(response.first_id), MessageId(response.last_id()));
-        let (mut rows, mut covered) = (Vec::new(), MessageId(0));
+        let (mut rows, mut holds, mut covered) = (Vec::new(), Vec::new(), MessageId(0));
         // A call covers fewer IDs than a response can have, and only the first ID of each batch is needed.
         for selected in &response.batches {
             if covered < first && first <= last {
                 covered = last.min(first.saturating_add(READ_MESSAGES_MAX as u64 - 1));
-                let found = self.commit_times(topic, first, covered, self.failure_deadline()).await;
-                rows.extend(found.map_err(|error| error.to_status())?);
+                // A store that lags behind the one that was read can lack a hold.
+                let has_holds = |found: &StoreFindTimeResponse| {
+                    found.held_below >= response.held_below.min(covered.0 + 1)
+                };
+                let query = StoreFindTimeRequest { id: first.0, rows_until: covered.0, ..Default::default() };
+                let is_complete = |found: &StoreFindTimeResponse| has_time(found) && has_holds(found);
+                let found = self.find_time(topic, query, is_complete, self.failure_deadline()).await;
+                let found = found.map_err(|error| error.to_status())?;
+                if !has_holds(&found) {
+                    return Err(PopError::StoresUnreachable.to_status());
+                }
+                rows.extend(found.rows);
+                holds.extend(found.holds);
             }
             first = first.saturating_add(selected.count());
         }
         let mut resolved = response.clone();
         // A batch that stays unchanged is corrupt, which `decode` detects, or has just expired.
-        resolved.resolve_times(&rows);
+        resolved.resolve_times(&rows, &holds);
         Ok(SharedResponse::new(resolved))
     }
 
@@ -571,7 +589,7 @@ impl StoreClient {
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,
                 long_poll,
-                uncommitted: range.isolation == Isolation::Uncommitted,
+                uncommitted: matches!(range.isolation, Isolation::Uncommitted | Isolation::Restored),
                 may_linger: range.may_linger,
                 deadline,
                 traceparent: trace::current(),

@@ -171,6 +171,11 @@ impl ConsumerGroup {
         BTreeMap::from_iter(self.pending.iter()).into_iter().map(|(key, stored)| (key.0, &stored.value.0))
     }
 
+    /// Returns the transactions that have pending offsets.
+    pub fn pending_transactions(&self) -> impl Iterator<Item = TransactionNumber> {
+        self.pending.transactions()
+    }
+
     pub(super) fn pending(&self) -> &PendingOffsets {
         &self.pending
     }

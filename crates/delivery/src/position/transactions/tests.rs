@@ -115,7 +115,7 @@ fn request_of_the_first_epoch_has_kafkas_outcome() {
         (vec![open(), init()], init(), Err(Fenced)),
         (vec![open(), Action::Abort], open(), Err(Aborted)),
         (vec![open(), Action::Abort], COMMIT, Err(Aborted)),
-        (vec![open(), Action::Abort], COMMIT_2, Err(InvalidState)),
+        (vec![open(), Action::Abort], COMMIT_2, Err(Aborted)),
         (vec![open(), Action::Abort], ABORT_2, Ok(1)),
         (vec![open(), Action::Abort], init(), Ok(1)),
     ] {
@@ -267,4 +267,14 @@ fn implicit_add_needs_an_entry_only_to_open_or_for_a_new_participant() {
             log.positions.transactions().decide(&log.stamped(None, add(AddMode::Implicit, "u", 1)));
         assert_eq!(matches!(decision, Decision::Write(_)), needs_entry, "{history:?}");
     }
+}
+
+#[test]
+fn boundary_names_the_next_transaction_of_each_producer() {
+    let mut log = Log::after(&[open(), COMMIT]);
+    let committed = log.index;
+    log.run_all(&[open()]);
+    let boundary = log.positions.transactions().boundary();
+    assert_eq!((boundary.last_index, &boundary.unfinished[..]), (log.index, &[committed][..]));
+    assert!(boundary.last_commit_index >= committed);
 }

@@ -11,7 +11,7 @@ use crate::group::OrderedRun;
 use crate::store::effects::{CatalogEffect, RowWrite};
 use crate::store::inputs::{CopiedTopic, InconsistentEvent};
 use crate::store::log::LogNo;
-use crate::store::topic::{IndexRun, TopicIndex, TransactionBounds, WatermarkStop};
+use crate::store::topic::{Hold, IndexRun, TopicIndex, TransactionBounds, WatermarkStop};
 
 /// A store's state for the topics that it replicates: their names, their options, and where their messages are stored.
 ///
@@ -161,12 +161,20 @@ impl TopicCatalog {
         &mut self,
         id: TopicId,
         first: Option<MessageId>,
+        ended_ms: Option<u64>,
         rows: &mut Vec<RowWrite>,
     ) {
-        if !self.is_deleted(id) {
-            self.get_or_insert(id).transactions.open_from = first;
-            rows.push(RowWrite::Watermark(id));
+        if self.is_deleted(id) {
+            return;
         }
+        let topic = self.get_or_insert(id);
+        let end = first.unwrap_or(topic.staged_next);
+        let previous = std::mem::replace(&mut topic.transactions.open_from, first);
+        if let Some((start, ended_ms)) = previous.filter(|start| *start < end).zip(ended_ms) {
+            topic.transactions.held_below = end;
+            rows.push(RowWrite::Hold { topic: id, hold: Hold { ids: start..end, ended_ms } });
+        }
+        rows.push(RowWrite::Watermark(id));
     }
 
     pub(super) fn stage_aborted(&mut self, id: TopicId, ids: Range<MessageId>, rows: &mut Vec<RowWrite>) {

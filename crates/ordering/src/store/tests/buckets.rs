@@ -97,7 +97,7 @@ fn events_that_the_copy_includes_do_not_change_its_open_transaction() {
     finish_gain(&mut store, 2);
     let first = Some(MessageId(2));
     for held_from in [None, first] {
-        store.stage(vec![OrderEvent::OpenFrom { topic: topic(1), first }]);
+        store.stage(vec![OrderEvent::OpenFrom { topic: topic(1), first, ended_ms: None }]);
         assert_eq!(store.catalog.topic(topic(1)).unwrap().held_from(), held_from);
     }
 }

@@ -25,7 +25,7 @@ const PACED_PAGE_BYTES: u64 = 256 << 10;
 /// The estimated bytes that a record takes besides its key, value and headers.
 pub(super) const RECORD_OVERHEAD_BYTES: u64 = 12;
 
-/// The messages of one batch. None has `relative_times`.
+/// The messages of one batch. All their times are resolved.
 pub(super) struct SourceBatch {
     pub(super) opened: OpenedBatch,
     pub(super) compression: Compression,
@@ -103,17 +103,18 @@ pub(super) async fn read(
         return Err(StoreError::MessageNotFound(from));
     }
     let mut rows = Vec::new();
-    if response.next_id == 0 && count > 0 && (with_times || has_relative_times(&response)) {
+    if response.next_id == 0 && count > 0 && (with_times || has_unresolved_times(&response)) {
         let query = StoreFindTimeRequest {
             topic_id: topic.0,
             id: first,
             rows_until: first + count - 1,
             ..Default::default()
         };
-        rows = times::find(&*rpc.storage, &rpc.handle, &query).await?.rows;
-        if !response.resolve_times(&rows) {
+        let found = times::find(&*rpc.storage, &rpc.handle, &query).await?;
+        if !response.resolve_times(&found.rows, &found.holds) {
             return Err(StoreError::MessageNotFound(from));
         }
+        rows = found.rows;
     }
     let (mut batches, mut id) = (Vec::with_capacity(response.batches.len()), first);
     let mut aborted = IntervalSet::new();
@@ -139,10 +140,10 @@ pub(super) async fn read(
     })
 }
 
-fn has_relative_times(response: &ReadResponse) -> bool {
+fn has_unresolved_times(response: &ReadResponse) -> bool {
     let batches = response.batches.iter().filter_map(|selected| selected.batch.as_ref());
     let mut runs = batches.flat_map(|batch| batch.property_runs().unwrap_or_default());
-    runs.any(|(_, properties)| properties.relative_times.is_some())
+    runs.any(|(_, properties)| properties.has_unresolved_times(response.first_id < response.held_below))
 }
 
 /// `first_id` is the ID of the first selected record, or `None` for a batch of the compacted log.

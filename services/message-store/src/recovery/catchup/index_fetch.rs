@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use trunkline_api::{Code, Message as _};
-use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC, TransactionBounds};
+use trunkline_ordering::store::{CopiedTopic, Hold, TRIMMED_TOPIC, TransactionBounds};
 use trunkline_ports::{NodeContext, Pacer, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
@@ -309,6 +309,7 @@ impl CopyValidator {
                 .collect::<Result<_, _>>()?,
             times: frame.times.iter().map(|time| self.time(time)).collect::<Result<_, _>>()?,
             aborted: self.aborted(&frame.aborted)?,
+            holds: frame.holds.iter().map(|hold| self.hold(hold)).collect::<Result<_, _>>()?,
             records_left: self.records_left,
             done: frame.done,
         };
@@ -345,6 +346,7 @@ impl CopyValidator {
             transactions: TransactionBounds::from_raw((
                 number(copied.open_from, "topics.open_from")?,
                 number(copied.aborted_below, "topics.aborted_below")?,
+                number(copied.held_below, "topics.held_below")?,
             )),
         })
     }
@@ -406,6 +408,16 @@ impl CopyValidator {
             return Err(Malformed("times.id"));
         }
         Ok((topic, MessageId(copied.id), number(copied.commit_time_ms, "times.commit_time_ms")?))
+    }
+
+    fn hold(&self, copied: &internal::CopiedHold) -> Result<(TopicId, Hold), Malformed> {
+        let topic = TopicId(copied.topic_id);
+        let ids =
+            convert::positive(copied.first_id, "holds.first_id")?..number(copied.end_id, "holds.end_id")?;
+        if ids.is_empty() || !self.ids.contains_key(&topic) {
+            return Err(Malformed("holds"));
+        }
+        Ok((topic, Hold { ids: MessageId::range(ids), ended_ms: number(copied.ended_ms, "holds.ended_ms")? }))
     }
 
     /// Adjacent ranges stay apart, so that every store has the same rows, and a repeated range overlaps no other.

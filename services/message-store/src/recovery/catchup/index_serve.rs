@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_api::Message;
 use trunkline_api::v1::Topic;
-use trunkline_ordering::store::LogNo;
+use trunkline_ordering::store::{Hold, LogNo};
 use trunkline_ports::{Storage, StorageError};
 use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, CopiedAborts, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
+    self, CopiedAborts, CopiedHold, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
     CopyIndexRequest, CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
 
@@ -72,6 +72,7 @@ pub(super) fn snapshot(
         compaction: topic.compaction.map(Into::into),
         open_from: topic.transactions.open_from.unwrap_or_default().0,
         aborted_below: if topic.deleted { 0 } else { topic.transactions.aborted_below.0 },
+        held_below: if topic.deleted { 0 } else { topic.transactions.held_below.0 },
     });
     // Include fully purged topics, because the logs' ordered runs may still refer to them.
     let purged =
@@ -134,7 +135,9 @@ pub(crate) async fn serve(
     let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
     let ends: Vec<_> = topics
         .iter()
-        .map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id), MessageId(topic.aborted_below)))
+        .map(|topic| {
+            (TopicId(id_of(topic)), [topic.next_id, topic.aborted_below, topic.held_below].map(MessageId))
+        })
         .collect();
     for topics in pages(topics, PAGE_BYTES_MAX) {
         responses.send(&CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
@@ -142,11 +145,12 @@ pub(crate) async fn serve(
     for logs in pages(logs, PAGE_BYTES_MAX) {
         responses.send(&CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
     }
-    for (topic, next_id, aborted_below) in ends {
+    for (topic, [next_id, aborted_below, held_below]) in ends {
         let cursor = cursors.topic(topic);
         send_sequences(&responses, storage, topic, cursor.sequences_from..next_id).await?;
         send_times(&responses, storage, topic, cursor.times_from..next_id).await?;
         send_aborted(&responses, rpc, topic, cursor.aborted_from..aborted_below).await?;
+        send_holds(&responses, storage, topic, cursor.aborted_from..held_below).await?;
     }
     for (log, range) in orders {
         send_orders(&responses, storage, log, range).await?;
@@ -237,6 +241,34 @@ async fn send_times(
         return Ok(());
     }
     Ok(responses.send(&CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?)
+}
+
+/// Sends the holds that overlap `ids`.
+async fn send_holds(
+    responses: &Responder<CopyIndexResponse>,
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+) -> Result<(), StoreError> {
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let mut rows =
+        RowScanner::within(keys::HOLDS, keys::hold_key(topic, ids.start), keys::hold_key(topic, ids.end));
+    let mut holds = Vec::new();
+    while let Some((key, value)) = rows.next(storage).await? {
+        let Hold { ids, ended_ms } =
+            keys::decode_hold(&key, &value).ok_or_else(|| rows::corrupt(keys::HOLDS.name))?;
+        holds.push(CopiedHold { topic_id: topic.0, first_id: ids.start.0, end_id: ids.end.0, ended_ms });
+        if holds.len() == ROWS_MAX {
+            let holds = std::mem::take(&mut holds);
+            responses.send(&CopyIndexResponse { holds, ..CopyIndexResponse::default() }).await?;
+        }
+    }
+    if holds.is_empty() {
+        return Ok(());
+    }
+    Ok(responses.send(&CopyIndexResponse { holds, ..CopyIndexResponse::default() }).await?)
 }
 
 /// Sends the ranges of aborted IDs that overlap `ids`.

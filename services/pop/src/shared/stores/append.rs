@@ -198,6 +198,10 @@ impl Push<'_> {
         // Beside a message with a timestamp, Kafka's clients would no longer show the push time of a restored one without.
         let shows_push_time =
             |copy: &StoredMessage| copy.properties.restored.is_some() && copy.content.timestamp.is_none();
+        // Stores skip only whole batches as aborted, and a batch has one type of timestamp.
+        let kind = |copy: &StoredMessage| {
+            (shows_push_time(copy), copy.properties.original_timestamp, copy.properties.is_aborted())
+        };
         let (upload, large) = uploaded.unzip();
         let mut copies = ids.iter().map(|&id| (id, self.copy_of(id, large.clone()))).peekable();
         let (mut batches, mut tags) = (Vec::new(), BTreeMap::new());
@@ -208,7 +212,7 @@ impl Push<'_> {
                 && let Some((id, next)) = copies.next_if(|(_, next)| {
                     bytes + size(next) <= BATCH_BYTES_TARGET
                         && due_ms(next) == due_ms(&messages[0])
-                        && shows_push_time(next) == shows_push_time(&messages[0])
+                        && kind(next) == kind(&messages[0])
                 })
             {
                 tags.insert(first_id.0 + messages.len() as u64, id);

@@ -166,7 +166,7 @@ impl StoreClient {
             ..ReadRange::one(topic, None, from, Duration::ZERO, Instant::now())
         };
         let mut outcome = self.decode(range, Form::Opened, &response, store);
-        if matches!(&outcome, ReadOutcome::Batch(batch) if batch.has_relative_times) {
+        if matches!(&outcome, ReadOutcome::Batch(batch) if batch.has_unresolved_times) {
             let resolved = Box::pin(self.resolve_times(topic, response.response())).await?;
             outcome = self.decode(range, Form::Opened, &resolved, store);
         }

@@ -166,6 +166,16 @@ impl CachedMessage {
         self.is_tombstone() && self.batch.opened().records().get(self.offset).is_tombstone_copy()
     }
 
+    /// Returns whether Kafka's clients show the timestamp -1 for the message. It must not have been detached from its batch.
+    pub(crate) fn shows_no_timestamp(&self) -> bool {
+        let records = self.batch.opened().records();
+        let shown = match self.batch.kept_ids() {
+            Some(_) => self.properties().shown_timestamp().unless_own(records.get(self.offset).timestamp_ms),
+            None => records.shown_timestamp(self.offset),
+        };
+        shown.ms < 0
+    }
+
     /// Decodes the message with everything that a store keeps about it.
     pub(crate) fn stored(&self) -> StoredMessage {
         self.batch.opened().message(self.offset)

@@ -17,7 +17,7 @@ use trunkline_wire::internal::{ReadResponse, SelectedBatch};
 use super::batches::SharedBatch;
 use super::memory::CachedMessage;
 use super::unopened::UnopenedBatch;
-use super::{Isolation, ReadError, ReadRange, StoreClient};
+use super::{ReadError, ReadRange, StoreClient};
 
 /// The maximum number of ranges that are read at the same time.
 const CONCURRENT_RANGES_MAX: usize = 64;
@@ -33,6 +33,8 @@ pub(crate) struct ReadBatch {
     /// The ID after the last covered one, or 0 if there is none.
     pub(super) end: MessageId,
     pub(crate) messages: Vec<CachedMessage>,
+    /// In a read for a backup: the number of the transaction of each of `messages`, or 0.
+    pub(crate) transactions: Vec<u64>,
     /// The result of [`StoreClient::read_unopened`].
     pub(crate) unopened: Vec<UnopenedBatch>,
     /// The number of records that were selected for `unopened`, including the placeholders of lost messages.
@@ -67,8 +69,10 @@ pub(crate) struct ReadBatch {
     pub(crate) placeholder: Option<CachedMessage>,
     /// The further ranges of [`StoreClient::read_ranges`], in order.
     pub(crate) further: Vec<Self>,
-    /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
-    pub(crate) has_relative_times: bool,
+    /// Whether a message lacks its due time or the end of its TTL, or a transaction may have extended that TTL.
+    pub(crate) has_unresolved_times: bool,
+    /// The ID after the last one whose TTL a transaction may have extended, or 0.
+    pub(super) held_below: MessageId,
     /// Whether the result is empty although another datacenter may have the message, because that read has to wait.
     pub(crate) is_deferred: bool,
 }
@@ -88,6 +92,7 @@ impl ReadBatch {
             compacted_below: MessageId(response.compacted_below),
             tombstones_removed_below: MessageId(response.tombstones_removed_below),
             is_compacted: response.next_id > 0,
+            held_below: MessageId(if response.next_id > 0 { 0 } else { response.held_below }),
             lost: response.lost,
             ..Self::default()
         }
@@ -218,7 +223,13 @@ impl ReadBatch {
                 CachedMessage::new(batch.clone(), offset, PartitionedId { partition: self.partition, id });
             self.read_count() < messages_max && self.add_message(message, range)
         });
-        CachedMessage::detach_if_few(&mut self.messages[start..]);
+        if range.isolation.is_for_backup() {
+            // The messages stay in their batch, because a copy would have another type of timestamp.
+            let transaction = selected.batch.as_ref()?.transaction().unwrap_or_default();
+            self.transactions.resize(self.messages.len(), transaction.0);
+        } else {
+            CachedMessage::detach_if_few(&mut self.messages[start..]);
+        }
         Some(is_complete)
     }
 
@@ -232,7 +243,7 @@ impl ReadBatch {
         let is_aborted = message.properties().is_aborted();
         // A copy that a compaction has kept is the only value of its key.
         let is_hidden = message.properties().is_redriven() && !range.includes_redriven && !self.is_compacted;
-        if is_hidden || (is_aborted && range.isolation != Isolation::WithPlaceholders) {
+        if is_hidden || (is_aborted && !range.isolation.is_for_backup()) {
             self.skip_to(id.saturating_add(1));
             return true;
         }
@@ -246,7 +257,7 @@ impl ReadBatch {
             }
             return false;
         } else {
-            self.has_relative_times |= message.properties().relative_times.is_some();
+            self.has_unresolved_times |= message.properties().has_unresolved_times(id < self.held_below);
             self.messages.push(message);
         }
         if next < id {

@@ -155,6 +155,8 @@ impl WholeBatchReader {
             ctx.await_commit_time(&topic, &fields, deadline).await;
             let (now, inline_max) =
                 (reader.push_time(&topic, &fields), ctx.options.inline_bytes_max.as_u64());
+            // The TTLs of a transaction's records then end together, however long each record takes to get its ID.
+            let now = PushTime { is_relative: now.is_relative || transaction != 0, ..now };
             let (checked, large) = match CheckedBatch::admit_whole(
                 &batch,
                 &ctx.stream_quotas,

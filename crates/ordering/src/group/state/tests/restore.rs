@@ -66,6 +66,22 @@ fn late_restore_record_is_discarded() {
 }
 
 #[test]
+fn restored_placeholder_is_reported_as_aborted_once() {
+    let mut group = restoring();
+    let aborted = |group: &Group| {
+        let events = group.last_events().into_iter();
+        Vec::from_iter(events.filter(|event| matches!(event, OrderEvent::Aborted { .. })))
+    };
+    group.assign(records(1, 1, ProducerId::RESTORE, FIRST_ID, 2));
+    assert_eq!(aborted(&group), []);
+    group.assign(records(1, 3, ProducerId::RESTORE_ABORTED, FIRST_ID + 2, 3));
+    let ids = MessageId::range(FIRST_ID + 2..FIRST_ID + 5);
+    assert_eq!(aborted(&group), [OrderEvent::Aborted { topic: topic(), ids }]);
+    group.assign(records(2, 1, ProducerId::RESTORE_ABORTED, FIRST_ID + 2, 3));
+    assert_eq!((aborted(&group), group.next_id(COUNTER)), (Vec::new(), FIRST_ID + 5));
+}
+
+#[test]
 fn restore_never_lowers_the_counter() {
     let mut group = restoring();
     let mut counter_of = |entry| match group.apply(&entry) {

@@ -34,7 +34,7 @@ fn write_as(group: &mut Group, producer: ProducerId, number: u64, sequence: u64)
 }
 
 fn open_from(first: Option<u64>) -> OrderEvent {
-    OrderEvent::OpenFrom { topic: TOPIC, first: first.map(MessageId) }
+    OrderEvent::OpenFrom { topic: TOPIC, first: first.map(MessageId), ended_ms: None }
 }
 
 fn forgotten() -> OrderEvent {
@@ -134,4 +134,23 @@ fn deleted_partition_gets_no_events() {
         assert_eq!(group.state.transactions().open_records().count(), 0);
         assert!(advance(&mut group, 11, committed, 1).is_empty());
     }
+}
+
+#[test]
+fn end_of_a_transaction_has_the_time_of_its_entry() {
+    let mut group = Group::new();
+    advance(&mut group, 10, 0, 0);
+    write(&mut group, 10, 1);
+    let [key, number, committed] = [1, 11, 10].map(TransactionNumber);
+    let advance = Advance { key, number, committed, admits: true, ..Advance::default() };
+    let (before, commit_ms) = (group.state.time(), group.state.time().commit_ms + 5_000);
+    let entry = Entry::decode(&Entry::AdvanceTransactionAt { advance, commit_ms }.encode()).unwrap();
+    group.index += 1;
+    group.state.apply(group.index, &entry);
+    assert_eq!(
+        group.last_events(),
+        [OrderEvent::OpenFrom { topic: TOPIC, first: None, ended_ms: Some(commit_ms) }]
+    );
+    assert_eq!(group.state.time(), before);
+    assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()).as_ref(), Ok(&group.state));
 }
