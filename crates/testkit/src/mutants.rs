@@ -301,6 +301,8 @@ crate::named_enum! {
         CommitEpochIgnored = "consumer groups: accept a commit of an earlier epoch",
         /// A forwarded heartbeat reports no partitions, so its member releases those that it still uses.
         PartitionReleasedUnconfirmed = "consumer groups: move a partition before its release",
+        /// A delayed heartbeat counts as one of its member's current epoch.
+        LateHeartbeatReleases = "consumer groups: take a late heartbeat for a release",
         /// After a takeover, the dispatcher of a share group has no dead-letter topic.
         RejectedRecordDiscarded = "share groups: discard a rejected record after a takeover",
         /// Reports omit the IDs that a primary had seen, so a stranded write gets an ID.
@@ -375,6 +377,18 @@ crate::named_enum! {
         CopyLacksOpenTransactions = "transactions: copy an index without open ones",
         /// An index copy leaves out the aborted IDs.
         CopyLacksAborts = "transactions: copy an index without aborted ones",
+        /// Stores do not learn when a transaction has ended, so the TTLs of its records run while it is open.
+        TtlRunsWhileHeld = "transactions: let TTLs run while one is open",
+        /// An index copy leaves out how long transactions have held back the records.
+        CopyLacksHolds = "transactions: copy an index without their holds",
+        /// A backup receives the records without the numbers of their transactions.
+        BackupTearsTransaction = "transactions: back up records beyond the boundary",
+        /// A backup does not learn of the commits that happen while it reads the offsets.
+        BackupMissesCommit = "transactions: back up offsets beyond the boundary",
+        /// An operator's abort succeeds without an effect.
+        AbortOnlyConfirmed = "transactions: confirm an abort without making it",
+        /// Stores do not report how many IDs of a backlog are aborted.
+        AbortedRecordsAreBacklog = "transactions: count aborted records as backlog",
     }
 }
 

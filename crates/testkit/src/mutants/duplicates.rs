@@ -34,7 +34,7 @@ impl Dedupe {
         }
         let mut copy = entry.clone();
         // The copy commits every transaction, and so keeps all sequence numbers.
-        if let (Self::KeepsAborted, Entry::AdvanceTransaction(advance)) = (self, &mut copy)
+        if let (Self::KeepsAborted, Entry::AdvanceTransactionAt { advance, .. }) = (self, &mut copy)
             && let Some(open) = state.transactions().open_records().next()
         {
             advance.committed = open.number;

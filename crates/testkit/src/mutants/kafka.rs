@@ -64,6 +64,21 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
                 find.confirmed &= !find.with_offsets;
             },
         ),
+        Mutant::LateHeartbeatReleases => {
+            let latest = std::sync::Mutex::new(std::collections::BTreeMap::<String, i32>::new());
+            let path = membership_service::FORWARD_MEMBER_CALL.path();
+            edits_unary_requests(path, move |forwarded: &mut ForwardMemberCallRequest| {
+                if let Some(Call::Reconcile(ReconcileMember { request: Some(request), .. })) =
+                    &mut forwarded.call
+                    && let Some(member) = request.member.as_mut().filter(|member| member.generation > 0)
+                {
+                    let mut latest = super::tamper::lock(&latest);
+                    let epoch = latest.entry(member.member_id.clone()).or_default();
+                    *epoch = member.generation.max(*epoch);
+                    member.generation = *epoch;
+                }
+            })
+        }
         Mutant::PartitionReleasedUnconfirmed => edits_unary_requests(
             membership_service::FORWARD_MEMBER_CALL.path(),
             |forwarded: &mut ForwardMemberCallRequest| {

@@ -21,6 +21,8 @@ use crate::plan::between;
 
 /// The mean time that the listing of subscriptions takes, as in a cluster with many topics. Jobs fail meanwhile.
 const LISTING_TIME: Duration = Duration::from_secs(4);
+/// The same for the listing of offsets. Transactions commit meanwhile.
+const OFFSETS_TIME: Duration = Duration::from_millis(500);
 /// A restore sends at most this many messages at a time, and pauses between them. It thus meets several faults.
 const BATCH_MESSAGES_MAX: usize = 8;
 const BATCH_INTERVAL: Duration = Duration::from_millis(1_500);
@@ -41,11 +43,18 @@ pub(super) struct BackupTool<'a> {
     topics: &'a [&'a str],
     location: Location,
     saved: RefCell<Saved>,
+    topic_ids: RefCell<Vec<u64>>,
 }
 
 impl<'a> BackupTool<'a> {
     pub(super) fn new(clients: &'a Clients, topics: &'a [&'a str]) -> Self {
-        Self { clients, topics, location: Location::in_memory(), saved: RefCell::default() }
+        Self {
+            clients,
+            topics,
+            location: Location::in_memory(),
+            saved: RefCell::default(),
+            topic_ids: RefCell::default(),
+        }
     }
 
     /// Takes a backup. Fails unless it is complete.
@@ -81,6 +90,8 @@ impl<'a> BackupTool<'a> {
     async fn slow_down(&self, request: &mut dyn Any) {
         if request.is::<v1::ListSavedSubscriptionsRequest>() {
             self.clients.pause(LISTING_TIME).await;
+        } else if request.is::<v1::ListSavedOffsetsRequest>() {
+            self.clients.pause(OFFSETS_TIME).await;
         } else if let Some(request) = request.downcast_mut::<v1::RestoreMessagesRequest>() {
             request.messages.truncate(between(&self.clients.random, 1, BATCH_MESSAGES_MAX));
             if !self.clients.is_recovered() {
@@ -95,7 +106,10 @@ impl<'a> BackupTool<'a> {
         if let Some(page) = response.downcast_ref::<v1::ListSavedSubscriptionsResponse>() {
             saved.subscriptions.extend_from_slice(&page.subscriptions);
         } else if let Some(page) = response.downcast_ref::<v1::ListSavedOffsetsResponse>() {
-            saved.offsets.extend_from_slice(&page.consumer_groups);
+            // A page has the offsets of all topics, and the last attempt counts.
+            let (all, own) = (page.consumer_groups.iter().zip(&page.topic_ids), self.topic_ids.borrow());
+            saved.offsets =
+                all.filter(|(_, id)| own.contains(id)).map(|(offsets, _)| offsets.clone()).collect();
         } else if let Some(page) = response.downcast_ref::<v1::ReadSavedMessagesResponse>()
             && request.downcast_ref::<v1::ReadSavedMessagesRequest>().is_some_and(|read| !read.waiting)
         {
@@ -126,6 +140,7 @@ impl Cluster for BackupTool<'_> {
         for name in self.topics {
             topics.extend(self.clients.range(name).await?.topic);
         }
+        self.topic_ids.replace(topics.iter().map(|topic| topic.topic_id).collect());
         Ok(topics)
     }
 

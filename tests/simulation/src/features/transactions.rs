@@ -7,6 +7,7 @@
 mod ledger;
 mod link;
 mod producer;
+mod restores;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,6 +21,7 @@ pub(crate) use self::ledger::Ledger;
 use self::ledger::{Api, Reader};
 pub(crate) use self::link::Protocol;
 pub(crate) use self::producer::{Producer, ProducerPlan, TOPIC_RECORDS};
+pub(crate) use self::restores::check_backups;
 use crate::oracle::Feature;
 use crate::plan::index;
 

@@ -115,14 +115,17 @@ pub(super) async fn consume(setup: Setup) -> Vec<String> {
     stage.violations.take().into_iter().chain(uneven).collect()
 }
 
-/// Sends heartbeats. The member is slow to give up a partition, and sometimes leaves.
+/// Sends heartbeats. The member is slow to give up a partition, and sometimes leaves. Copies of its earlier heartbeats
+/// arrive meanwhile.
 async fn run_member(stage: &Stage, claims: &[Claim; 3], home: u16) {
     let (own, mut request) = (&claims[usize::from(home)], ConsumerGroupHeartbeatRequest::default());
+    let mut earlier = Vec::new();
     let serve = async |mut connection: Connection| -> io::Result<()> {
         loop {
             // An ID is never reused, so that a delayed join does not concern the current member.
             if request.member_epoch <= 0 {
                 own.borrow_mut().0.clear();
+                earlier.clear();
                 request = ConsumerGroupHeartbeatRequest {
                     group_id: "readers".to_owned(),
                     member_id: format!("{home}-{}", stage.random.bits()),
@@ -151,6 +154,12 @@ async fn run_member(stage: &Stage, claims: &[Claim; 3], home: u16) {
             }
             own.borrow_mut().0.extend(&assigned);
             own.borrow_mut().1 = sent + LEASE;
+            if request.member_epoch > 0 && !earlier.contains(&request) {
+                earlier.push(request.clone());
+            }
+            if let Some(late) = stage.random.pick(&earlier).filter(|_| stage.happens(2)) {
+                call(&mut connection, late).await?;
+            }
             stage.pause(4_000).await;
             own.borrow_mut().0 = assigned;
             (request.member_epoch, request.topic_partitions) =

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
-use trunkline_api::v1::{GetKeyRequest, pop_service};
+use trunkline_api::v1::{GetKeyRequest, TopicOptions, pop_service};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_rpc::{CallOptions, Network, Peer, Router, TrafficClass};
@@ -27,7 +27,7 @@ use crate::calls::{CALL_TIMEOUT, text};
 use crate::cluster::{Cluster, desired_cluster};
 use crate::features::Clients;
 use crate::features::compaction::create_request;
-use crate::features::transactions::{Ledger, Producer, ProducerPlan, Protocol, TOPIC_RECORDS};
+use crate::features::transactions::{Ledger, Producer, ProducerPlan, Protocol, TOPIC_RECORDS, check_backups};
 use crate::plan::index;
 use crate::services::{Options, PortHooks};
 
@@ -37,6 +37,11 @@ const TIMEOUT: Duration = Duration::from_secs(900);
 const RECOVERY: Duration = Duration::from_secs(15);
 /// The time after which the participants have forgotten an idle producer.
 const FORGOTTEN: Duration = Duration::from_secs(70);
+
+/// The topics' default TTL in [`Script::Ttl`].
+const TTL: Duration = Duration::from_secs(150);
+/// The pause between two transactions in [`Script::Backups`].
+const TRANSACTION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A scripted run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +53,7 @@ pub enum Script {
     PausedGateway,
     /// The stamped requests between nodes arrive again during a later transaction.
     LateRequests,
-    /// A producer continues after a new instance has started, and after its timeout.
+    /// A producer continues after a new instance has started, after its timeout, and after an operator's abort.
     Fencing,
     /// Transactions stay open while stores are down, are replaced, and restart.
     Resizing,
@@ -56,6 +61,10 @@ pub enum Script {
     Compaction,
     /// Trims end inside an open and an aborted transaction.
     Trims,
+    /// A transaction stays open for longer than the TTL of its records, and ends while stores are down.
+    Ttl,
+    /// Transactions commit and abort during backups.
+    Backups,
 }
 
 /// Panics if the script does not end in time.
@@ -63,18 +72,28 @@ pub(super) async fn run(setup: Setup, script: Script) -> Vec<String> {
     let hooks = Arc::new(RecordingHooks { inner: setup.hooks, requests: Requests::default() });
     let mut options = Options::default();
     // A store that was down then copies the index.
-    options.message_id.event_history_max = (script == Script::Resizing).then_some(5);
+    options.message_id.event_history_max = matches!(script, Script::Resizing | Script::Ttl).then_some(5);
     let cluster = Cluster::start_with(&setup.world, &map().build(), hooks.clone(), options).await;
     let clients = Clients::standalone(&setup.world, &cluster);
-    let ledger =
-        Ledger::create(&clients, create_request("").options.filter(|_| script == Script::Compaction)).await;
+    let topic_options = match script {
+        Script::Compaction => create_request("").options,
+        Script::Ttl => Some(TopicOptions { default_ttl: TTL.try_into().ok(), ..Default::default() }),
+        _ => None,
+    };
+    let ledger = Ledger::create(&clients, topic_options).await;
     let (network, home) = (setup.world.network.network(cluster.clients()), index(&setup.world.random, 3));
     let local = cluster.clients_everywhere().swap_remove(home);
     let mut stage = Stage { cluster, clients: &clients, ledger: &ledger, local, home, other: (home + 1) % 3 };
     let steps = async {
         // The stores do not know the version of the protocol.
-        let versions =
-            if matches!(script, Script::Resizing | Script::Compaction | Script::Trims) { 1 } else { 2 };
+        let versions = if matches!(
+            script,
+            Script::Resizing | Script::Compaction | Script::Trims | Script::Ttl | Script::Backups
+        ) {
+            1
+        } else {
+            2
+        };
         for protocol in [Protocol::V1, Protocol::V2].into_iter().take(versions) {
             let plan = ProducerPlan { transactional_id: "teller", protocol, timeout: TIMEOUT };
             sleep(RECOVERY).await;
@@ -90,6 +109,8 @@ pub(super) async fn run(setup: Setup, script: Script) -> Vec<String> {
                 Script::Resizing => stage.resize(&mut producer).await?,
                 Script::Compaction => stage.compact(&mut producer).await?,
                 Script::Trims => stage.trim(&mut producer).await?,
+                Script::Ttl => stage.outlast_ttl(&mut producer).await?,
+                Script::Backups => producer = stage.back_up(producer, plan).await,
             }
             producer.run(true).await?;
             ledger.verify().await;
@@ -212,6 +233,11 @@ impl<'a> Stage<'a> {
         sleep(RECOVERY).await;
         second.transaction(|one| one.is_fenced = true);
         second.continue_fenced().await;
+        let mut third = Producer::start(self.ledger, plan, Some(self.home)).await;
+        third.begin().await?;
+        self.ledger.abort(plan.transactional_id).await;
+        third.transaction(|one| one.is_fenced = true);
+        third.continue_fenced().await;
         Ok(Producer::start(self.ledger, plan, Some(self.home)).await)
     }
 
@@ -285,6 +311,37 @@ impl<'a> Stage<'a> {
         self.ledger.verify().await;
         producer.run(false).await?;
         self.ledger.trim(5).await
+    }
+
+    async fn outlast_ttl(&mut self, producer: &mut Producer<'a>) -> Result<(), ErrorCode> {
+        self.ledger.history(|history, _| history.retained_from = 1);
+        producer.begin().await?;
+        producer.move_to(self.other);
+        sleep(TTL).await;
+        let home = self.local.name();
+        self.cluster.crash_where(|node| node.role == Role::MessageStore && node.datacenter.0 == home);
+        producer.write_last().await?;
+        producer.end(true).await?;
+        for _ in 0..8 {
+            producer.run(true).await?;
+            sleep(CALL_TIMEOUT).await;
+        }
+        self.cluster.start_all().await;
+        sleep(RECOVERY).await;
+        self.ledger.check_unexpired(1).await;
+        Ok(())
+    }
+
+    /// Returns a new instance, because the end of the backups interrupts `producer`.
+    async fn back_up(&self, mut producer: Producer<'a>, plan: ProducerPlan) -> Producer<'a> {
+        let load = async {
+            for commit in [true, true, false].into_iter().cycle() {
+                producer.run(commit).await.expect("there are no faults");
+                sleep(TRANSACTION_INTERVAL).await;
+            }
+        };
+        check_backups(self.ledger, load).await;
+        Producer::start(self.ledger, plan, Some(self.home)).await
     }
 
     /// Reads while the transaction is open, and then completes it.

@@ -145,8 +145,18 @@ fn trim_inside_a_transaction_uncovers_no_record() {
     check(6, Scenario::Transactions(transactions::Script::Trims));
 }
 
+#[test]
+fn restore_has_whole_transactions_and_no_aborted_backlog() {
+    check(2, Scenario::Transactions(transactions::Script::Backups));
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn ttl_does_not_run_while_a_transaction_is_open() {
+        check(3, Scenario::Transactions(transactions::Script::Ttl));
+    }
 
     #[test]
     fn request_in_a_paused_gateway_leaves_the_next_transaction_alone() {

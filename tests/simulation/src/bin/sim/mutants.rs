@@ -119,7 +119,7 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         Mutant::WriteInTransitAccepted => Scenario::StrandedWrites(Stranded::InTransit),
         Mutant::FailedWriteOrdered => Scenario::FailedWrites(failed_writes::Fault::Cut),
         Mutant::CommitEpochIgnored => Scenario::PausedGateway,
-        Mutant::PartitionReleasedUnconfirmed => Scenario::ConsumerProtocol,
+        Mutant::PartitionReleasedUnconfirmed | Mutant::LateHeartbeatReleases => Scenario::ConsumerProtocol,
         Mutant::RejectedRecordDiscarded => Scenario::ShareGroup,
         Mutant::EmptyLogsUnreported => Scenario::LostPayload,
         Mutant::ScrubEndsEarly => Scenario::BitRot,
@@ -155,11 +155,17 @@ fn scripted_scenario(mutant: Mutant) -> Option<Scenario> {
 }
 
 fn transaction_script(mutant: Mutant) -> Option<transactions::Script> {
-    use transactions::Script::{Compaction, Fencing, LateRequests, Resizing, StrandedRecord, Trims};
+    use transactions::Script::{
+        Backups, Compaction, Fencing, LateRequests, Resizing, StrandedRecord, Trims, Ttl,
+    };
     match mutant {
         Mutant::StrandedRecordJoins | Mutant::AbortKeepsSequences => Some(StrandedRecord),
         Mutant::LateEndStampedAgain => Some(LateRequests),
-        Mutant::ProducerEpochIgnored => Some(Fencing),
+        Mutant::ProducerEpochIgnored | Mutant::AbortOnlyConfirmed => Some(Fencing),
+        Mutant::TtlRunsWhileHeld | Mutant::CopyLacksHolds => Some(Ttl),
+        Mutant::BackupTearsTransaction | Mutant::BackupMissesCommit | Mutant::AbortedRecordsAreBacklog => {
+            Some(Backups)
+        }
         Mutant::OpenRecordsRead => Some(Trims),
         Mutant::AbortedRecordsRead => Some(Compaction),
         Mutant::CopyLacksOpenTransactions | Mutant::CopyLacksAborts => Some(Resizing),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::Status;
+use trunkline_api::convert::timestamp;
 use trunkline_api::v1::{self, pop_service, topic_service};
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{
@@ -16,6 +17,7 @@ use trunkline_types::hash64;
 use trunkline_types::invariants::ATOMIC_TRANSACTIONS;
 
 use super::link::{Link, Protocol, single};
+use super::producer::TOPIC_RECORDS;
 use crate::calls::{CALL_TIMEOUT, Subscription, text, tokens};
 use crate::check;
 use crate::features::clients::{Clients, PAUSE};
@@ -23,7 +25,7 @@ use crate::features::kafka_client::{PRODUCE_TIMEOUT_MS, Record, decode, parse_re
 use crate::oracle::{StableOffsetRead, TransactionHistory};
 
 pub(super) const TOPICS: usize = 3;
-const CONSUMER: &str = "auditor";
+pub(super) const CONSUMER: &str = "auditor";
 /// The time in which every reader must have received the committed records, if there are no faults.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -128,6 +130,34 @@ impl Ledger {
                 history.all[index as usize].observe("OffsetFetch", now);
             }
         });
+    }
+
+    /// Aborts the open transaction of `transactional_id`, as an operator.
+    pub(crate) async fn abort(&self, transactional_id: &str) {
+        let request =
+            v1::AbortTransactionRequest { transactional_id: transactional_id.to_owned(), producer: None };
+        let aborted = self.clients.call(v1::transaction_service::ABORT_TRANSACTION, &request).await;
+        assert_eq!(aborted.expect("there are no faults").error(), v1::TransactionError::Unspecified);
+    }
+
+    /// Reports a record of the transaction `index` whose TTL has ended, according to the stores of any datacenter.
+    pub(crate) async fn check_unexpired(&self, index: u32) {
+        for client in self.clients.all() {
+            for topic in &self.topics {
+                let request = v1::ReadRequest {
+                    topic: topic.clone(),
+                    from: 1 + u64::from(index * TOPIC_RECORDS),
+                    ..Default::default()
+                };
+                let page = client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await;
+                let first = page.expect("there are no faults").messages.swap_remove(0);
+                if first.expire_time.as_ref().and_then(timestamp::to_ms) < Some(self.clients.now_ms()) {
+                    let finding =
+                        format!("in {}, a TTL has run while transaction {index} was open", client.name());
+                    return self.clients.report(ATOMIC_TRANSACTIONS, finding);
+                }
+            }
+        }
     }
 
     /// Deletes the records below `offset` in each topic.
