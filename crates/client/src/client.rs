@@ -20,10 +20,10 @@ use trunkline_types::{MutexExt as _, Partition};
 
 use crate::endpoints::Endpoints;
 use crate::inner::Inner;
+use crate::keeper::Keeper;
 use crate::options::Options;
 use crate::ping;
 use crate::producer::{AssignmentRules, Producer};
-use crate::resend::Keeper;
 use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 use crate::traces::ContextSource;
 

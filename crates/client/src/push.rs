@@ -7,82 +7,25 @@ use futures::{StreamExt as _, stream};
 use trunkline_api::Status;
 use trunkline_api::cause::Cause;
 use trunkline_api::check;
-use trunkline_api::status::{from_message, is_not_stored, reason, reason_of};
+use trunkline_api::status::{from_message, is_not_stored};
 use trunkline_api::v1::{
-    AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResponse, PushResult,
-    push_service,
+    AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResult, push_service,
 };
 use trunkline_rpc::TrafficClass;
-use trunkline_types::{MessageId, Partition, PartitionedId};
 
 use crate::batch;
 use crate::client::{CallParams, Client, is_connection_error};
+use crate::kept::Place;
 use crate::options::StreamOptions;
+use crate::outcome::{PushOutcome, final_outcome, is_producer_limit, single_results, to_outcome};
 use crate::payload::PayloadSource;
 use crate::producer::{Outgoing, assumed_partitions};
-use crate::resend::Place;
-use crate::retry::{RetryDecision, RetrySafety, is_conflict, mark_maybe_stored, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, is_conflict, retry_decision};
 
 /// The maximum number of times that a push assigns partitions and deduplication keys to its messages.
 const ROUNDS_MAX: usize = 4;
 /// The maximum number of concurrent calls of a compressed push, which needs one for each partition.
 const CALLS_MAX: usize = 32;
-
-/// The result of a successful push: the message has reached the requested ack level (durability).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pushed {
-    /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
-    pub receipt: String,
-    /// The partition to which the message was pushed.
-    pub partition: Partition,
-    /// The ID of the message in its partition. Set at level `ORDERED` and above, unless the message is delayed.
-    pub message_id: Option<u64>,
-    /// The ack level that the message reached.
-    pub reached: AckLevel,
-    /// At level `EVERYWHERE`, the datacenters that have the message on disk.
-    pub datacenters: Vec<String>,
-    /// True if a message with the same producer ID and sequence number was pushed before. `message_id` is
-    /// then the ID of that message, or `None` if that message was delayed, or if retention has removed it and its ID
-    /// is no longer known.
-    pub duplicate: bool,
-}
-
-impl Pushed {
-    /// Returns the partition and the ID of the message, if it has an ID.
-    pub fn partitioned_id(&self) -> Option<PartitionedId> {
-        self.message_id.map(|id| PartitionedId { partition: self.partition, id: MessageId(id) })
-    }
-}
-
-/// The error of a push whose message did not reach the requested ack level (durability). The message may still have
-/// been stored.
-#[derive(Clone, Debug)]
-pub struct PushError {
-    /// The cause. Unless [`is_not_stored`] returns true for it, the message may have
-    /// been stored.
-    pub status: Status,
-    /// The receipt, if the message was stored despite the error.
-    pub receipt: Option<String>,
-    /// The ack level that the message reached, or `Unspecified` if none is known.
-    pub reached: AckLevel,
-}
-
-/// The result of pushing one message.
-pub type PushOutcome = Result<Pushed, PushError>;
-
-impl From<Status> for PushError {
-    fn from(status: Status) -> Self {
-        Self { status, receipt: None, reached: AckLevel::Unspecified }
-    }
-}
-
-impl std::fmt::Display for PushError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.status.message())
-    }
-}
-
-impl std::error::Error for PushError {}
 
 /// One message of a unary push.
 struct Push {
@@ -347,47 +290,5 @@ impl Client {
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
         let request = GetReceiptRequest { receipt: receipt.to_owned(), ..GetReceiptRequest::default() };
         self.call_idempotent(push_service::GET_RECEIPT, &request).await
-    }
-}
-
-/// Returns one result for each of the `count` messages of a request.
-pub(crate) fn single_results(response: PushResponse, count: usize) -> Result<Vec<PushResult>, Status> {
-    let results = Vec::from_iter(response.results.into_iter().flat_map(batch::expand_result));
-    if results.len() != count {
-        return Err(Status::internal("the server did not return one result per message"));
-    }
-    Ok(results)
-}
-
-/// Returns the outcome of a message's last attempt, without the "not stored" marker if any attempt may have stored it.
-pub(crate) fn final_outcome(mut outcome: PushOutcome, maybe_stored: bool) -> PushOutcome {
-    if let (true, Err(failure)) = (maybe_stored, &mut outcome) {
-        failure.status = mark_maybe_stored(&failure.status);
-    }
-    outcome
-}
-
-/// Returns whether the error means that a topic has too many producers, or a producer has too many gaps.
-pub(crate) fn is_producer_limit(error: &Status) -> bool {
-    reason_of(error).as_deref() == Some(reason::PRODUCER_LIMIT)
-}
-
-/// Converts a protobuf result to the client's result type.
-pub(crate) fn to_outcome(result: PushResult) -> PushOutcome {
-    let reached = result.reached();
-    match &result.error {
-        None => Ok(Pushed {
-            receipt: result.receipt,
-            partition: Partition::new(result.partition).unwrap_or_default(),
-            message_id: (result.message_id > 0).then_some(result.message_id),
-            reached,
-            datacenters: result.datacenters,
-            duplicate: result.duplicate,
-        }),
-        Some(error) => Err(PushError {
-            status: from_message(error),
-            receipt: (!result.receipt.is_empty()).then_some(result.receipt),
-            reached,
-        }),
     }
 }

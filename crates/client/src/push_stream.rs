@@ -12,8 +12,8 @@ use trunkline_types::limits::{BATCH_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 
 use crate::client::Client;
 use crate::options::StreamOptions;
+use crate::outcome::PushOutcome;
 use crate::payload::{PayloadSource, SharedPayload};
-use crate::push::PushOutcome;
 use crate::traces::ContextSource;
 use worker::{QueuedPush, Worker};
 

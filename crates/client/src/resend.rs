@@ -6,8 +6,6 @@
 //!
 //! See docs/internals/adr/0060-clients-keep-local-messages.md.
 
-mod keeper;
-mod kept;
 mod requests;
 mod watcher;
 
@@ -22,12 +20,10 @@ use trunkline_api::v1::{AckLevel, Message};
 use trunkline_types::Receipt;
 
 use crate::client::{Client, is_connection_error};
+use crate::kept::{MessageCopy, Place};
+use crate::outcome::Pushed;
 use crate::payload::SharedPayload;
-use crate::push::Pushed;
 use crate::traces::ContextSource;
-pub(crate) use keeper::Keeper;
-use kept::MessageCopy;
-pub(crate) use kept::Place;
 
 /// The longest time for which [`Client::close`] waits.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,7 +70,7 @@ impl Client {
         self.inner.options.resend_bytes_max > 0 && matches!(level, AckLevel::Unspecified | AckLevel::Local)
     }
 
-    /// Returns whether a push at `level` must call [`Keeper::wait_for_room`] first.
+    /// Returns whether a push at `level` must call `Keeper::wait_for_room` first.
     pub(crate) fn lacks_room(&self, level: AckLevel) -> bool {
         self.may_keep(level) && self.keeper.is_blocking()
     }

@@ -59,6 +59,13 @@ def test_receipt_is_known_in_any_datacenter(nyc, sea):
     assert (found.state, found.message_id, found.topic_id) == (RECEIPT_STATE_ORDERED, 1, nyc.GetTopic().topic.topic_id)
 
 
+def test_local_lookup_of_a_receipt_covers_one_datacenter(nyc, sea):
+    receipt = nyc.Push(messages=messages(b"x")).results[0].receipt
+    assert nyc.GetReceipt(receipt=receipt, local_only=True).datacenters == ["nyc"]
+    found = wait_until(lambda: (answer := sea.GetReceipt(receipt=receipt, local_only=True)).datacenters and answer.message_id and answer)
+    assert (found.state, found.datacenters, found.cut_off) == (RECEIPT_STATE_ORDERED, ["sea"], False)
+
+
 def test_duplicate_gets_the_first_id(nyc, sea):
     assert ids(push_ordered(nyc, numbered(7, b"first"), numbered(3, b"second"))) == [1, 2]
     (repeated,) = push_ordered(sea, numbered(3, b"other content"))

@@ -21,11 +21,11 @@ use trunkline_types::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFA
 
 use crate::batch;
 use crate::client::{Client, await_or_forever, sleep_until_or_forever};
+use crate::kept::Place;
 use crate::options::StreamOptions;
+use crate::outcome::{PushError, PushOutcome, Pushed, final_outcome, is_producer_limit, to_outcome};
 use crate::payload::{SendError, SharedPayload};
 use crate::producer::{AssignmentRules, Outgoing, Producer, assumed_partitions};
-use crate::push::{self, PushError, PushOutcome, Pushed, is_producer_limit};
-use crate::resend::Place;
 use crate::retry::{RetryDecision, RetrySafety, is_conflict, retry_decision};
 
 /// The extra time, beyond the server's deadline for a message, after which the stream is considered dead.
@@ -68,7 +68,7 @@ struct PendingMessage {
 impl PendingMessage {
     fn complete(self, outcome: PushOutcome) {
         // The caller may have dropped the result handle.
-        let _ = self.reply.send(push::final_outcome(outcome, self.outgoing.maybe_stored));
+        let _ = self.reply.send(final_outcome(outcome, self.outgoing.maybe_stored));
     }
 
     /// Returns whether the message is safe to send twice.
@@ -575,7 +575,7 @@ impl Worker {
             if result.error.is_none() {
                 reported = Some((result.partitions, pending.outgoing.chosen_among()));
             }
-            let outcome = push::to_outcome(result);
+            let outcome = to_outcome(result);
             if self.is_discarded(stream, &pending, &outcome) {
                 stream.in_flight.insert(index, (PendingMessage { is_discarded: true, ..pending }, until));
                 continue;

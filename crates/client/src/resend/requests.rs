@@ -15,11 +15,11 @@ use trunkline_rpc::TrafficClass;
 use trunkline_types::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_MAX};
 use trunkline_types::{Receipt, Sequence};
 
-use super::kept::{LogKey, MessageCopy, Place};
 use super::pending_receipt;
 use crate::client::Client;
+use crate::kept::{LogKey, MessageCopy, Place};
+use crate::outcome::{is_producer_limit, single_results, to_outcome};
 use crate::payload::SharedPayload;
-use crate::push::{is_producer_limit, single_results, to_outcome};
 
 /// The maximum number of concurrent lookups for one topic.
 const LOOKUPS_MAX: usize = 16;

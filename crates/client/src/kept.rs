@@ -17,7 +17,7 @@ use crate::payload::SharedPayload;
 /// The memory that a copy needs in addition to its content, in bytes.
 const OVERHEAD_BYTES: u64 = 512;
 /// At the bound, pushes stop waiting for room if no copy has got its ID or was resent for this long.
-pub(super) const STALL: Duration = Duration::from_secs(10);
+const STALL: Duration = Duration::from_secs(10);
 
 /// The place of a message in the order in which the application has pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,12 +30,12 @@ pub(crate) struct Place {
 
 /// A message with a producer ID and a partition, which makes it safe to send again.
 #[derive(Clone, Debug)]
-pub(super) struct MessageCopy {
-    pub(super) message: Message,
+pub(crate) struct MessageCopy {
+    pub(crate) message: Message,
     /// The payload, if it must be sent in chunks.
-    pub(super) large: Option<SharedPayload>,
+    pub(crate) large: Option<SharedPayload>,
     /// The time of the first acknowledgement.
-    pub(super) acked_at: Instant,
+    pub(crate) acked_at: Instant,
 }
 
 impl MessageCopy {
@@ -46,11 +46,11 @@ impl MessageCopy {
 
 /// Identifies the messages of one partition that one endpoint has stored in one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LogKey {
+pub(crate) struct LogKey {
     partition: TopicId,
     log: LogId,
     /// `None` after the endpoint has reported that it no longer has them.
-    pub(super) endpoint: Option<usize>,
+    pub(crate) endpoint: Option<usize>,
 }
 
 /// Messages of which the client has no copies, because they have no producer ID or came at the bound.
@@ -113,7 +113,7 @@ struct Topic {
 
 /// The kept messages of one client and its clones. An endpoint is identified by its index.
 #[derive(Debug)]
-pub(super) struct KeptMessages {
+pub(crate) struct KeptMessages {
     /// Has no topic without logs, and no empty log.
     topics: BTreeMap<String, Topic>,
     bytes: u64,
@@ -123,12 +123,12 @@ pub(super) struct KeptMessages {
 }
 
 impl KeptMessages {
-    pub(super) fn new(bytes_max: u64, now: Instant) -> Self {
+    pub(crate) fn new(bytes_max: u64, now: Instant) -> Self {
         Self { topics: BTreeMap::new(), bytes: 0, bytes_max, progress_at: now }
     }
 
     /// Adds a message that `endpoint` has acknowledged with `receipt`.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         topic: &str,
         endpoint: usize,
@@ -160,7 +160,7 @@ impl KeptMessages {
     }
 
     /// Removes a copy that was resent, or that cannot be.
-    pub(super) fn remove(&mut self, topic: &str, key: LogKey, place: Place, now: Instant) {
+    pub(crate) fn remove(&mut self, topic: &str, key: LogKey, place: Place, now: Instant) {
         let Some(log) = self.log_mut(topic, key) else { return };
         let Some((_, copy)) = log.copies.remove(&place) else { return };
         let is_empty = log.is_empty();
@@ -171,7 +171,7 @@ impl KeptMessages {
     }
 
     /// Removes the messages of a log up to the sequence `through`, because they need no resend.
-    pub(super) fn release(&mut self, topic: &str, key: LogKey, through: Sequence, now: Instant) {
+    pub(crate) fn release(&mut self, topic: &str, key: LogKey, through: Sequence, now: Instant) {
         let Some(log) = self.log_mut(topic, key) else { return };
         let before = log.bytes();
         log.copies.retain(|_, (sequence, _)| *sequence > through);
@@ -183,7 +183,7 @@ impl KeptMessages {
     }
 
     /// Records that the endpoint of a log no longer has its messages. Returns whether some of them had no copies.
-    pub(super) fn mark_lost(&mut self, name: &str, key: LogKey) -> bool {
+    pub(crate) fn mark_lost(&mut self, name: &str, key: LogKey) -> bool {
         let Some(topic) = self.topics.get_mut(name) else { return false };
         let Some(mut log) = topic.logs.remove(&key) else { return false };
         let lost = topic.logs.entry(LogKey { endpoint: None, ..key }).or_insert_with(|| Log::new(log.newest));
@@ -193,7 +193,7 @@ impl KeptMessages {
     }
 
     /// Forgets the messages without copies at endpoints other than `endpoint`. Returns whether there were any.
-    pub(super) fn forget_uncopied(&mut self, name: &str, endpoint: usize) -> bool {
+    pub(crate) fn forget_uncopied(&mut self, name: &str, endpoint: usize) -> bool {
         let Some(topic) = self.topics.get_mut(name) else { return false };
         let mut had_any = false;
         for (_, log) in topic.logs.iter_mut().filter(|(key, _)| key.endpoint != Some(endpoint)) {
@@ -203,7 +203,7 @@ impl KeptMessages {
         had_any
     }
 
-    pub(super) fn set_suspect(&mut self, topic: &str, endpoint: usize, is_suspect: bool) {
+    pub(crate) fn set_suspect(&mut self, topic: &str, endpoint: usize, is_suspect: bool) {
         let Some(topic) = self.topics.get_mut(topic) else { return };
         if is_suspect {
             topic.suspects.insert(endpoint);
@@ -212,52 +212,52 @@ impl KeptMessages {
         }
     }
 
-    pub(super) fn set_stranded(&mut self, topic: &str, is_stranded: bool) {
+    pub(crate) fn set_stranded(&mut self, topic: &str, is_stranded: bool) {
         if let Some(topic) = self.topics.get_mut(topic) {
             topic.is_stranded = is_stranded;
         }
     }
 
     /// Returns the endpoint that has all kept messages of the topic, if there are any and one has them all.
-    pub(super) fn holder(&self, topic: &str) -> Option<usize> {
+    pub(crate) fn holder(&self, topic: &str) -> Option<usize> {
         self.topics.get(topic)?.holder
     }
 
     /// Returns whether `endpoint` has acknowledged all kept messages of the topic, so that a push there follows them.
-    pub(super) fn is_held_by(&self, topic: &str, endpoint: usize) -> bool {
+    pub(crate) fn is_held_by(&self, topic: &str, endpoint: usize) -> bool {
         self.topics.get(topic).is_none_or(|topic| topic.holder == Some(endpoint))
     }
 
-    pub(super) fn is_suspect(&self, topic: &str, endpoint: usize) -> bool {
+    pub(crate) fn is_suspect(&self, topic: &str, endpoint: usize) -> bool {
         self.topics.get(topic).is_some_and(|topic| topic.suspects.contains(&endpoint))
     }
 
     /// Returns the endpoint that the topic's pushes must not leave while it responds, because it has messages that cannot
     /// be resent.
-    pub(super) fn anchor(&self, topic: &str) -> Option<usize> {
+    pub(crate) fn anchor(&self, topic: &str) -> Option<usize> {
         let topic = self.topics.get(topic)?;
         topic.anchor.filter(|anchor| !topic.suspects.contains(anchor))
     }
 
-    pub(super) fn resend_lock(&self, topic: &str) -> Option<Arc<tokio::sync::Mutex<()>>> {
+    pub(crate) fn resend_lock(&self, topic: &str) -> Option<Arc<tokio::sync::Mutex<()>>> {
         Some(self.topics.get(topic)?.resending.clone())
     }
 
-    pub(super) fn topics(&self) -> Vec<String> {
+    pub(crate) fn topics(&self) -> Vec<String> {
         self.topics.keys().cloned().collect()
     }
 
-    pub(super) fn log_count(&self) -> usize {
+    pub(crate) fn log_count(&self) -> usize {
         self.topics.values().map(|topic| topic.logs.len()).sum()
     }
 
     /// Returns the receipt to look up for each log of the topic.
-    pub(super) fn awaited(&self, topic: &str) -> Vec<(LogKey, Receipt)> {
+    pub(crate) fn awaited(&self, topic: &str) -> Vec<(LogKey, Receipt)> {
         self.logs(topic).map(|(key, log)| (*key, log.awaited)).collect()
     }
 
     /// Returns the copies that `endpoint` does not have, in the order in which they were pushed.
-    pub(super) fn missing_at(&self, topic: &str, endpoint: usize) -> Vec<(Place, LogKey, MessageCopy)> {
+    pub(crate) fn missing_at(&self, topic: &str, endpoint: usize) -> Vec<(Place, LogKey, MessageCopy)> {
         let mut missing = Vec::new();
         for (key, log) in self.logs(topic).filter(|(key, _)| key.endpoint != Some(endpoint)) {
             missing.extend(log.copies.iter().map(|(place, (_, copy))| (*place, *key, copy.clone())));
@@ -267,24 +267,24 @@ impl KeptMessages {
     }
 
     /// Returns, for each topic that has a message of the calls up to `call`, whether it is stranded.
-    pub(super) fn pending_up_to(&self, call: u64) -> impl Iterator<Item = bool> {
+    pub(crate) fn pending_up_to(&self, call: u64) -> impl Iterator<Item = bool> {
         let pending =
             self.topics.values().filter(move |topic| topic.logs.values().any(|log| log.has_call_up_to(call)));
         pending.map(|topic| topic.is_stranded)
     }
 
-    pub(super) fn is_half_full(&self) -> bool {
+    pub(crate) fn is_half_full(&self) -> bool {
         self.bytes > self.bytes_max / 2
     }
 
     /// Returns the time until which a push waits for room, or `None` if it need not wait.
-    pub(super) fn blocks_until(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn blocks_until(&self, now: Instant) -> Option<Instant> {
         (self.bytes >= self.bytes_max && !self.is_stalled(now)).then(|| self.progress_at + STALL)
     }
 
     /// Returns whether a further message gets no copy. Pushes that were in flight may exceed the bound unless IDs have
     /// stopped coming.
-    pub(super) fn overflows(&self, now: Instant) -> bool {
+    pub(crate) fn overflows(&self, now: Instant) -> bool {
         self.bytes >= self.bytes_max && self.is_stalled(now)
     }
 

@@ -8,17 +8,17 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
 use trunkline_types::MutexExt as _;
 
-use super::kept::KeptMessages;
+use crate::kept::KeptMessages;
 
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) kept: KeptMessages,
+pub(crate) struct State {
+    pub(crate) kept: KeptMessages,
     /// Whether the background task is running.
-    pub(super) is_watched: bool,
+    pub(crate) is_watched: bool,
     /// Whether the bound was reported since the task has started.
-    pub(super) has_overflowed: bool,
+    pub(crate) has_overflowed: bool,
     /// The last reason for which messages were given up. The next flush returns it.
-    pub(super) abandoned: Option<Status>,
+    pub(crate) abandoned: Option<Status>,
 }
 
 /// The kept messages of a client and its clones, and the means to wait for their changes.
@@ -43,7 +43,7 @@ impl Keeper {
         }
     }
 
-    /// Returns a new value for [`Place::call`](super::Place::call).
+    /// Returns a new value for [`Place::call`](crate::kept::Place::call).
     pub(crate) fn next_call(&self) -> u64 {
         self.calls.fetch_add(1, Ordering::Relaxed)
     }
@@ -54,7 +54,7 @@ impl Keeper {
     }
 
     /// Returns whether [`Self::wait_for_room`] would wait.
-    pub(super) fn is_blocking(&self) -> bool {
+    pub(crate) fn is_blocking(&self) -> bool {
         self.state().kept.blocks_until(Instant::now()).is_some()
     }
 
@@ -67,30 +67,30 @@ impl Keeper {
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.locked()
     }
 
-    pub(super) fn notify(&self) {
+    pub(crate) fn notify(&self) {
         self.changes.send_replace(());
     }
 
     /// Changes the kept messages, and wakes the tasks that wait for them.
-    pub(super) fn update<T>(&self, change: impl FnOnce(&mut KeptMessages) -> T) -> T {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut KeptMessages) -> T) -> T {
         let result = change(&mut self.state().kept);
         self.notify();
         result
     }
 
     /// Records that the client can no longer make sure that some messages of `topic` get IDs.
-    pub(super) fn abandon(&self, topic: &str, cause: &str) {
+    pub(crate) fn abandon(&self, topic: &str, cause: &str) {
         tracing::warn!(topic, cause, "acknowledged messages without IDs are no longer protected");
         let message = format!("acknowledged messages of topic {topic} may be lost or out of order: {cause}");
         self.state().abandoned = Some(Status::aborted(message));
     }
 
     /// Waits until `condition` holds or `until` has come.
-    pub(super) async fn wait_for(&self, until: Instant, condition: impl Fn(&KeptMessages) -> bool) {
+    pub(crate) async fn wait_for(&self, until: Instant, condition: impl Fn(&KeptMessages) -> bool) {
         let mut changes = self.changes.subscribe();
         loop {
             let holds = condition(&self.state().kept);
@@ -101,13 +101,13 @@ impl Keeper {
     }
 
     /// Makes the background task check at short intervals, until the returned guard is dropped.
-    pub(super) fn hurry(&self) -> watch::Receiver<()> {
+    pub(crate) fn hurry(&self) -> watch::Receiver<()> {
         let guard = self.flushes.subscribe();
         self.notify();
         guard
     }
 
-    pub(super) fn is_hurried(&self) -> bool {
+    pub(crate) fn is_hurried(&self) -> bool {
         self.flushes.receiver_count() > 0
     }
 }
