@@ -13,12 +13,13 @@ DENIED = "PERMISSION_DENIED", "PERMISSION_DENIED"
 @pytest.fixture(scope="module")
 def holders(secured_cluster):
     """For each permission, a client that has only this one, on the prefix `table.`."""
-    permissions = ("push", "consume", "manage", "group", "transaction")
+    permissions = ("push", "consume", "create", "manage", "group", "delete-group", "transaction")
     secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
     secured_cluster.change_policy(*(f"acl grant only-{one} consume --prefix {DEAD_LETTER_TOPIC}" for one in permissions))
     redrive_grants = ("manage,push --prefix table.", f"consume --prefix {DEAD_LETTER_TOPIC}")
     secured_cluster.change_policy(*(f"acl grant manage-and-push {grant}" for grant in redrive_grants))
     secured_cluster.change_policy(*(f"acl grant group-and-consume {one} --prefix table." for one in ("group", "consume")))
+    secured_cluster.change_policy("acl grant group-and-manage group,manage --prefix table.")
     secured_cluster.change_policy(*(f"acl grant group-and-transaction {one} --prefix table." for one in ("group", "transaction")))
     secured_cluster.client(topic=DEAD_LETTER_TOPIC).CreateTopic()
     return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
@@ -46,6 +47,9 @@ def test_call_needs_its_permission(secured, holders, method):
         assert result(holders["group"]) == "PERMISSION_DENIED"
         assert result(secured.client(credential=secured.principal("group-and-consume"))) == "OK"
         return
+    if PERMISSIONS[method.name] == {"delete-group"}:
+        assert result(secured.client(credential=secured.principal("group-and-manage"))) == "OK"
+        target = Target(secured, "table.", holders["consume"], with_large_message=False)
     if method.name == "TransactionService/CommitInTransaction":
         assert result(holders["transaction"]) == "PERMISSION_DENIED"
         assert result(secured.client(credential=secured.principal("group-and-transaction"))) == "OK"

@@ -145,7 +145,8 @@ async fn json(cluster: &TestCluster, args: &[&str]) -> Value {
 
 /// Confirms a change, waits until it has finished, and returns the command's report.
 async fn change(cluster: &TestCluster, args: &[&str]) -> Value {
-    let report = json(cluster, &[args, &["--yes", "--timeout", &WAIT.as_secs().to_string()]].concat()).await;
+    let timeout = format!("{}s", WAIT.as_secs());
+    let report = json(cluster, &[args, &["--yes", "--timeout", &timeout]].concat()).await;
     assert_eq!(report["result"], "finished", "{args:?}");
     report
 }
