@@ -95,6 +95,8 @@ struct Session {
     must_flush: watch::Sender<bool>,
     /// No request is read before this time (KIP-219).
     throttled_until: Mutex<Instant>,
+    /// The time from which the batches that were read so far count as stranded, if they have no IDs.
+    writes_expire_at: Mutex<Instant>,
     /// Whether the client has named librdkafka or one of its bindings in ApiVersions.
     is_librdkafka: AtomicBool,
 }
@@ -133,6 +135,7 @@ pub(crate) async fn serve(
         state: watch::Sender::new(ConnectionState::Unknown),
         must_flush: watch::Sender::new(false),
         throttled_until: Mutex::new(Instant::now()),
+        writes_expire_at: Mutex::new(Instant::now()),
         is_librdkafka: AtomicBool::new(false),
     });
     let (expire, expired) = oneshot::channel();
@@ -212,7 +215,7 @@ impl Session {
     }
 
     /// Resolves [`GRACE`] after this broker has stopped being the leader with requests in flight. These may never end, and
-    /// the client would wait for its own timeout.
+    /// the client would wait for its own timeout. Writes must expire first, because the client then repeats them elsewhere (I13).
     async fn client_must_move(&self) {
         let mut view = self.service.view.clone();
         loop {
@@ -224,7 +227,8 @@ impl Session {
         }
         self.stop(&Status::unavailable("another datacenter serves this client now"));
         self.must_flush.send_replace(true);
-        sleep(GRACE).await;
+        let until_expiry = self.writes_expire_at.locked().saturating_duration_since(Instant::now());
+        sleep(until_expiry + GRACE).await;
     }
 }
 

@@ -19,7 +19,8 @@ use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ENTRY_BYTES_MAX, Err
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{ConnectionState, Reservation};
 use trunkline_transport::admission::Call;
-use trunkline_types::limits::{DEADLINE_MAX, REQUEST_ENTRIES_MAX};
+use trunkline_types::MutexExt as _;
+use trunkline_types::limits::{DEADLINE_MAX, REQUEST_ENTRIES_MAX, STRANDED_AFTER};
 
 use super::admit::{is_administrative, reserve};
 use super::request::{AdmittedRequest, Memory};
@@ -110,6 +111,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let service = &self.session.service;
         if api == ApiKey::Produce && service.handlers.must_close() && service.view.borrow().accepts_writes() {
             return Err(write_failed());
+        }
+        if api == ApiKey::Produce {
+            *self.session.writes_expire_at.locked() = Instant::now() + STRANDED_AFTER;
         }
         // Without the limit, one pause would block changes for good on a connection that is always busy.
         let received_at = self.received_at + self.received_at.elapsed().saturating_sub(DEADLINE_MAX);

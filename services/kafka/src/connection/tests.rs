@@ -291,11 +291,15 @@ async fn full_response_budget_discards_only_large_listings() {
 #[tokio::test(start_paused = true)]
 async fn former_leader_closes_connections_with_requests_in_flight() {
     let server = Server::open();
-    let (mut waiting, mut idle) = (server.client(), server.client());
-    waiting.send(&produce("a", 60_000, 0)).await.unwrap();
+    let (mut writing, mut reading, mut idle) = (server.client(), server.client(), server.client());
+    let started = Instant::now();
+    writing.send(&produce("a", 60_000, 0)).await.unwrap();
+    reading.send(&FetchRequest { max_wait_ms: 30_000, ..FetchRequest::default() }).await.unwrap();
     idle.call(&produce("a", 1_000, 0)).await.unwrap();
     server.view.send_modify(|view| Arc::make_mut(view).is_leader = false);
-    assert_eq!(seconds_until_closed(&mut waiting).await, 1);
+    assert_eq!(seconds_until_closed(&mut reading).await, 1);
+    seconds_until_closed(&mut writing).await;
+    assert_eq!(started.elapsed().as_secs(), 4, "the write must expire before its client repeats it");
     idle.call(&produce("a", 5_000, 0)).await.unwrap();
 }
 
