@@ -82,11 +82,25 @@ impl Keeper {
         result
     }
 
-    /// Records that the client can no longer make sure that some messages of `topic` get IDs.
-    pub(crate) fn abandon(&self, topic: &str, cause: &str) {
-        tracing::warn!(topic, cause, "acknowledged messages without IDs are no longer protected");
-        let message = format!("acknowledged messages of topic {topic} may be lost or out of order: {cause}");
-        self.state().abandoned = Some(Status::aborted(message));
+    /// Like [`Self::update`], for a change that can give up messages of `topic`, and then returns the cause. A flush never
+    /// sees the change without the cause.
+    pub(crate) fn update_or_abandon(
+        &self,
+        topic: &str,
+        change: impl FnOnce(&mut KeptMessages) -> Option<String>,
+    ) {
+        let mut state = self.state();
+        let cause = change(&mut state.kept);
+        if let Some(cause) = &cause {
+            let message =
+                format!("acknowledged messages of topic {topic} may be lost or out of order: {cause}");
+            state.abandoned = Some(Status::aborted(message));
+        }
+        drop(state);
+        self.notify();
+        if let Some(cause) = cause {
+            tracing::warn!(topic, cause, "acknowledged messages may be lost or out of order");
+        }
     }
 
     /// Waits until `condition` holds or `until` has come.

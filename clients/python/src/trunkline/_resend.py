@@ -160,7 +160,12 @@ class Resender:
     @contextmanager
     def _changing(self) -> Iterator[KeptMessages]:
         with self._lock:
+            before = self._abandoned
             yield self._kept
+            abandoned = self._abandoned
+        # A handler of the log may push, so the lock must be free.
+        if abandoned and abandoned is not before:
+            log.warning("%s", abandoned.message)
         self._changed.notify()
 
     async def _wait_for(self, condition: Callable[[KeptMessages], bool], timeout: float = math.inf) -> bool:
@@ -183,8 +188,8 @@ class Resender:
             return is_free
 
     def _abandon(self, topic: str, cause: str) -> None:
+        """Call it within `_changing`, so that a flush never sees the messages go without the cause."""
         message = f"acknowledged messages of topic {topic} may be lost or out of order: {cause}"
-        log.warning("%s", message)
         self._abandoned = TrunklineError(StatusCode.ABORTED, message)
 
     async def _bring(self, topic: str, attempt: Attempt) -> None:
@@ -209,9 +214,8 @@ class Resender:
                 await self._resend(topic, attempt, request)
         with self._changing() as kept:
             kept.set_suspect(topic, endpoint, False)
-            had_uncopied = kept.forget_uncopied(topic, endpoint)
-        if had_uncopied:
-            self._abandon(topic, "their datacenter has failed, and the client has no copies")
+            if kept.forget_uncopied(topic, endpoint):
+                self._abandon(topic, "their datacenter has failed, and the client has no copies")
 
     def _missing_at(self, topic: str, endpoint: int) -> list[Missing]:
         with self._lock:
@@ -251,15 +255,14 @@ class Resender:
         # These mean that the topic or the permission is gone, or that the cluster was replaced.
         if error.code not in (StatusCode.PERMISSION_DENIED, StatusCode.INVALID_ARGUMENT):
             raise error
-        self._abandon(topic, error.message)
         with self._changing() as kept:
+            self._abandon(topic, error.message)
             kept.release(topic, key, math.inf, time.monotonic())
 
     def _mark_lost(self, topic: str, key: LogKey) -> None:
         with self._changing() as kept:
-            had_uncopied = kept.mark_lost(topic, key)
-        if had_uncopied:
-            self._abandon(topic, "their datacenter has lost them, and the client has no copies")
+            if kept.mark_lost(topic, key):
+                self._abandon(topic, "their datacenter has lost them, and the client has no copies")
 
     async def _resend(self, topic: str, attempt: Attempt, request: list[Missing]) -> None:
         copies, now = [copy for _, _, copy in request], time.monotonic()
@@ -275,20 +278,18 @@ class Resender:
             outcomes = [from_status(result.error) if result.HasField("error") else result for result in results]
         except TrunklineError as error:
             outcomes = [error] * len(request)
-        rejection = failure = None
+        failure = None
         with self._changing() as kept:
             for (place, key, copy), outcome in zip(request, outcomes, strict=True):
                 if not isinstance(outcome, TrunklineError):
                     if is_pending(outcome):
                         kept.add(topic, attempt.endpoint.index, outcome.receipt, place, copy)
                 elif outcome.reason == "PRODUCER_LIMIT" or (outcome.code in REJECTIONS and not outcome.retryable):
-                    rejection = outcome
+                    self._abandon(topic, outcome.message)
                 else:
                     failure = outcome
                     break
                 kept.remove(topic, key, place, time.monotonic())
-        if rejection:
-            self._abandon(topic, rejection.message)
         if failure:
             raise failure
 

@@ -54,8 +54,10 @@ impl Client {
                 Ok(response) => self.apply_lookup(topic, endpoint, key, receipt, &response, &mut lookup),
                 // The topic or the permission is gone, or the cluster was replaced.
                 Err(error) if matches!(error.code(), Code::PermissionDenied | Code::InvalidArgument) => {
-                    self.keeper.abandon(topic, error.message());
-                    self.keeper.update(|kept| kept.release(topic, key, Sequence(u64::MAX), Instant::now()));
+                    self.keeper.update_or_abandon(topic, |kept| {
+                        kept.release(topic, key, Sequence(u64::MAX), Instant::now());
+                        Some(error.message().to_owned())
+                    });
                 }
                 Err(error) => return Err(error),
             }
@@ -78,9 +80,11 @@ impl Client {
                 lookup.is_cut_off |= response.cut_off;
                 let is_lost = response.state() == ReceiptState::NeverStored
                     || (key.endpoint == Some(endpoint) && response.datacenters.is_empty());
-                if is_lost && self.keeper.update(|kept| kept.mark_lost(topic, key)) {
-                    self.keeper
-                        .abandon(topic, "their datacenter has lost them, and the client has no copies");
+                if is_lost {
+                    let cause = "their datacenter has lost them, and the client has no copies";
+                    self.keeper.update_or_abandon(topic, |kept| {
+                        kept.mark_lost(topic, key).then(|| cause.to_owned())
+                    });
                 }
                 return;
             }
@@ -113,9 +117,9 @@ impl Client {
                 rest = later;
             }
         }
-        if self.keeper.update(|kept| kept.forget_uncopied(topic, endpoint)) {
-            self.keeper.abandon(topic, "their datacenter has failed, and the client has no copies");
-        }
+        let cause = "their datacenter has failed, and the client has no copies";
+        self.keeper
+            .update_or_abandon(topic, |kept| kept.forget_uncopied(topic, endpoint).then(|| cause.to_owned()));
         Ok(())
     }
 
@@ -130,8 +134,9 @@ impl Client {
             Ok(results) => Vec::from_iter(results.into_iter().map(to_outcome)),
             Err(error) => vec![Err(error.into()); request.len()],
         };
-        let (mut rejection, mut failure) = (None, None);
-        self.keeper.update(|kept| {
+        let mut failure = None;
+        self.keeper.update_or_abandon(topic, |kept| {
+            let mut rejection = None;
             for ((place, key, copy), outcome) in request.iter().zip(outcomes) {
                 match outcome {
                     Ok(pushed) => {
@@ -147,10 +152,8 @@ impl Client {
                 }
                 kept.remove(topic, *key, *place, Instant::now());
             }
+            rejection.map(|status: Status| status.message().to_owned())
         });
-        if let Some(rejection) = rejection {
-            self.keeper.abandon(topic, rejection.message());
-        }
         failure.map_or(Ok(()), Err)
     }
 
