@@ -45,7 +45,14 @@ fn restricted_dependencies_stay_with_owners() {
 /// The client must not pull in the protocol between nodes, the server or the WAN emulation.
 #[test]
 fn client_depends_only_on_public_crates() {
-    let public = ["trunkline-api", "trunkline-channel", "trunkline-rpc", "trunkline-tls", "trunkline-types"];
+    let public = [
+        "trunkline-api",
+        "trunkline-channel",
+        "trunkline-rpc",
+        "trunkline-text",
+        "trunkline-tls",
+        "trunkline-types",
+    ];
     assert_none(manifests::reaches_only(&packages(), "trunkline-client", &public));
 }
 
