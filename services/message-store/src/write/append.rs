@@ -3,7 +3,7 @@
 
 mod delays;
 mod origin_logs;
-mod recent_batches;
+mod recent_digests;
 mod stopped;
 pub(crate) mod stream;
 mod wan_linger;
@@ -33,7 +33,7 @@ use trunkline_wire::internal::{
 
 use self::delays::Delays;
 use self::origin_logs::{Destination, OriginLogs};
-use self::recent_batches::{Comparison, RecentBatches};
+use self::recent_digests::{Comparison, RecentDigests};
 use self::stopped::{Flow, StoppedFlows, producer_flow};
 use self::wan_linger::WanLinger;
 use crate::disk::log_batch::LogBatch;
@@ -82,7 +82,7 @@ pub(crate) struct Primary {
     /// A client stream is identified by its Append stream and its flow.
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
     foreign: ForeignWrites,
-    recent: RecentBatches,
+    recent: RecentDigests,
     streams: BTreeMap<u64, AppendStream>,
     /// Streams that have unsent results, or lack the count of foreign writes.
     streams_with_results: BTreeSet<u64>,
@@ -105,7 +105,7 @@ impl Primary {
             appends: BTreeMap::new(),
             conditional: ConditionalAppends::default(),
             foreign: ForeignWrites::default(),
-            recent: RecentBatches::new(),
+            recent: RecentDigests::new(),
             streams: BTreeMap::new(),
             streams_with_results: BTreeSet::new(),
             waiting: 0,

@@ -174,8 +174,9 @@ impl BatchProgress {
     /// Completes the remaining messages, because their deadline has passed or this datacenter `is_cut_off`.
     pub(crate) fn give_up(&mut self, is_cut_off: bool) -> Vec<(Range<u32>, MessageResult)> {
         for (_, progress) in &mut self.pending {
-            // Clients do not retry a message that has a receipt.
-            if self.rules.may_be_discarded && progress.so_far.reached < AckLevel::Ordered {
+            // Clients do not retry a message that has a receipt. A duplicate's original has an ID.
+            let has_id = progress.so_far.reached >= AckLevel::Ordered || progress.so_far.duplicate;
+            if self.rules.may_be_discarded && !has_id {
                 progress.so_far = MessageResult::default();
             }
         }

@@ -321,7 +321,8 @@ async fn draining_finishes_only_admitted_pushes() {
         assert!(started.elapsed() > SECOND, "draining waits for the push in flight");
     };
     let (response, ()) = futures::join!(in_flight, draining);
-    assert_eq!(single_result(&response.expect("answered")).0.reached(), AckLevel::Local);
+    let error = single_result(&response.expect("answered")).1.expect("it has no ID");
+    assert_reason(&error, Code::Unavailable, reason::LEVEL_NOT_REACHED);
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,13 +11,18 @@ use super::*;
 /// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's primary in nyc.
 async fn start() -> (Cluster, TopicId, String) {
     let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
-    let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
-    let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
-    cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    set_quota(&cluster);
     let topic = cluster.groups.create_topic("a.1");
     let primary = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[0].name.clone();
     sleep(Duration::from_secs(2)).await;
     (cluster, topic, primary)
+}
+
+/// Gives the quota to the running nodes.
+fn set_quota(cluster: &Cluster) {
+    let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
+    let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
+    cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
 }
 
 /// Waits until the stores of nyc report `expected` bytes for the prefix.
@@ -61,6 +66,7 @@ async fn large_message_counts_although_no_sample_would_find_it() {
     // The sizes are not saved yet, so the store measures the topic from its disk, as after a copy.
     cluster.restart(&[&primary]).await;
     sleep(Duration::from_secs(5)).await;
+    set_quota(&cluster);
     wait_for_bytes(&cluster, stored_size(500_000) + 2_200 * stored_size(10)).await;
 }
 

@@ -36,11 +36,11 @@ struct RecentBatch {
 
 /// The latest batches that this store has appended for each Kafka producer with local acks.
 #[derive(Debug)]
-pub(super) struct RecentBatches {
+pub(super) struct RecentDigests {
     by_producer: LruCache<(TopicId, ProducerId), VecDeque<RecentBatch>>,
 }
 
-impl RecentBatches {
+impl RecentDigests {
     pub(super) fn new() -> Self {
         Self { by_producer: LruCache::sparse(PRODUCERS_MAX) }
     }
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn only_other_records_under_a_used_number_are_a_reuse() {
-        let mut recent = RecentBatches::new();
+        let mut recent = RecentDigests::new();
         recent.record(&run(5..8), BatchDigest { first_record: 1, all_records: 2 });
         for (numbers, first_record, all_records, expected) in [
             (5..8, 1, 2, Comparison::Retry),
