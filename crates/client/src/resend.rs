@@ -4,7 +4,7 @@
 //! in order. Each datacenter keeps the order of its pushes, and the cluster discards all copies of a message but the first. So
 //! whichever copy of a message gets the ID, the earlier messages have theirs already.
 //!
-//! See docs/internals/adr/0060-clients-keep-local-messages.md.
+//! See docs/internals/adr/0052-clients-keep-local-messages.md.
 
 mod requests;
 mod watcher;

@@ -4,7 +4,7 @@ A push goes to an endpoint only after that endpoint has acknowledged every kept 
 datacenter keeps the order of its pushes, and the cluster discards all copies of a message but the first. So whichever
 copy of a message gets the ID, the earlier messages have theirs already.
 
-docs/internals/adr/0060-clients-keep-local-messages.md describes the design, which the Rust client shares.
+docs/internals/adr/0052-clients-keep-local-messages.md describes the design, which the Rust client shares.
 """
 
 import itertools
