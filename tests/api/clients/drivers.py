@@ -155,6 +155,8 @@ class Rust:
 class Command:
     """Runs one command per step."""
 
+    DURATIONS = ("ack_deadline", "processing_time_max", "ttl", "delay", "wait")
+
     def __init__(self, topic, env):
         self.topic, self.env = topic, os.environ | env
 
@@ -166,7 +168,7 @@ class Command:
 
     def lines(self, command, *arguments, input=None, **flags):
         words = [BINARY, *command.split(), self.topic, *arguments, "--json"]
-        words += [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+        words += [f"--{name.replace('_', '-')}={value}{'s' * (name in self.DURATIONS)}" for name, value in flags.items()]
         done = subprocess.run(words, env=self.env, input=input, capture_output=True, text=True, timeout=3 * TIMEOUT)
         lines = [json.loads(line) for line in done.stdout.splitlines()]
         if done.returncode:
