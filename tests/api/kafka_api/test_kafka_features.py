@@ -64,6 +64,15 @@ def test_large_native_message_does_not_block_its_partition(shared, nyc, topic, l
         assert list(map(hash, values(consumer.read(3)))) == list(map(hash, [b"before", large, b"after"]))
 
 
+@pytest.mark.parametrize("size", [90_000_000, 100_000_000])
+def test_largest_native_messages_arrive_whole(shared, nyc, topic, size):
+    large = os.urandom(size)
+    nyc.push_large(large)
+    settings = {"receive_message_max_bytes": 2 * size} if size > 90_000_000 else {}
+    with Consumer("librdkafka", shared.kafka(), topic, **settings) as consumer:
+        assert list(map(hash, values(consumer.read(1)))) == [hash(large)]
+
+
 def test_restore_keeps_offsets_settings_and_commits(dev, tmp_path):
     settings = {"retention.ms": "-1", "segment.ms": "60000", "max.message.bytes": "5000"}
     with connect(dev) as broker:
