@@ -39,6 +39,19 @@ def test_cut_off_datacenter_accepts_only_local_pushes(dev):
     assert payloads(nyc.read(3)) == [b"before", b"later", b"local"], "the failed write follows no later one"
 
 
+@pytest.mark.nightly
+def test_write_that_misses_its_deadline_in_a_short_cut_follows_no_later_one(dev):
+    nyc, _, sea = dev.clients()
+    sea.push(b"created", level=ACK_LEVEL_EVERYWHERE)
+    dev.cli("cut", "sea")
+    assert sea.Push(messages=messages(b"failed"), ack_level=ACK_LEVEL_ORDERED, timeout=1).results[0].HasField("error")
+    nyc.push(b"shipped", level=ACK_LEVEL_ORDERED)
+    dev.cli("heal", "sea")
+    # It gets its ID after the failed write has got one or is discarded.
+    sea.Push(messages=messages(b"marker"))
+    assert payloads(nyc.read(3)) == [b"created", b"shipped", b"marker"]
+
+
 def test_only_the_readers_in_a_cut_off_datacenter_are_told(dev):
     nyc, _, sea = dev.clients()
     sea.subscribe()

@@ -102,6 +102,15 @@ def test_used_sequence_number_is_acknowledged_only_for_the_same_records(wan, bro
                 assert other.produce(topic, batch(records, "none", 7, 0, 1)).error_code == expected, (datacenter, records)
 
 
+def test_used_sequence_number_is_rejected_once_its_original_is_removed(broker, topic):
+    assert broker.create(topic) == "NONE"
+    for sequence, value in enumerate([b"a", b"b"]):
+        assert broker.produce(topic, batch([value], "none", 7, 0, sequence)).error_code == "NONE"
+    assert broker.trim(topic, 2).error_code == "NONE"
+    wait_until(lambda: broker.fetch(topic).error_code == "OFFSET_OUT_OF_RANGE")
+    assert broker.produce(topic, batch([b"new"], "none", 7, 0, 1)).error_code == "OUT_OF_ORDER_SEQUENCE_NUMBER"
+
+
 def test_producer_that_restarts_its_sequence_numbers_needs_a_new_epoch(wan, broker, topic):
     """franz-go restarts them after it has purged a topic, and raises its epoch after this error."""
     assert broker.create(topic, settings={"trunkline.local.acks": "true"}) == "NONE"
