@@ -210,6 +210,7 @@ impl Field {
                 let found = choices(&values).into_iter().find(|(choice, _)| *choice == number);
                 found.map_or_else(|| number.to_string(), |(_, text)| text)
             }
+            (Value::List(items), _) => Vec::from_iter(items.iter().filter_map(Value::as_str)).join("\n"),
             (Value::Map(entries), _) => {
                 let mut lines = Vec::from_iter(entries.iter().map(|(name, value)| entry_line(name, value)));
                 lines.sort();
@@ -283,6 +284,8 @@ impl Field {
                 (label(name))
                 @if self.descriptor.is_map() {
                     textarea name=(name) rows="3" aria-invalid=[mark.invalid()] placeholder={ "One " (self.entry_form()) " per line" } { (value) }
+                } @else if self.descriptor.is_list() {
+                    textarea name=(name) rows="3" aria-invalid=[mark.invalid()] placeholder="One per line" { (value) }
                 } @else if unset.is_empty() {
                     input name=(name) value=(value) autocomplete="off" aria-invalid=[mark.invalid()];
                 } @else {
@@ -304,8 +307,13 @@ impl Field {
             Some(parent) => options.get_field_mut(parent).as_message_mut().expect("a parent is a message"),
             None => options,
         };
-        if let Some(entries) = owner.get_field_mut(&self.descriptor).as_map_mut() {
-            let has = |text: &str, line: &str| text.lines().any(|other| other == line);
+        let has = |text: &str, line: &str| text.lines().any(|other| other == line);
+        if let Some(items) = owner.get_field_mut(&self.descriptor).as_list_mut() {
+            items.retain(|item| item.as_str().is_none_or(|line| has(new, line) || !has(old, line)));
+            for line in new.lines().filter(|line| !has(old, line)) {
+                items.push(Value::String(line.to_owned()));
+            }
+        } else if let Some(entries) = owner.get_field_mut(&self.descriptor).as_map_mut() {
             entries.retain(|name, value| {
                 let line = entry_line(name, value);
                 has(new, &line) || !has(old, &line)
@@ -525,6 +533,18 @@ mod tests {
                 "{changes:?}"
             );
         }
+    }
+
+    #[test]
+    fn list_keeps_the_items_that_someone_else_has_added() {
+        let with = |names: [&str; 2]| SubscriptionOptions {
+            principals: names.map(str::to_owned).to_vec(),
+            ..Default::default()
+        };
+        let mut values = SUBSCRIPTION.values(&with(["alice", "bob"]));
+        values.extend(labels(&[("principals", "bob\r\ncarol")]));
+        let (options, changed) = SUBSCRIPTION.apply(&with(["alice", "dave"]), &values, 0).unwrap();
+        assert_eq!((options, changed), (with(["dave", "carol"]), vec!["principals".to_owned()]));
     }
 
     #[test]
