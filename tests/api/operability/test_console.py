@@ -224,7 +224,8 @@ def test_console_and_tail_find_the_same_messages(shared, console, nyc, topic):
         ({"from": "3", "until": "5"}, [3, 4, 5]),
         ({"last": "3"}, [58, 59, 60]),
     ]:
-        assert console.get("/topic", topic=topic, **search).message_ids() == expected[::-1], search
+        page = console.get("/topic", topic=topic, **search)
+        assert page.message_ids() == expected[::-1], (search, page.text)
         flags = [f"--{name.replace('text', 'contains')}={value}" for name, value in ({"until": "latest"} | search).items()]
         lines = shared.cli("tail", topic, "--dc", "nyc", "--json", *flags).stdout.splitlines()
         assert [int(json.loads(line)["messageId"]) for line in lines] == expected, search
