@@ -78,10 +78,6 @@ impl Log {
         self.copies.is_empty() && self.uncopied.is_empty()
     }
 
-    fn bytes(&self) -> u64 {
-        self.copies.values().map(|(_, copy)| copy.bytes()).sum()
-    }
-
     fn has_call_up_to(&self, call: u64) -> bool {
         self.copies.first_key_value().is_some_and(|(place, _)| place.call <= call)
             || self.uncopied.iter().any(|range| range.first_call <= call)
@@ -173,11 +169,16 @@ impl KeptMessages {
     /// Removes the messages of a log up to the sequence `through`, because they need no resend.
     pub(crate) fn release(&mut self, topic: &str, key: LogKey, through: Sequence, now: Instant) {
         let Some(log) = self.log_mut(topic, key) else { return };
-        let before = log.bytes();
-        log.copies.retain(|_, (sequence, _)| *sequence > through);
+        let mut freed = 0;
+        log.copies.retain(|_, (sequence, copy)| {
+            let stays = *sequence > through;
+            if !stays {
+                freed += copy.bytes();
+            }
+            stays
+        });
         log.uncopied.retain(|range| range.last > through);
         log.awaited = log.newest;
-        let freed = before - log.bytes();
         self.free(freed, now);
         self.tidy(topic);
     }
