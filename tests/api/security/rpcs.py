@@ -268,6 +268,7 @@ class Target:
         cluster_map = self.cluster_map()
         cluster_id = int(cluster_map["cluster"], 16)
         envelope = {"cluster": cluster_id, "map_version": cluster_map["version"], "node": 1}
+        envelope["feature_version_max"] = cluster_map["features"]["required"]
         key = {"topic_id": self.topic_id, "consumer": "c"}
         find = {"envelope": envelope, "confirmed": True, **key}
         stored = call(self.cluster.certs.node("pop"), position_address, "PositionService/FindSubscription", **find).subscription
