@@ -1,12 +1,13 @@
 """The binary opens the data directories, configuration files, backups and exports of each feature version in tests/upgrade/fixtures."""
 
 import json
+import re
 import tarfile
 import tomllib
 
 import pytest
 from client import payloads, wait_until
-from cluster import DATACENTERS
+from cluster import DATACENTERS, ROOT
 from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
 
 # Without a fixture, the tests must fail instead of being skipped.
@@ -133,6 +134,8 @@ def test_backups_are_restored(expected, tmp_path):
 
 
 @nightly
-def test_latest_feature_version_has_a_fixture(shared):
+def test_released_feature_version_has_a_fixture(shared):
+    """The formats of a version can change until its release, so it needs none before."""
     version = json.loads(shared.cli("upgrade", "status", "--json").stdout)["active"]
-    assert f"{version}.tar.xz" in ARCHIVES, "a new feature version needs a fixture; run tests/upgrade/make-fixture"
+    newest_release = re.search(r"^## .*", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0]
+    assert newest_release.endswith("unreleased") or f"{version}.tar.xz" in ARCHIVES, "run tests/upgrade/make-fixture"

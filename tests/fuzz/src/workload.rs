@@ -384,7 +384,12 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
     let (change_id, rate_limit, group) = (2, 1_000, GroupId::ordering(0).to_u32());
     let feature_version = map.features.active.0;
     let declare = internal::OrderDeclareDatacenterRequest {
-        envelope: Some(internal::Envelope { cluster, node: admin.id.0, ..Default::default() }),
+        envelope: Some(internal::Envelope {
+            cluster,
+            node: admin.id.0,
+            feature_version_max: feature_version,
+            ..Default::default()
+        }),
         datacenter: "sea".into(),
         lost: false,
     };
@@ -452,8 +457,13 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 17] {
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
     let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1, aborted_from: 1 };
-    let envelope =
-        Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, ..Default::default() });
+    let envelope = Some(internal::Envelope {
+        cluster,
+        map_version: 1,
+        node: store.id.0,
+        feature_version_max: map.features.required.0,
+        ..Default::default()
+    });
     let copy = internal::CopyIndexRequest {
         envelope,
         group: GroupId::ordering(0).to_u32(),

@@ -126,7 +126,12 @@ impl Admin {
     /// The error of the call.
     pub async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
         let map = self.map();
-        let envelope = Envelope { cluster: map.cluster.0, map_version: map.version, ..Envelope::default() };
+        let envelope = Envelope {
+            cluster: map.cluster.0,
+            map_version: map.version,
+            feature_version_max: map.features.required.0,
+            ..Envelope::default()
+        };
         let request = OrderDeclareDatacenterRequest {
             envelope: Some(envelope),
             datacenter: datacenter.to_string(),
