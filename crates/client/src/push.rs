@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::cause::Cause;
 use trunkline_api::check;
@@ -181,8 +182,22 @@ impl Client {
             let response = match self.prepare_push(&header.topic, endpoint).await {
                 Ok(spent) => {
                     deadline += spent;
-                    let params =
-                        CallParams { class: TrafficClass::Records, kind, deadline, wait: Duration::ZERO };
+                    let is_first = attempts.iter().all(|&failures| failures == 0);
+                    let leaves_time = is_first
+                        && kind == RetrySafety::DeduplicatedPush
+                        && client.may_wait_behind_kept(header);
+                    let now = Instant::now();
+                    let until = if leaves_time {
+                        now + deadline.saturating_duration_since(now) / 2
+                    } else {
+                        deadline
+                    };
+                    let params = CallParams {
+                        class: TrafficClass::Records,
+                        kind,
+                        deadline: until,
+                        wait: Duration::ZERO,
+                    };
                     self.attempt(endpoint, push_service::PUSH, &request, params).await
                 }
                 Err(error) => Err(error),
@@ -211,6 +226,14 @@ impl Client {
                 return done;
             }
         }
+    }
+
+    /// Returns whether the push could wait behind kept messages that a cut has stranded. The server then responds only at
+    /// the deadline, so the attempt must leave time for a failover.
+    fn may_wait_behind_kept(&self, header: &PushRequest) -> bool {
+        header.ack_level() == AckLevel::Ordered
+            && self.can_fail_over()
+            && self.keeper.state().kept.holder(&header.topic).is_some()
     }
 
     /// Records the result of each of `pushes`. Removes and returns those that must not be sent again, because a message of

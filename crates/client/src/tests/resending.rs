@@ -60,6 +60,8 @@ struct Model {
     lookups: usize,
     is_topic_deleted: bool,
     rejects_pushes: bool,
+    /// Whether `ORDERED` pushes to nyc never get a response.
+    holds_ordered_pushes: bool,
 }
 
 impl Model {
@@ -160,7 +162,11 @@ impl Cluster {
             let [pushes, streams, lookups] = std::array::from_fn(|_| model.clone());
             let router = Router::new()
                 .unary(push_service::PUSH, move |_, request| {
-                    ready(pushes.locked().push(at, request.ack_level(), request.messages))
+                    let (mut model, level) = (pushes.locked(), request.ack_level());
+                    if model.holds_ordered_pushes && at == NYC && level == AckLevel::Ordered {
+                        return std::future::pending::<Result<PushResponse, Status>>().boxed();
+                    }
+                    ready(model.push(at, level, request.messages)).boxed()
                 })
                 .streaming(push_service::PUSH_STREAM, move |_, requests, responses| {
                     serve_stream(streams.clone(), at, requests, responses)
@@ -300,6 +306,16 @@ async fn ordered_push_follows_the_local_ones() {
     let cluster = start().await;
     cluster.set_link(NYC, Link::CutOff);
     cluster.push(0..2).await;
+    cluster.fixture.client.push_one("t", message("2"), AckLevel::Ordered).await.expect("pushed elsewhere");
+    cluster.assert_numbers(3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ordered_push_that_waits_behind_stranded_messages_has_time_to_fail_over() {
+    let cluster = start().await;
+    cluster.set_link(NYC, Link::CutOff);
+    cluster.push(0..2).await;
+    cluster.model().holds_ordered_pushes = true;
     cluster.fixture.client.push_one("t", message("2"), AckLevel::Ordered).await.expect("pushed elsewhere");
     cluster.assert_numbers(3).await;
 }
