@@ -222,8 +222,9 @@ class Walk:
 
     def subscribe(self, consumer, start, filter):
         options = {"start": {"message_id": start}, "filter": filter, "dead_letter": {"topic": self.dead.topic, "attempts": 1}}
-        self.perform("owner", [CONSUME, PUSH_DEAD], consumer, lambda client: at_rate(lambda: client.subscribe(**options)))
-        self.queue.subscribe(consumer, "admin" if self.lacks("owner", CONSUME, PUSH_DEAD) else "owner", start, filter)
+        options["principals"] = [f"{self.name}-{role}" for role in self.users]
+        self.perform("owner", [CONSUME, MANAGE, PUSH_DEAD], consumer, lambda client: at_rate(lambda: client.subscribe(**options)))
+        self.queue.subscribe(consumer, "admin" if self.lacks("owner", CONSUME, MANAGE, PUSH_DEAD) else "owner", start, filter)
 
     def replace(self, consumer):
         start, filter = self.random_start(), self.random.choice(list(FILTERS))

@@ -46,6 +46,7 @@ SUBSCRIPTION_OPTIONS = {
     "delete_after_idle": 3600,
     "labels": {"team": "shop"},
     "webhook": None,
+    "principals": ["billing", "group:corp:ops"],
 }
 
 
