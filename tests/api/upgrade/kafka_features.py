@@ -13,9 +13,9 @@ SESSION_TIMEOUT_MS = "60000"
 NUMBERED = {"payload": b"once", "producer_id": b"p" * 16, "producer_sequence": 7}
 
 
-def produce_idempotently(broker, topic, sequence, *payloads):
+def produce_idempotently(broker, topic, sequence, *payloads, expected="NONE"):
     encoded = batch([Record(payload, timestamp=1_000) for payload in payloads], producer_id=77, epoch=0, sequence=sequence)
-    wait_until(lambda: broker.produce(topic, encoded).error_code == "NONE")
+    wait_until(lambda: broker.produce(topic, encoded).error_code == expected)
 
 
 def is_duplicate(client, **fields):
@@ -64,7 +64,9 @@ def check_offsets(cluster, client):
         [kept, deleted] = wait_until(lambda: broker.fetch_offsets(name, {name: [0, 1]}).topics)[0].partitions
         assert (kept.committed_offset, kept.metadata, deleted.committed_offset) == (1, "note", -1)
         assert broker.committed(f"{name}-gone") == {}
-        produce_idempotently(broker, name, 0, b"a", b"b")
+        # A restore keeps the used sequence numbers, but not which records they belong to.
+        is_restored = getattr(cluster, "is_restored", False)
+        produce_idempotently(broker, name, 0, b"a", b"b", expected="OUT_OF_ORDER_SEQUENCE_NUMBER" if is_restored else "NONE")
         produce_idempotently(broker, name, 2, b"c")
         assert values(broker.read(name, 3)) == [b"a", b"b", b"c"]
 

@@ -127,6 +127,7 @@ def test_backups_are_restored(expected, tmp_path):
     with FixtureCluster(tmp_path / "new", tmp_path) as cluster:
         cluster.launch(["nyc"])
         cluster.cli("backup", "restore", "--from", cluster.backups, "--yes", "--force-acls")
+        cluster.is_restored = True
         check_content(cluster, expected.get("backup", expected))
         source = "--from", tmp_path / "encrypted", "--key-file", tmp_path / "backup.key"
         cluster.cli("backup", "restore", *source, "--topic", "encrypted", "--as", "decrypted")
