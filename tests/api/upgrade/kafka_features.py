@@ -67,6 +67,8 @@ def check_offsets(cluster, client):
         # A restore keeps the used sequence numbers, but not which records they belong to.
         is_restored = getattr(cluster, "is_restored", False)
         produce_idempotently(broker, name, 0, b"a", b"b", expected="OUT_OF_ORDER_SEQUENCE_NUMBER" if is_restored else "NONE")
+    # After an error, the connection would reject the producer's later numbers.
+    with connect(cluster) as broker:
         produce_idempotently(broker, name, 2, b"c")
         assert values(broker.read(name, 3)) == [b"a", b"b", b"c"]
 

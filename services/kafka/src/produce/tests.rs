@@ -10,7 +10,7 @@ use trunkline_api::v1::{
     AckLevel, AddToTransactionResponse, BatchRules, Compression, Message, PushStreamResponse,
     PushStreamResult, push_service, transaction_service,
 };
-use trunkline_rpc::{ConnectionState, Router};
+use trunkline_rpc::{ConnectionState, PauseDetector, Router};
 use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use super::*;
@@ -72,7 +72,10 @@ impl Fixture {
             let transaction = number.fetch_add(1, Ordering::Relaxed);
             ready(Ok(AddToTransactionResponse { transaction, ..Default::default() }))
         });
-        let (slow, backend) = (Arc::<SlowProducers>::default(), Call::for_test(router.clone(), 8).backend);
+        let (slow, mut backend) =
+            (Arc::<SlowProducers>::default(), Call::for_test(router.clone(), 8).backend);
+        // No task runs the detector, so it would take idle time for a pause.
+        Arc::get_mut(&mut backend).unwrap().pauses = PauseDetector::new(Duration::from_secs(3_600));
         Self { producer: Producer::new(slow.clone()), router, streams, slow, backend }
     }
 
@@ -280,7 +283,8 @@ async fn write_whose_client_has_given_up_is_stored_only_with_local_acks() {
 async fn write_that_has_waited_through_a_pause_is_stored_only_at_local() {
     let rejected = ErrorCode::NOT_LEADER_OR_FOLLOWER;
     for (topic, acks, code) in [("compacted", 0, rejected), ("t", -1, rejected), ("t", 0, ErrorCode::NONE)] {
-        let fixture = Fixture::new();
+        let mut fixture = Fixture::new();
+        Arc::get_mut(&mut fixture.backend).unwrap().pauses = PauseDetector::new(GATEWAY_STATE_LIFETIME);
         // The fixture does not run its detector, as if the process were paused.
         sleep(GATEWAY_STATE_LIFETIME).await;
         assert_eq!(fixture.produce(ProduceRequest { acks, ..request(topic) }).await.error_code, code);
