@@ -210,7 +210,7 @@ async fn json_has_the_options_as_the_flags_spell_them() {
     let expected = json!({
         "ackMode": "on-next-pop", "retry": { "min": "1.500s", "max": "300s" }, "filter": "",
         "deadLetter": { "topic": "dead", "attempts": 9, "ttlExpired": false, "discard": false },
-        "labels": { "team": "mail" },
+        "labels": { "team": "mail" }, "principals": [],
     });
     assert_eq!(objects(&out)[0]["subscription"]["options"], expected);
 }
