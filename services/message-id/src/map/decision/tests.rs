@@ -1,7 +1,8 @@
 use trunkline_testkit::{MapBuilder, fixture};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
-    AddStores, BucketSize, ChangeClusterRequest, DrainStores, NodeReference, RemoveDatacenter, ReplaceNode,
+    AddStores, BucketSize, ChangeClusterRequest, DrainStores, FeatureVersions, NodeReference,
+    RemoveDatacenter, ReplaceNode,
 };
 
 use super::*;
@@ -57,7 +58,14 @@ fn decide_with(
     let (request, mut responses) = (Request::decode(map, request)?, healthy(map));
     for node in request.nodes().iter().filter(|node| map.member(node.id).is_none()) {
         let (role, datacenter) = (node.role.to_string(), node.datacenter.to_string());
-        let identity = IdentifyResponse { node: node.id.0, role, datacenter, ..Default::default() };
+        let versions = FeatureVersions { supported_max: map.features.required.0, ..Default::default() };
+        let identity = IdentifyResponse {
+            node: node.id.0,
+            role,
+            datacenter,
+            feature_versions: Some(versions),
+            ..Default::default()
+        };
         responses.new_nodes.insert(node.id, identity);
     }
     fault(&mut responses);
