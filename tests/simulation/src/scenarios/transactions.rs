@@ -148,8 +148,11 @@ impl<'a> Stage<'a> {
             producer.move_to(self.home);
             producer.begin().await?;
             self.cluster.cut_off(self.local.name());
+            let started = tokio::time::Instant::now();
             let stranded = producer.move_to(self.other).write_last().await;
-            assert_eq!(stranded, Err(ErrorCode::REQUEST_TIMED_OUT), "the batch must wait in a store");
+            assert_eq!(stranded, Err(ErrorCode::NOT_LEADER_OR_FOLLOWER));
+            let has_waited = started.elapsed() >= trunkline_types::limits::STRANDED_AFTER;
+            assert!(has_waited, "the batch must wait in a store");
             if commit {
                 producer.write_last().await?;
             }
