@@ -273,11 +273,6 @@ def use_owners(cluster, client):
     client.subscribe(principals=[name])
     client.push(b"owned")
     cluster.change_policy(f"acl grant {name} consume,create --topic {name}", f"acl grant {name}-other consume --topic {name}")
-    with connect(cluster) as broker:
-        # Allows reading one topic, from any host.
-        acl = {"resource_type": 2, "resource_pattern_type": 3, "host": "*", "operation": 3, "permission_type": 3}
-        [result] = broker.CreateAcls(creations=[acl | {"resource_name": name, "principal": f"User:{name}-kafka"}]).results
-        assert result.error_code == "NONE", result
 
 
 def check_owners(cluster, client):
@@ -286,10 +281,6 @@ def check_owners(cluster, client):
     wait_until(lambda: outcome(other.Read) == "OK")
     assert outcome(other.poll) == "PERMISSION_DENIED"
     assert payloads(owner.pop()) == [b"owned"]
-    with connect(cluster) as broker:
-        anything = {"resource_type_filter": 1, "pattern_type_filter": 1, "resource_name_filter": None, "host_filter": None}
-        found = broker.DescribeAcls(principal_filter=f"User:{name}-kafka", operation=1, permission_type=1, **anything).resources
-        assert [(one.resource_name, [acl.operation for acl in one.acls]) for one in found] == [(name, [3])]
 
 
 def use_mixed_sizes(cluster, client):

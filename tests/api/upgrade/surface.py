@@ -38,7 +38,8 @@ def unexplained(items, changelog):
 
 def sections(page):
     """Yields the heading, the text and the table rows of each section in a reference page. Each row maps the column titles to cells."""
-    for text in re.split(r"^#+ ", (REFERENCE / page).read_text(), flags=re.MULTILINE):
+    # A line with a single # is the title, or a comment in an example.
+    for text in re.split(r"^##+ ", (REFERENCE / page).read_text(), flags=re.MULTILINE):
         rows = []
         for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
             titles, _, *cells = ([cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in table.splitlines())
