@@ -17,7 +17,7 @@ macro_rules! frozen {
     };
 }
 
-mod common;
+mod both_groups;
 mod ordering;
 mod position;
 mod positional;

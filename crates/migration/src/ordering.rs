@@ -6,7 +6,7 @@ use std::ops::Range;
 use trunkline_types::stored::{self, DecodeError};
 use trunkline_types::{IntervalSet, NodeId, ProducerId, ProducerOwner};
 
-use crate::common::{Advance, Bytes, ProducerSeq, Slots};
+use crate::both_groups::{Advance, Bytes, ProducerSeq, Slots};
 use crate::{Conversion, Conversions, Version1, positional};
 
 /// The conversions for an ordering group.

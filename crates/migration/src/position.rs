@@ -6,7 +6,7 @@ use std::ops::Range;
 use trunkline_types::stored::DecodeError;
 use trunkline_types::{GroupId, IntervalSet, NodeId, ProducerOwner};
 
-use crate::common::{Advance, Bytes, ProducerSeq, Slots, TransactionalProducer};
+use crate::both_groups::{Advance, Bytes, ProducerSeq, Slots, TransactionalProducer};
 use crate::{Conversion, Conversions, Version1, positional};
 
 /// The conversions for a position group.

@@ -188,12 +188,6 @@ fn offset_table(name: &str, offsets: &[(CommittedOffset, OffsetLag)], row: usize
     html! { (table(&["Topic", ">Partition", ">Offset", ">Lag (messages)", ">Oldest message"], rows)) (footer) }
 }
 
-/// The name is in the address of each form and not in a field, because browsers change the line breaks in fields.
-#[derive(Deserialize)]
-pub(super) struct Name {
-    pub(super) name: String,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,7 @@ use trunkline_client::api::{ListConsumerGroupsRequest, ListSubscriptionsRequest}
 use trunkline_health::{at_most, retained_messages};
 use trunkline_types::hash64;
 
-use super::consumer_groups::Name;
+use super::reset::Name;
 use super::settings::Names;
 use crate::form::{self, Mark};
 use crate::format::{self, untrusted};

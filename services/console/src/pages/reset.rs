@@ -11,12 +11,17 @@ use trunkline_client::StartAt;
 use trunkline_client::api::{CommittedOffset, ResetOffsetsRequest};
 use trunkline_types::{Partition, PartitionedId};
 
-use super::consumer_groups::Name;
 use crate::form::{self, Input, POSITION_EXAMPLES};
 use crate::format::{NONE, untrusted};
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice, table};
 use crate::session::Session;
 use crate::urls;
+
+/// The name is in the address of each form and not in a field, because browsers change the line breaks in fields.
+#[derive(Deserialize)]
+pub(super) struct Name {
+    pub(super) name: String,
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

@@ -221,10 +221,11 @@ async fn dead_letters_use_permissions_of_policy_owner() {
     let mut grants =
         vec![("alice", Consume, "t"), ("bob", Consume, "t"), ("bob", Manage, "t"), ("bob", Push, "dead")];
     cluster.set_policy(&policy(&[&grants[..], &[("alice", Push, "dead")]].concat()));
-    for name in ["alice", "bob"] {
-        cluster.act_as(principal(name));
-        cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    }
+    cluster.act_as(principal("alice"));
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.act_as(principal("bob"));
+    set_principals(&cluster, &[]).await.unwrap();
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.update("nyc", 1).await.unwrap();
     cluster.set_policy(&policy(&grants));
     fail_twice(&cluster, "nyc").await;
@@ -277,6 +278,7 @@ async fn dead_letter_policy_changes_its_owner_only_on_request() {
     let mut grants = vec![("bob", Consume, "t"), ("bob", Manage, "t")];
     cluster.set_policy(&policy(&grants));
     cluster.act_as(principal("bob"));
+    set_principals(&cluster, &[]).await.unwrap();
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.expect("nothing is set");
     fail_twice(&cluster, "nyc").await;
     let same = v1::SubscriptionOptions { dead_letter: with_dead_letters().dead_letter, ..Default::default() };
