@@ -453,9 +453,7 @@ impl MutantHooks {
             Mutant::ProcessingTimeUnlimited => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.processing_time_max = None);
             })),
-            Mutant::DeadLettersAuthorizedOnce => {
-                Some(edits_acquired(|stored| stored.dead_letter_owner.clear()))
-            }
+            Mutant::DeadLettersAuthorizedOnce => Some(edits_acquired(|one| one.dead_letter_owner.clear())),
             Mutant::WebhookAuthorizedOnce => Some(edits_acquired(|stored| stored.webhook_owner.clear())),
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(delivery::edits_redrives(|_| None)),
@@ -477,9 +475,6 @@ impl MutantHooks {
             Mutant::BackupKeepsOnlyPosition => Some(restore::saves_only_positions()),
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
-            Mutant::TimeReportHasNoAge => Some(time::reports_have_no_age()),
-            Mutant::SeekStartsEarly => Some(Arc::new(time::SearchesEarly)),
-            Mutant::SeekTrustsLaggingStore => Some(time::hides_index_end()),
             Mutant::LeaverDrainedAtOnce => Some(resize::reports_drained()),
             Mutant::LeaverAcceptsPushes => Some(Arc::new(resize::HidesReportedSwitch)),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
@@ -493,6 +488,7 @@ impl MutantHooks {
                 .or_else(|| transactions::tamper(mutant))
                 .or_else(|| upgrade::tamper(mutant))
                 .or_else(|| compaction::tamper(mutant))
+                .or_else(|| time::tamper(mutant))
                 .or_else(|| early_commit::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());

@@ -9,6 +9,7 @@ use trunkline_wire::internal::{
     WatchChangesResponse, metadata_service, order_service, store_service,
 };
 
+use super::Mutant;
 use super::tamper::{Tamper, TamperStream, edit, edits_responses};
 
 const SEEK_MARGIN_MS: u64 = 100;
@@ -65,4 +66,14 @@ pub(super) fn hides_index_end() -> Arc<dyn Tamper> {
     edits_responses(store_service::FIND_TIME.path(), |response: &mut StoreFindTimeResponse| {
         response.next_id = u64::MAX;
     })
+}
+
+/// Returns the interceptor of `mutant`, if it is one of this module.
+pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
+    match mutant {
+        Mutant::TimeReportHasNoAge => Some(reports_have_no_age()),
+        Mutant::SeekStartsEarly => Some(Arc::new(SearchesEarly)),
+        Mutant::SeekTrustsLaggingStore => Some(hides_index_end()),
+        _ => None,
+    }
 }

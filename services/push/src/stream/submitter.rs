@@ -360,12 +360,8 @@ impl<'a> Submitter<'a> {
         // All parts must follow the first, because the accepted messages are a prefix of the stream.
         let _deferred = self.access.defer_revocation().await;
         let ctx = self.ctx;
-        ctx.record_push(
-            self.access.caller(),
-            &submission.name,
-            submission.count(),
-            submission.uncompressed_bytes,
-        );
+        let (count, bytes) = (submission.count(), submission.uncompressed_bytes);
+        ctx.record_push(self.access.caller(), &submission.name, count, bytes);
         let Submission {
             name,
             topic,

@@ -148,7 +148,7 @@ impl<'a> Stage<'a> {
             producer.move_to(self.home);
             producer.begin().await?;
             self.cluster.cut_off(self.local.name());
-            let started = tokio::time::Instant::now();
+            let started = Instant::now();
             let stranded = producer.move_to(self.other).write_last().await;
             assert_eq!(stranded, Err(ErrorCode::NOT_LEADER_OR_FOLLOWER));
             let has_waited = started.elapsed() >= trunkline_types::limits::STRANDED_AFTER;

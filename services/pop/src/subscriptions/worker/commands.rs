@@ -31,6 +31,7 @@ pub(crate) type WorkerRegistry = OwnerRegistry<SubscriptionKey, WorkerHandle>;
 
 /// A request to a worker. See the methods of [`WorkerHandle`].
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a command is boxed as a whole, and most are Pops")]
 pub(crate) enum Command {
     Pop {
         call: PopCall,
