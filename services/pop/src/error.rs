@@ -326,8 +326,8 @@ pub(crate) enum AccessError {
     )]
     OwnerMayNotPush(Authentication),
     #[error(
-        "the subscription {1} belongs to other principals than {0}; choose another consumer name, or ask to be added with \
-         `trunkline subscriptions update --principal`"
+        "the subscription {1} belongs to other principals than {0}; choose another consumer name, or have all principals that \
+         share it listed with `trunkline subscriptions update --principal A --principal B`"
     )]
     OthersSubscription(Authentication, ConsumerName),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
