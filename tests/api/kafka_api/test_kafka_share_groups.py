@@ -308,7 +308,8 @@ def test_settings_change_a_running_group(shared, queue, nyc, topic, join):
     configure(queue, topic, {DEAD_LETTER_TOPIC: dead})
     reject(b"kept")
     assert values(queue.read(dead, 1)) == [b"kept"]
-    assert queue.alter(topic, {DEAD_LETTER_TOPIC: topic}, kind=GROUP_RESOURCE) != "NONE"
+    assert queue.create(f"{topic}.keys", settings={"cleanup.policy": "compact"}) == "NONE"
+    assert queue.alter(topic, {DEAD_LETTER_TOPIC: f"{topic}.keys"}, kind=GROUP_RESOURCE) != "NONE"
     assert queue.alter(topic, {DEAD_LETTER_TOPIC: None}, DELETE, GROUP_RESOURCE) == "NONE"
     assert nyc.GetSubscription(consumer=f"share.{topic}").subscription.options.dead_letter.discard
     nyc.UpdateSubscription(consumer=f"share.{topic}", options={"dead_letter": {"topic": dead}}, update_mask={"paths": ["dead_letter.topic"]})

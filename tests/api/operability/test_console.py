@@ -309,9 +309,9 @@ def test_subscription_is_managed_under_the_name_of_the_user(secured, topic):
 
     form = console.get(created.link("Edit")).form()
     client.UpdateSubscription(options={"ack_deadline": seconds(77)})
-    console.submit("/subscription/edit", **form | {"retry.min": "", "dead_letter.attempts": "9", "principals": f"{form['principals']}\r\nhelper"})
+    console.submit("/subscription/edit", **form | {"retry.min": "", "dead_letter.attempts": "9", "principals": f"{form['principals']}\r\npacker"})
     options = client.GetSubscription().subscription.options
-    assert set(options.principals) == {topic, "helper"}
+    assert set(options.principals) == {topic, "packer"}
     assert (options.ack_deadline.seconds, options.HasField("retry"), options.dead_letter.attempts) == (77, False, 9)
     console.submit("/subscription/delete", **console.get(created.link("Delete")).form(), name="c")
     with fails("NOT_FOUND"):
