@@ -27,17 +27,12 @@ use self::pipe::SynchronousPipe;
 use self::probe::Probe;
 use crate::dev::Dev;
 use crate::environment::signals::interrupted;
+use crate::environment::threads::{available_cores, build_runtime};
 use crate::operator::cluster_init::Bootstrapper;
 use crate::operator::credentials::NodeCredentials;
 use crate::operator::health::Health;
 use crate::serve::{Inspect, Serve};
 use crate::startup_error::StartupError;
-
-/// How long an idle thread of the blocking pool lives.
-///
-/// Tokio wakes idle threads in turn, so with its default of 10 s, a few reads per second keep alive all the
-/// threads that a burst has started. Each holds megabytes of freed read buffers in its own mimalloc heap.
-const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
 const VERSION: &str = concat!(
@@ -122,7 +117,8 @@ impl Trunkline {
         parsed.unwrap_or_else(|error| exit_with(&suggest_command(error, &Self::command(), &args), &args))
     }
 
-    /// Builds the Tokio runtime for the command, with one worker thread per core.
+    /// Builds the main Tokio runtime for the command. A client gets one worker thread per core. A server gets a single one,
+    /// because it starts further runtimes for its nodes.
     ///
     /// A benchmark gets one thread per two cores, because it shares the machine with the cluster under test. More
     /// threads would be mostly idle, and would waste CPU time by waking each other.
@@ -130,16 +126,14 @@ impl Trunkline {
     /// # Panics
     /// Panics if the operating system cannot create the threads.
     pub fn runtime(&self) -> tokio::runtime::Runtime {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        if matches!(&self.command, Command::Client(client) if matches!(**client, trunkline_cli::Command::Bench(_)))
-        {
-            let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            runtime.worker_threads(cores.div_ceil(2));
-        }
-        runtime
-            .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
-            .enable_all()
-            .build()
+        let workers = match &self.command {
+            Command::Dev(_) | Command::Serve(_) => 1,
+            Command::Client(client) if matches!(**client, trunkline_cli::Command::Bench(_)) => {
+                available_cores().div_ceil(2)
+            }
+            _ => available_cores(),
+        };
+        build_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(workers))
             .expect("cannot create the Tokio runtime")
     }
 

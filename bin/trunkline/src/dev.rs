@@ -34,6 +34,7 @@ use crate::environment::cpu_load::CpuLoad;
 use crate::environment::metrics::Metrics;
 use crate::environment::security::{ProcessSecurity, Tls, TlsMode};
 use crate::environment::signals::{Signals, hangups};
+use crate::environment::threads::{THREADS_MAX, Threads, available_cores, default_shards};
 use crate::environment::webhooks::WebhookFiles;
 use crate::listeners::admin::{AdminListener, AdminSpec};
 use crate::listeners::clients::ClientListener;
@@ -96,6 +97,10 @@ pub struct Dev {
     /// Sets `overload.queue-delay`. On a machine that other programs keep busy, a value such as 10s prevents throttling.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     queue_delay: Option<Duration>,
+    /// Sets `node.threads`. The datacenters divide these threads among themselves. By default, each has at least one, if
+    /// there are enough cores.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(THREADS_MAX)))]
+    threads: Option<u16>,
     /// Also run a probe in each datacenter. The probes measure the SLOs, which `trunkline slo` and the
     /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
@@ -192,10 +197,11 @@ impl Dev {
         options.kafka.admin_ca.clone_from(&options.probe.ca);
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
         let token = certs.is_some().then(|| layout.data.join("admin.token"));
+        let threads = start_threads(self.threads, &layout)?;
         let cluster = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            cluster = Cluster::start(layout, certs, options, logging.tracer()) => cluster?,
+            cluster = Cluster::start(layout, certs, options, &threads, logging.tracer()) => cluster?,
         };
         let outcome = tokio::select! {
             biased;
@@ -212,6 +218,14 @@ impl Dev {
         tracing::info!("stopped");
         Ok(())
     }
+}
+
+fn start_threads(count: Option<u16>, layout: &Layout) -> std::io::Result<Threads> {
+    let datacenters: Vec<String> = layout.datacenters().map(|datacenter| datacenter.0).collect();
+    let roles: Vec<Role> = layout.all_plans().iter().map(|plan| plan.role).collect();
+    let cores = available_cores();
+    let default = default_shards(cores).max(cores.min(datacenters.len()));
+    Threads::start(count.map_or(default, usize::from), &datacenters, &roles)
 }
 
 fn has_terminal() -> bool {
@@ -270,6 +284,7 @@ impl Cluster {
         layout: Layout,
         certs: Option<DevCerts>,
         options: Options,
+        threads: &Threads,
         tracer: Tracer,
     ) -> Result<Self, StartupError> {
         let env = Environment {
@@ -282,6 +297,7 @@ impl Cluster {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            placement: threads.placement(),
             retirements: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),

@@ -4,6 +4,7 @@ pub(crate) mod cpu_load;
 pub(crate) mod metrics;
 pub mod security;
 pub(crate) mod signals;
+pub(crate) mod threads;
 pub(crate) mod webhooks;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use trunkline_types::{ClusterMap, DatacenterName, NodeId, Role};
 use self::cpu_load::CpuLoad;
 use self::metrics::Metrics;
 use self::security::ProcessSecurity;
+use self::threads::Placement;
 use self::webhooks::WebhookFiles;
 use crate::events::Events;
 use crate::options::Options;
@@ -68,6 +70,7 @@ pub(crate) struct Environment {
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
+    pub(crate) placement: Arc<Placement>,
     pub(crate) cpu_load: CpuLoad,
     /// Notified when a node has stopped because it was retired. Its owner then releases its files.
     pub(crate) retirements: Arc<Notify>,
@@ -93,9 +96,10 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    /// Starts the tasks of the audit log and those that reload credentials, and registers their metrics and the
+    /// Starts the tasks that measure the CPU, write the audit log and reload credentials, and registers their metrics and the
     /// tracer's. The tasks run until the process exits.
     pub(crate) fn start(&self) {
+        self.placement.measure_cpu(&self.cpu_load.node_load());
         let mut registry = Registry::with_prefix("trunkline");
         self.tracer.register(&mut registry);
         self.metrics.put("tracer of the process".to_owned(), registry);

@@ -7,6 +7,7 @@ mod reload;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use clap::Args;
 use futures::future::{join_all, select_all};
 use tokio::sync::Notify;
@@ -27,6 +28,7 @@ use crate::environment::cpu_load::CpuLoad;
 use crate::environment::metrics::Metrics;
 use crate::environment::security::ProcessSecurity;
 use crate::environment::signals::{Signals, hangups};
+use crate::environment::threads::Threads;
 use crate::listeners::admin::{AdminListener, AdminSpec};
 use crate::listeners::clients::ClientListener;
 use crate::node::{Node, skip_retired, stop_all};
@@ -76,10 +78,13 @@ impl Serve {
         let logging = trunkline_telemetry::init(&config.telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
+        let datacenters = std::slice::from_ref(&config.node.datacenter);
+        let threads =
+            Threads::start(config.node.shards(), datacenters, &self.roles).context("cannot start threads")?;
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Server::start(&config, &self.roles, logging.tracer()) => process,
+            process = Server::start(&config, &self.roles, &threads, logging.tracer()) => process,
         };
         let mut process = match process {
             // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
@@ -133,7 +138,12 @@ struct Server {
 }
 
 impl Server {
-    async fn start(config: &Config, roles: &[Role], tracer: Tracer) -> Result<Self, StartupError> {
+    async fn start(
+        config: &Config,
+        roles: &[Role],
+        threads: &Threads,
+        tracer: Tracer,
+    ) -> Result<Self, StartupError> {
         for warning in config.warnings(roles) {
             tracing::warn!("{warning}");
         }
@@ -149,6 +159,7 @@ impl Server {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            placement: threads.placement(),
             retirements: Arc::default(),
             wan: None,
             in_process: InProcessTransport::default(),

@@ -1,4 +1,4 @@
-//! Mechanisms that all services share. Except for [`os_process`], they use only the ports, so the simulator runs them
+//! Mechanisms that all services share. Except for [`os_process`] and [`shards`], they use only the ports, so the simulator runs them
 //! unchanged.
 //!
 //! The lifecycle of a service:
@@ -8,6 +8,7 @@
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`metrics`]: computed metrics, and the current values of a registry.
 //! - [`os_process`]: [`trunkline_rpc::Process`] on top of Tokio and the operating system.
+//! - [`shards`]: selects the thread of each task.
 //!
 //! Working with other nodes:
 //! - [`stream`]: long-lived streams between two nodes, with heartbeats and reconnection.
@@ -31,10 +32,12 @@ pub mod os_process;
 pub mod peers;
 pub mod replaced;
 pub mod service;
+pub mod shards;
 pub mod shutdown;
 pub mod stream;
 
 pub use deadline::respond_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
+pub use shards::Shards;
 pub use shutdown::Shutdown;

@@ -1,11 +1,10 @@
 //! The production implementation of [`Process`], on top of Tokio and the operating system.
 
 use std::fmt;
-use std::future::Future as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
@@ -16,6 +15,8 @@ use tokio_util::task::TaskTracker;
 use trunkline_rpc::{Process, ProcessPort};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
+use crate::shards::Shards;
+
 /// The tasks of one node within an operating system process.
 ///
 /// [`OsProcess::kill`] cancels all of them. `trunkline dev` uses this to stop single nodes, because it runs
@@ -24,6 +25,7 @@ use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 pub struct OsProcess {
     node_name: Option<Arc<str>>,
     failure_timeout: Duration,
+    shards: Shards,
     killed: KillSwitch,
     tasks: TaskTracker,
     on_failure: Arc<dyn Fn(&str) + Send + Sync>,
@@ -62,6 +64,7 @@ impl OsProcess {
         Self {
             node_name: None,
             failure_timeout: DEFAULT_FAILURE_TIMEOUT,
+            shards: Shards::default(),
             killed: KillSwitch::default(),
             tasks: TaskTracker::new(),
             on_failure,
@@ -92,6 +95,12 @@ impl OsProcess {
         Self { failure_timeout, ..self }
     }
 
+    /// Sets the runtimes of this node's tasks. By default, a task runs on its caller's.
+    #[must_use]
+    pub fn with_shards(self, shards: Shards) -> Self {
+        Self { shards, ..self }
+    }
+
     /// Sets the name that appears in the log lines of this node's tasks.
     #[must_use]
     pub fn with_node_name(self, name: &str) -> Self {
@@ -119,6 +128,37 @@ impl OsProcess {
         self.tasks.close();
         self.tasks.wait().await;
     }
+
+    /// Wraps `task` so that it ends with the node, and so that its panic is a fatal error.
+    fn supervise(
+        &self,
+        name: &'static str,
+        mut task: BoxFuture<'static, ()>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let KillSwitch { flag, token } = self.killed.clone();
+        let (on_failure, shards) = (self.on_failure.clone(), self.shards.clone());
+        self.tasks.track_future(async move {
+            let mut killed = std::pin::pin!(token.cancelled());
+            let mut registered: Option<Waker> = None;
+            std::future::poll_fn(|context| {
+                if flag.load(Ordering::Acquire) || shards.is_stopped() {
+                    return Poll::Ready(());
+                }
+                // A waker is registered only once, because that takes a lock that all tasks share.
+                if !registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+                    registered = Some(context.waker().clone());
+                    if killed.as_mut().poll(context).is_ready() {
+                        return Poll::Ready(());
+                    }
+                }
+                catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(context))).unwrap_or_else(|_| {
+                    on_failure(&format!("task {name:?} panicked"));
+                    Poll::Ready(())
+                })
+            })
+            .await;
+        })
+    }
 }
 
 /// Cancels the tasks of an [`OsProcess`] when it is dropped, without waiting for them.
@@ -132,29 +172,21 @@ impl Drop for KillOnDrop {
 }
 
 impl ProcessPort for OsProcess {
-    #[allow(clippy::disallowed_methods, reason = "this is the replacement")]
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
-        let KillSwitch { flag, token } = self.killed.clone();
-        let on_failure = self.on_failure.clone();
-        let guarded = async move {
-            let mut task = task;
-            let mut killed = std::pin::pin!(token.cancelled());
-            let mut is_registered = false;
-            std::future::poll_fn(|context| {
-                // A task's waker never changes, so it is registered only once. Registering takes a lock that
-                // all tasks share.
-                let is_new = !std::mem::replace(&mut is_registered, true);
-                if flag.load(Ordering::Acquire) || (is_new && killed.as_mut().poll(context).is_ready()) {
-                    return Poll::Ready(());
-                }
-                catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(context))).unwrap_or_else(|_| {
-                    on_failure(&format!("task {name:?} panicked"));
-                    Poll::Ready(())
-                })
-            })
-            .await;
-        };
-        tokio::spawn(self.tasks.track_future(guarded))
+        self.shards.nearest().spawn(self.supervise(name, task))
+    }
+
+    fn spawn_balanced(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        let Some((runtime, count)) = self.shards.least_used(name) else { return self.spawn(name, task) };
+        let task = self.supervise(name, task);
+        runtime.spawn(async move {
+            let _count = count;
+            task.await;
+        })
+    }
+
+    fn run(&self, name: &'static str, work: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.supervise(name, work))
     }
 
     fn failure_timeout(&self) -> Duration {
@@ -235,6 +267,25 @@ mod tests {
         for dropped in receivers {
             dropped.await.expect("dropped with its task");
         }
+    }
+
+    #[tokio::test]
+    async fn kill_ends_work_that_runs_in_another_task() {
+        let os = OsProcess::new(|_| ());
+        let (sender, mut dropped) = oneshot::channel();
+        let signal = DropSignal(Some(sender));
+        let work = os.process().run("test", async move {
+            let _signal = signal;
+            assert!(Process::current().is_some());
+            std::future::pending::<()>().await;
+        });
+        let kill = async {
+            tokio::task::yield_now().await;
+            assert!(dropped.try_recv().is_err(), "the work is waiting");
+            os.kill().await;
+            dropped.try_recv().expect("the work was dropped");
+        };
+        tokio::join!(work, kill);
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use trunkline_types::MutexExt as _;
 
@@ -105,7 +105,10 @@ type Throttling = Option<(Instant, Instant)>;
 #[derive(Debug, Default)]
 struct Probe {
     is_used: AtomicBool,
-    used: Notify,
+    /// Notified when `is_used` becomes true.
+    used: watch::Sender<()>,
+    /// The latest delay of each runtime.
+    delays: Mutex<Vec<Duration>>,
 }
 
 impl Load {
@@ -117,7 +120,7 @@ impl Load {
         Self { queue_delay, probe: Arc::default(), gauges: Default::default(), throttling: Arc::default() }
     }
 
-    /// Returns the load of another node on the same Tokio runtime. The two share only the pressure on the CPU.
+    /// Returns the load of another node of the same process. The two share only the pressure on the CPU.
     #[must_use]
     pub fn for_another_node(&self) -> Self {
         let mut other = Self { probe: self.probe.clone(), ..Self::new(self.queue_delay) };
@@ -141,7 +144,7 @@ impl Load {
     /// Returns the current pressure on `resource`.
     pub fn pressure_on(&self, resource: Resource) -> Pressure {
         if resource == Resource::Cpu && !self.probe.is_used.swap(true, Ordering::Relaxed) {
-            self.probe.used.notify_one();
+            self.probe.used.send_replace(());
         }
         Pressure { resource, percent: self.gauge(resource).percent }
     }
@@ -186,26 +189,41 @@ impl Load {
     }
 
     /// Measures the pressure on the CPU, as the time for which a task is ready but does not run. Never returns. Spawn it
-    /// once for each runtime.
+    /// once for each runtime. The longest delay counts, because a task cannot move to another runtime.
     pub async fn measure_cpu(self) {
-        // A push needs about ten turns of a task, and its delivery about thirty more.
-        let limit = self.queue_delay / 5;
-        loop {
-            self.probe.used.notified().await;
-            let mut delays = [Duration::ZERO; 3];
-            while self.probe.is_used.swap(false, Ordering::Relaxed) {
-                for turn in 0..PROBES_UNUSED_MAX {
-                    let due = Instant::now() + PROBE_INTERVAL;
-                    sleep_until(due).await;
-                    delays[turn % delays.len()] = due.elapsed();
-                    // The median ignores a single pause, such as that of a virtual machine.
-                    let mut sorted = delays;
-                    sorted.sort();
-                    self.record(Resource::Cpu, sorted[1], limit);
-                }
-            }
-            self.record(Resource::Cpu, Duration::ZERO, limit);
+        let runtime = {
+            let mut delays = self.probe.delays.locked();
+            delays.push(Duration::ZERO);
+            delays.len() - 1
+        };
+        let mut used = self.probe.used.subscribe();
+        if self.probe.is_used.load(Ordering::Relaxed) {
+            used.mark_changed();
         }
+        let mut delays = [Duration::ZERO; 3];
+        while used.changed().await.is_ok() {
+            self.probe.is_used.store(false, Ordering::Relaxed);
+            for turn in 0..PROBES_UNUSED_MAX {
+                let due = Instant::now() + PROBE_INTERVAL;
+                sleep_until(due).await;
+                delays[turn % delays.len()] = due.elapsed();
+                // The median ignores a single pause, such as that of a virtual machine.
+                let mut sorted = delays;
+                sorted.sort();
+                self.record_cpu(runtime, sorted[1]);
+            }
+            if !used.has_changed().unwrap_or(false) {
+                delays = [Duration::ZERO; 3];
+                self.record_cpu(runtime, Duration::ZERO);
+            }
+        }
+    }
+
+    fn record_cpu(&self, runtime: usize, delay: Duration) {
+        let mut delays = self.probe.delays.locked();
+        delays[runtime] = delay;
+        // A push needs about ten turns of a task, and its delivery about thirty more.
+        self.record(Resource::Cpu, delays.iter().copied().max().unwrap_or(delay), self.queue_delay / 5);
     }
 
     fn throttling(&self, resource: Resource) -> MutexGuard<'_, Throttling> {
@@ -298,6 +316,21 @@ mod tests {
             load.record_throttled(Resource::Wan);
             assert_eq!(load.throttled_by(), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_late_runtime_sets_the_pressure() {
+        let load = Load::default();
+        let [mut late, mut punctual] = [(); 2].map(|()| Box::pin(load.clone().measure_cpu()));
+        assert!(!load.pressure().is_overloaded());
+        for turn in 0..20 {
+            if turn % 5 == 0 {
+                assert!(late.as_mut().now_or_never().is_none());
+            }
+            assert!(punctual.as_mut().now_or_never().is_none());
+            advance(PROBE_INTERVAL).await;
+        }
+        assert!(load.pressure().is_overloaded());
     }
 
     #[tokio::test(start_paused = true)]

@@ -68,6 +68,15 @@ fn phase(at: Instant, period: Duration) -> Duration {
 pub trait ProcessPort: Send + Sync + 'static {
     /// Runs a task until it finishes, is aborted, or the process exits.
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()>;
+    /// See [`Process::spawn_balanced`]. The default is [`ProcessPort::spawn`].
+    fn spawn_balanced(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        self.spawn(name, task)
+    }
+    /// See [`Process::run`]. The default spawns `work`, and waits for it.
+    fn run(&self, name: &'static str, work: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let mut guard = Task(self.spawn(name, work)).abort_on_drop();
+        Box::pin(async move { guard.finished().await })
+    }
     /// Returns the milliseconds since the Unix epoch. The clock may jump, so safety must never depend on it.
     fn wall_clock_ms(&self) -> u64;
     /// See [`failure_timeout`].
@@ -118,8 +127,30 @@ impl Process {
     }
 
     /// Spawns a task that runs at most as long as the process. `name` identifies it in diagnostics.
+    ///
+    /// The task stays on the caller's thread if the node uses that thread, so the two wake each other without a system call.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Task {
         Task(self.0.port.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
+    }
+
+    /// Like [`Process::spawn`], but on the node's thread that has the fewest tasks called `name`. Use it for a long-lived
+    /// task whose work grows with the load, such as a connection. The tasks that it spawns stay on its thread.
+    pub fn spawn_balanced(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Task {
+        Task(self.0.port.spawn_balanced(name, Box::pin(CURRENT.scope(self.clone(), task))))
+    }
+
+    /// Runs `work` in the calling task, as a part of this process: it ends early if the process stops. The caller must
+    /// keep polling the result or drop it, because a process that is stopping waits for it.
+    pub fn run(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
+        self.0.port.run(name, Box::pin(CURRENT.scope(self.clone(), work)))
     }
 
     /// Returns the detector of pauses of at least [`SERVER_PAUSE_MIN`], which all services of the process share.
@@ -218,6 +249,11 @@ impl TaskGuard {
     /// Returns whether the task has finished or was aborted.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
+    }
+
+    async fn finished(&mut self) {
+        let Task(handle) = &mut self.0;
+        let _ = handle.await;
     }
 }
 

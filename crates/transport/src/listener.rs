@@ -19,6 +19,7 @@ use trunkline_rpc::process::TaskGuard;
 use crate::admission::{ClientLimits, Connection, Connections, Peer, Protection};
 use crate::bounds::CONNECTIONS_PER_LISTENER_MAX;
 use crate::listener::dispatch::RequestDispatcher;
+use crate::listener::unregistered::UnregisteredSocket;
 use crate::routes::Routes;
 
 mod anonymous;
@@ -32,6 +33,7 @@ mod plain_http;
 mod read_ahead;
 mod request_body;
 mod serving;
+mod unregistered;
 mod visitor;
 
 pub use kind::{ListenerKind, Page, Pages};
@@ -110,7 +112,7 @@ impl Accept for BoundSocket {
         Box::pin(async {
             let (stream, address) = self.0.accept().await?;
             stream.set_nodelay(true)?;
-            Ok((Box::new(stream) as Box<dyn Socket>, Some(address)))
+            Ok((Box::new(UnregisteredSocket::new(stream)?) as Box<dyn Socket>, Some(address)))
         })
     }
 
@@ -174,6 +176,8 @@ impl Listener {
         serve: impl Fn(Arc<Connection>, Box<dyn Socket>, oneshot::Receiver<()>) -> F + Clone + Send + 'static,
     ) -> Self {
         let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
+        // Many idle clients must not decide the threads of the few busy connections between nodes.
+        let task_name = if limits.is_some() { "client connection" } else { "node connection" };
         let is_secured = protection.security.as_ref().is_some_and(|security| !security.allows_plaintext);
         let (draining, open) =
             (watch::Sender::new(false), Connections::new(process.clone(), limits, is_secured));
@@ -181,7 +185,7 @@ impl Listener {
         let serve = move |accepted, connection| {
             supervise(accepted, protection.clone(), connection, drain.clone(), serve.clone())
         };
-        let accepting = accept(bound, open, connections.clone(), process.clone(), serve);
+        let accepting = accept(bound, open, connections.clone(), process.clone(), task_name, serve);
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -200,6 +204,7 @@ async fn accept<F: Future<Output = ()> + Send + 'static>(
     open: Arc<Connections>,
     connections: Arc<Semaphore>,
     process: Process,
+    task_name: &'static str,
     serve: impl Fn(Accepted, Arc<Connection>) -> F,
 ) {
     loop {
@@ -220,7 +225,7 @@ async fn accept<F: Future<Output = ()> + Send + 'static>(
             registration.connection.set_local_port(port);
         }
         let served = serve(socket, registration.connection.clone());
-        process.spawn("served connection", async move {
+        process.spawn_balanced(task_name, async move {
             tokio::select! {
                 biased;
                 () = registration.evicted() => {}

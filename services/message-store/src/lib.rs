@@ -154,7 +154,7 @@ pub fn start(
             usage,
         };
         rpc.ctx.process.spawn("replaced", replaced::stop_when_replaced(rpc.ctx.clone()));
-        rpc.ctx.process.spawn("store-worker", Worker::new(&rpc, init).run());
+        rpc.ctx.process.spawn_balanced("store-worker", Worker::new(&rpc, init).run());
         let (status, ready) = (stats.clone(), stats.clone());
         Ok(Service {
             internal: service::router(rpc, compaction),

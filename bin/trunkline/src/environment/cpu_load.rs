@@ -48,7 +48,6 @@ impl CpuLoad {
         let cpu = Self { batching, load: Load::new(options.overload.queue_delay) };
         let process = OsProcess::new(|_| ()).process();
         process.spawn("cpu-load", cpu.clone().run(PathBuf::from("/")));
-        process.spawn("cpu-pressure", cpu.load.clone().measure_cpu());
         cpu
     }
 

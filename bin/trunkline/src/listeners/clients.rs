@@ -52,7 +52,8 @@ impl ClientListener {
         env: &Environment,
     ) -> Result<Self, StartupError> {
         let bound = BoundSocket::bind(address).await?;
-        let (policies, os_process) = (Policies::default(), OsProcess::new(|_| ()));
+        let policies = Policies::default();
+        let os_process = OsProcess::new(|_| ()).with_shards(env.placement.shards(roles[0], datacenter));
         let mut protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         // A call that reaches a node gets the name of that node instead.
         protection.traces = env.tracer.traces(&format!("{datacenter}-clients"));

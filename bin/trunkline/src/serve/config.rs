@@ -19,6 +19,7 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 pub use self::settings::{Setting, Sources};
 use crate::environment::NodeSpec;
 use crate::environment::security::{ProcessSecurity, Tls, TlsMode, sso_issuer};
+use crate::environment::threads::{THREADS_MAX, available_cores, default_shards};
 use crate::environment::webhooks::WebhookFiles;
 use crate::listeners::kafka::KafkaPorts;
 use crate::options::{Clients, Options};
@@ -131,6 +132,16 @@ pub struct NodeSection {
     /// `pop` if the process runs the push role only for Kafka's clients, so that a proxy keeps sending it reads while
     /// the datacenter's stores are down.
     pub health_role: Option<Role>,
+    /// The number of threads that serve connections, stores and subscriptions. The voters get a further one for every four
+    /// of them, or all if the process has no other role. At most 256. The default, 0, selects three quarters of the
+    /// cores that the process may use, within the limit of its cgroup.
+    pub threads: u16,
+}
+
+impl NodeSection {
+    pub(crate) fn shards(&self) -> usize {
+        if self.threads == 0 { default_shards(available_cores()) } else { self.threads.into() }
+    }
 }
 
 impl Default for NodeSection {
@@ -142,6 +153,7 @@ impl Default for NodeSection {
             insecure: false,
             drain_timeout: Duration::from_secs(10),
             health_role: None,
+            threads: 0,
         }
     }
 }
@@ -335,6 +347,9 @@ impl Config {
         }
         if let Some(role) = self.node.health_role.filter(|role| !roles.contains(role)) {
             return Err(StartupError::new(format!("node.health-role: the process does not run {role}")));
+        }
+        if self.node.threads > THREADS_MAX {
+            return Err(StartupError::new(format!("node.threads: must be at most {THREADS_MAX}")));
         }
         self.validate_upper_limits()?;
         self.options().validate().map_err(StartupError::new)?;

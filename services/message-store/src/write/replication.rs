@@ -207,7 +207,7 @@ impl Replication {
                 let (address, redial) = (peer.address.clone(), Arc::new(Notify::new()));
                 let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
                 let task = stream::replicate(ctx, handle, peer.node, address.clone(), redial.clone());
-                let _task = self.ctx.process.spawn("store-follow", task).abort_on_drop();
+                let _task = self.ctx.process.spawn_balanced("store-follow", task).abort_on_drop();
                 DialTask { address, redial, peer_map_version: 0, _task }
             });
         }

@@ -55,7 +55,7 @@ impl ReadLink {
     fn start(peers: &PeerSelector, congestion: &Congestion, node: NodeId, peer: &Peer) -> Self {
         let (reads, queue) = mpsc::channel(READS_QUEUED_MAX);
         let session = ReadSession::new(peers.clone(), congestion.clone(), node, peer.clone(), queue);
-        let task = peers.ctx().process.spawn("reads", session.run());
+        let task = peers.ctx().process.spawn_balanced("reads", session.run());
         Self { reads, peer: peer.clone(), _task: Arc::new(task.abort_on_drop()) }
     }
 }

@@ -269,7 +269,7 @@ impl DispatchRouter {
                 {
                     handle.invalidate();
                 }
-                self.context.ctx.process.spawn("pop-dispatcher", Box::new(worker).run(registration));
+                self.context.ctx.process.spawn_balanced("pop-dispatcher", Box::new(worker).run(registration));
                 Ok(None)
             }
             Ok(AcquireResult::Conflict(subscription)) => {

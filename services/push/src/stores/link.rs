@@ -102,7 +102,7 @@ impl Link {
             handover,
             streams_opened: 0,
         };
-        let task = ctx.process.spawn("append", task.run());
+        let task = ctx.process.spawn_balanced("append", task.run());
         Self {
             node: store.id,
             address: store.address.clone(),
