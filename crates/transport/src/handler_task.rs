@@ -1,4 +1,4 @@
-//! Runs handlers as tasks of the serving node's process instead of the caller's.
+//! Runs handlers in the serving node's process instead of the caller's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,37 +9,56 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Handler, Process};
 
-/// Wraps `handler` so that each call runs as a task of one node. `process` is that node's handle for spawning
-/// tasks, not an OS process.
+/// Wraps `handler` so that each call is a part of one node, although it runs in the listener's task. `process` is that
+/// node's handle for spawning tasks, not an OS process.
 ///
 /// After the node has stopped, its calls fail with `UNAVAILABLE`, even if the listener is still running.
 pub fn in_process(handler: Handler, process: Process) -> Handler {
     match handler {
         Handler::Unary(handler) => Handler::Unary(Arc::new(move |context, request| {
-            run_in_process(handler(context, request), process.clone())
+            run_inline(handler(context, request), process.clone())
         })),
         Handler::Streaming(handler) => Handler::Streaming(Arc::new(move |context, requests, responder| {
-            run_in_process(handler(context, requests, responder), process.clone())
+            run_inline(handler(context, requests, responder), process.clone())
         })),
     }
 }
 
-/// Runs `work` as a task of `process`. Dropping the returned future aborts the task.
+fn run_inline<T: Send + 'static>(
+    work: BoxFuture<'static, Result<T, Status>>,
+    process: Process,
+) -> BoxFuture<'static, Result<T, Status>> {
+    Box::pin(async move {
+        let (work, outcome) = split(work);
+        process.run("call", work).await;
+        outcome.await
+    })
+}
+
+/// Runs `work` as a task of `process`, on one of that node's threads. Dropping the returned future aborts the task.
 pub(crate) fn run_in_process<T: Send + 'static>(
     work: BoxFuture<'static, Result<T, Status>>,
     process: Process,
 ) -> BoxFuture<'static, Result<T, Status>> {
     Box::pin(async move {
-        let (done, outcome) = oneshot::channel();
-        let started = Arc::new(AtomicBool::new(false));
-        let started_signal = started.clone();
-        let task = process.spawn("call", async move {
-            started_signal.store(true, Ordering::Release);
-            let _ = done.send(work.await);
-        });
-        let _guard = task.abort_on_drop();
-        outcome.await.unwrap_or_else(|_| Err(stopped(started.load(Ordering::Acquire))))
+        let (work, outcome) = split(work);
+        let _guard = process.spawn("call", work).abort_on_drop();
+        outcome.await
     })
+}
+
+/// Returns a future that performs `work`, and one that waits for its outcome. That is an error if the first is dropped.
+fn split<T: Send + 'static>(
+    work: BoxFuture<'static, Result<T, Status>>,
+) -> (impl Future<Output = ()> + Send + 'static, impl Future<Output = Result<T, Status>> + Send) {
+    let (done, outcome) = oneshot::channel();
+    let started = Arc::new(AtomicBool::new(false));
+    let started_signal = started.clone();
+    let work = async move {
+        started_signal.store(true, Ordering::Release);
+        let _ = done.send(work.await);
+    };
+    (work, async move { outcome.await.unwrap_or_else(|_| Err(stopped(started.load(Ordering::Acquire)))) })
 }
 
 /// Returns the error for a stopped node. It is marked "not stored" if the handler never started.
