@@ -175,7 +175,10 @@ impl Worker {
                     for input in inputs.drain(..) {
                         self.on_input(input);
                     }
-                    self.drain_more_inputs().await;
+                    // Other threads can keep the queue filled, which would starve the tasks on this one.
+                    if !self.inputs.is_empty() {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 () = self.wake.notified() => {}
                 changed = self.ctx.map.changed() => match changed {
@@ -184,16 +187,6 @@ impl Worker {
                 },
                 () = tokio::time::sleep_until(timer) => {}
             }
-        }
-    }
-
-    /// Yields to other tasks and then handles the inputs that they queued, so that one flush covers more
-    /// work.
-    async fn drain_more_inputs(&mut self) {
-        tokio::task::yield_now().await;
-        for _ in 0..INPUT_BATCH_MAX {
-            let Ok(input) = self.inputs.try_recv() else { return };
-            self.on_input(input);
         }
     }
 
