@@ -1,6 +1,6 @@
-# There are two builds of the binary (docs/internals/adr/0002-build-profiles.md). `dev` compiles quickly, and `run`, `install` and
-# the tests use it unless PROFILE=dist is given. `dist` is fully optimized, and releases, images and benchmarks always
-# use it. PGO=1 replaces both by `dist` with profile-guided optimization.
+# See docs/internals/adr/0002-build-profiles.md. `dev` compiles quickly, and `run`, `install` and the tests use it unless
+# PROFILE is given. `dist` is fully optimized, and releases, images and published benchmarks always use it. PGO=1 replaces
+# both by `dist` with profile-guided optimization. PROFILE=optimized also applies to `bench` and `profile`.
 OPTIMIZED_PROFILE := $(if $(filter 1,$(PGO)),pgo,dist)
 PROFILE ?= $(if $(filter 1,$(PGO)),pgo,dev)
 # Always the checkout's own directory: in a shared one, another checkout could replace the binary under a running test.
@@ -11,7 +11,8 @@ OPTIMIZED := $(CARGO_TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
 export TRUNKLINE_BIN := $(BINARY)
 # The optimized simulator takes minutes to compile and runs about three times as fast.
 SIMULATE := cargo run --locked $(if $(filter dev,$(PROFILE)),,--release) -p trunkline-simulation
-BENCH = "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(or $(BIN),$(OPTIMIZED))"
+EXPERIMENT := $(filter optimized,$(PROFILE))
+BENCH = "$(CARGO_TARGET_DIR)/$(or $(EXPERIMENT),dist)/trunkline-bench" --binary "$(or $(BIN),$(if $(EXPERIMENT),$(BINARY),$(OPTIMIZED)))"
 
 PREFIX ?= $(HOME)/.local
 DATA ?= ./data
@@ -35,6 +36,9 @@ build: setup ## Build the binary (PROFILE=dist: fully optimized)
 
 build-optimized: setup
 	@scripts/build $(OPTIMIZED_PROFILE)
+
+build-bench: $(if $(BIN)$(EXPERIMENT),,build-optimized)
+	@scripts/build $(or $(EXPERIMENT),bench)
 
 run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none; PROBE=1: also measure the SLOs)
 	@exec "$(BINARY)" dev --data "$(DATA)" --wan $(WAN) $(if $(filter 1,$(PROBE)),--probe)
@@ -99,12 +103,12 @@ fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KE
 
 ##@ Benchmarks and capacity
 
-bench: $(if $(BIN),,build-optimized) ## Measure for three hours, and update the published figures (CASES=light,kafka; with BASELINE=commit, BIN=path or ARGS=--help: only print)
-	@scripts/setup venv && scripts/build bench
-	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
+bench: build-bench ## Measure for three hours, and update the published figures (CASES=light,kafka; with PROFILE=optimized, BASELINE=commit, BIN=path or ARGS=--help: only print)
+	@scripts/setup venv
+	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(EXPERIMENT)$(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
 
-profile: $(if $(BIN),,build-optimized) ## Profile the full load with perf, as root, and draw target/profile.svg
-	@scripts/setup perf flamegraph pgrep python3 && scripts/build bench
+profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
+	@scripts/setup perf flamegraph pgrep python3
 	bench/profile $(BENCH)
 
 plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365d --model trunkline")
