@@ -163,7 +163,7 @@ pub(crate) const FILL: Workload = Workload { subscribers: Subscribers::Eager(0),
 const FULL: Workload = Workload {
     sizes: PayloadSizes::Uniform(5_000),
     topics: 5_000,
-    subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: seconds(60) },
+    subscribers: Subscribers::polling(5_000, 10, seconds(60)),
     ..PRODUCTION
 };
 /// The polling interval of the scaled load. A pop returns three messages on average.
@@ -173,14 +173,14 @@ pub(crate) const SCALED: Workload = Workload {
     has_nine_voters: false,
     rate: Some(100),
     topics: 690,
-    subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
+    subscribers: Subscribers::polling(690, 10, POLLED_EVERY),
     ..FULL
 };
 /// The full load with fewer topics and more frequent pops. At 600 pushes per second, a pop returns 8.7 messages.
 pub(crate) const OVERLOAD: Workload = Workload {
     has_nine_voters: false,
     topics: 345,
-    subscribers: Subscribers::Polling { count: 690, topics_each: 5, every: seconds(5) },
+    subscribers: Subscribers::polling(345, 10, seconds(5)),
     ..FULL
 };
 
@@ -307,10 +307,7 @@ static CASES: &[Case] = &[
     Case::load(
         "full-unpopped",
         "the pushes of the full load, nine voters, real WAN",
-        Workload {
-            subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: seconds(60) },
-            ..FULL
-        },
+        Workload { subscribers: Subscribers::polling(5_000, 0, seconds(60)), ..FULL },
         60,
     ),
     Case::load(

@@ -29,9 +29,11 @@ mod state;
 mod subscribers;
 mod usage;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use trunkline_types::PartitionCount;
+use trunkline_types::limits::{ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, PAYLOAD_INLINE_BYTES_MAX};
 
 use crate::args::{AckArgs, Admin, Connection, duration, partition_count};
 use crate::context::Context;
@@ -51,6 +53,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline bench --rate 1000 --duration 30s
   # closed loop: as fast as possible
   trunkline bench --topics 16 --subscribers 2 --json
+  # the load that Trunkline was designed for
+  trunkline bench --rate 723 --size 5kB --vary-size \\
+    --topics 5000 --polling 10 --duration 10m
 
 The benchmark sends an equal share of its pushes to each datacenter. In every datacenter, it reads each topic
 without a subscription, and also pops it with each subscriber. A message counts as lost if its push was
@@ -68,6 +73,9 @@ pub struct Args {
     /// Payload size, in bytes or with a unit such as 5kB
     #[arg(long, value_name = "SIZE", default_value_t = 1_000, value_parser = size)]
     size: usize,
+    /// Vary the payloads uniformly from half to 1.5 times --size
+    #[arg(long)]
+    vary_size: bool,
     /// How long to push
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     duration: Duration,
@@ -82,6 +90,12 @@ pub struct Args {
     /// Number of subscribers in each datacenter; each one pops every topic
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=100))]
     subscribers: u32,
+    /// Instead of --subscribers, give each topic this many subscriptions that pop once per --poll-interval
+    #[arg(long, value_name = "N", conflicts_with = "subscribers", value_parser = clap::value_parser!(u32).range(1..=100))]
+    polling: Option<u32>,
+    /// Time between two pops of a polling subscription
+    #[arg(long, value_name = "TIME", default_value = "1m", requires = "polling", value_parser = poll_interval)]
+    poll_interval: Duration,
     /// At the end, stop waiting for undelivered messages after this long without progress
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     stragglers: Duration,
@@ -96,27 +110,51 @@ pub struct Args {
     admin: Admin,
 }
 
+/// The valid sizes of a payload, in bytes.
+const SIZES: RangeInclusive<usize> = HEADER_BYTES..=PAYLOAD_INLINE_BYTES_MAX;
+
 fn size(text: &str) -> Result<usize, String> {
     let bytes: usize = crate::args::size(text)?.try_into().unwrap_or(usize::MAX);
-    let max = trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
-    if (HEADER_BYTES..=max).contains(&bytes) {
+    if SIZES.contains(&bytes) {
         Ok(bytes)
     } else {
-        Err(format!("must be between {HEADER_BYTES} and {max}"))
+        Err(format!("must be between {} and {}", SIZES.start(), SIZES.end()))
+    }
+}
+
+/// Parses an interval whose double is a valid ack deadline.
+fn poll_interval(text: &str) -> Result<Duration, String> {
+    let (interval, min, max) = (duration(text)?, ACK_DEADLINE_MIN / 2, ACK_DEADLINE_MAX / 2);
+    if (min..=max).contains(&interval) {
+        Ok(interval)
+    } else {
+        Err(format!("must be between {min:?} and {max:?}"))
     }
 }
 
 impl Args {
-    fn load(self) -> LoadSpec {
-        LoadSpec {
+    fn load(self) -> Result<LoadSpec, Failure> {
+        if self.vary_size && !(SIZES.contains(&(self.size / 2)) && SIZES.contains(&(self.size * 3 / 2))) {
+            let (min, max) = (SIZES.start() * 2, SIZES.end() * 2 / 3);
+            return Err(Failure::Usage(format!("--size must be between {min} and {max} with --vary-size")));
+        }
+        let subscribers = match self.polling {
+            Some(per_topic) => Subscribers::polling(self.topics, per_topic, self.poll_interval),
+            None => Subscribers::Eager(self.subscribers),
+        };
+        Ok(LoadSpec {
             rate: self.rate,
-            sizes: PayloadSizes::Fixed(self.size),
+            sizes: if self.vary_size {
+                PayloadSizes::Uniform(self.size)
+            } else {
+                PayloadSizes::Fixed(self.size)
+            },
             duration: self.duration,
             level: self.acks.level(),
             topics: self.topics,
             partitions: self.partitions,
-            subscribers: Subscribers::Eager(self.subscribers),
-            settle_timeout: self.stragglers,
+            subscribers,
+            settle_timeout: self.stragglers + subscribers.warm_up(),
             admin: self.admin.addresses_for(&self.connection),
             connection: self.connection,
             failover: self.failover,
@@ -124,12 +162,12 @@ impl Args {
             excluded: Duration::ZERO..Duration::ZERO,
             acked_max: None,
             keep_topics: false,
-        }
+        })
     }
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let report = run_load(&args.load(), context, async { Ok(()) }).await?;
+    let report = run_load(&args.load()?, context, async { Ok(()) }).await?;
     report.print(context)?;
     match report.problems() {
         problems if problems.is_empty() => Ok(()),

@@ -32,6 +32,13 @@ pub(super) struct Subscription {
 }
 
 impl Subscribers {
+    /// Returns polling subscribers that give each of `topics` topics `per_topic` subscriptions. A subscriber has five
+    /// topics if that divides their number, and otherwise one.
+    pub const fn polling(topics: u32, per_topic: u32, every: Duration) -> Self {
+        let topics_each = if topics.is_multiple_of(5) { 5 } else { 1 };
+        Self::Polling { count: topics / topics_each * per_topic, topics_each, every }
+    }
+
     /// Returns the number of subscriptions per topic.
     pub(super) fn slots(self, datacenters: usize, topics: usize) -> usize {
         match self {
@@ -99,9 +106,13 @@ mod tests {
     fn slots_cover_every_topic_once() {
         let datacenters = ["nyc", "mci", "sea"].map(str::to_owned);
         let polling = Subscribers::Polling { count: 20, topics_each: 3, every: Duration::ZERO };
-        for (subscribers, topics, slots, consumers) in
-            [(Subscribers::Eager(2), 4, 6, 6), (Subscribers::Eager(0), 4, 0, 0), (polling, 12, 5, 20)]
-        {
+        for (subscribers, topics, slots, consumers) in [
+            (Subscribers::Eager(2), 4, 6, 6),
+            (Subscribers::Eager(0), 4, 0, 0),
+            (polling, 12, 5, 20),
+            (Subscribers::polling(10, 3, Duration::ZERO), 10, 3, 6),
+            (Subscribers::polling(7, 2, Duration::ZERO), 7, 2, 14),
+        ] {
             let all = subscribers.subscriptions(&datacenters, topics);
             assert_eq!((subscribers.slots(3, topics), all.len()), (slots, slots * topics));
             let once: BTreeSet<_> = all.iter().map(|entry| (entry.slot, entry.topic)).collect();
