@@ -223,6 +223,8 @@ const GATEWAY_LOADS: &[NeutralLoad] = &[
     SMALL_SATURATED,
 ];
 const PARTITION_LOADS: &[NeutralLoad] = &[NEARLY_IDLE, LARGE_SATURATED, SMALL_SATURATED];
+/// Fills the caches of new servers. Until then, each message causes page faults.
+pub(crate) const CACHE_WARM_UP: NeutralLoad = neutral(5_000, Pace::InFlight(512), &[]);
 /// Many small requests, which make the JVM compile a broker's code.
 pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
 

@@ -97,6 +97,7 @@ pub(crate) async fn measure(
                 None => comparison::trunkline(run, generator, loads, variants).await,
                 Some(Peer::Nats) => {
                     let mut servers = nats::start(run).await?;
+                    comparison::fill_caches(run, generator, &NATS_VARIANTS[0], &mut servers).await?;
                     comparison::peer(run, generator, &mut servers, loads, NATS_VARIANTS).await
                 }
                 Some(Peer::Kafka) => {

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use trunkline_launcher::host::{CpuTimes, CpuUsage};
 use trunkline_launcher::{ALL_ROLES, Cluster, DATACENTERS, REAL_ROUND_TRIPS_MS};
 
-use crate::cases::{DEPLOYED_LOAD, JVM_WARM_UP, NeutralLoad, ONLY_MESSAGES, Pace, Variant};
+use crate::cases::{CACHE_WARM_UP, DEPLOYED_LOAD, JVM_WARM_UP, NeutralLoad, ONLY_MESSAGES, Pace, Variant};
 use crate::metric::{IDLE_CORES, Values};
 use crate::run::{Run, output};
 
@@ -36,6 +36,7 @@ pub(super) async fn trunkline(
     let mut measured = Vec::new();
     for variant in in_turn(run, variants) {
         let mut cluster = start_three_servers(run, variant.uses_gateway).await?;
+        fill_caches(run, generator, variant, &mut cluster).await?;
         measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
     }
     Ok(measured)
@@ -83,6 +84,16 @@ pub(super) async fn warm_up(
     let duration = Duration::from_secs(run.scaled(JVM_WARM_UP_SECONDS));
     apply(generator, &variants[0], cluster, &JVM_WARM_UP, duration).await?;
     peer(run, generator, cluster, loads, variants).await.map(drop)
+}
+
+/// Brings new servers without a JVM to their full speed, with a load that does not count.
+pub(super) async fn fill_caches(
+    run: &Run<'_>,
+    generator: &Path,
+    variant: &Variant,
+    cluster: &mut Cluster,
+) -> Result<()> {
+    apply(generator, variant, cluster, &CACHE_WARM_UP, 2 * run.duration).await.map(drop)
 }
 
 /// Returns `variants` in the order of this run.

@@ -13,22 +13,25 @@ const RECORDS: u64 = 2_000_000;
 /// Starts Kafka's brokers, and brings them to their full speed.
 pub(super) async fn start_kafka(run: &Run<'_>) -> Result<Cluster> {
     let mut brokers = kafka::start(run, "").await?;
-    measure(run, Some(&mut brokers)).await?;
+    run_client(run, &brokers.address(DATACENTERS[0], "clients"), &mut brokers)?;
     Ok(brokers)
 }
 
-/// Measures Kafka's `brokers`, or else three new Trunkline servers, without a WAN.
+/// Measures Kafka's `brokers`, or else three new Trunkline servers after a run that does not count, without a WAN.
 pub(super) async fn measure(run: &Run<'_>, brokers: Option<&mut Cluster>) -> Result<Values> {
-    let mut servers;
-    let (address, cluster) = match brokers {
-        Some(brokers) => (brokers.address(DATACENTERS[0], "clients"), brokers),
-        None => {
-            servers = comparison::start_three_servers(run, true).await?;
-            (comparison::gateway_address(&servers), &mut servers)
-        }
-    };
+    if let Some(brokers) = brokers {
+        let address = brokers.address(DATACENTERS[0], "clients");
+        return run_client(run, &address, brokers);
+    }
+    let mut servers = comparison::start_three_servers(run, true).await?;
+    let address = comparison::gateway_address(&servers);
+    run_client(run, &address, &mut servers)?;
+    run_client(run, &address, &mut servers)
+}
+
+fn run_client(run: &Run<'_>, address: &str, cluster: &mut Cluster) -> Result<Values> {
     let mut java = kafka::java(&kafka::install()?.1);
-    java.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "bench/runner/Groups.java", &address]);
+    java.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "bench/runner/Groups.java", address]);
     let printed = output(java.arg(run.scaled(RECORDS).to_string()));
     cluster.check_running()?;
     Ok(serde_json::from_str(&printed?)?)

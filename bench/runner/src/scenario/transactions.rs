@@ -32,6 +32,8 @@ pub(super) async fn local(run: &Run<'_>, brokers: Option<&mut Cluster>) -> Resul
     }
     let mut cluster = comparison::start_three_servers(run, true).await?;
     let servers = [comparison::gateway_address(&cluster)];
+    // The first run only warms up the servers.
+    measure(&mut cluster, &servers, run.duration, &["--bulk"])?;
     measure(&mut cluster, &servers, run.duration, &["--bulk"])
 }
 
