@@ -20,6 +20,8 @@ pub(crate) struct Case {
     pub(crate) runs: u32,
     /// The values that its table shows, in order. If this is empty, the table shows all values.
     pub(crate) metrics: &'static [&'static str],
+    /// The highest value of some metrics that any run of the measured binary may have.
+    pub(crate) limits: &'static [(&'static str, f64)],
     /// Whether the case runs by default and is saved.
     pub(crate) is_published: bool,
 }
@@ -28,6 +30,14 @@ pub(crate) struct Case {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scenario {
     Load(Workload),
+    /// Counts the work per message of the load, once every subscription has popped.
+    Counts(Workload),
+    /// Counts the work per message of `load` on three servers. `probes` is `COUNTERS_PROBES` of counters.c.
+    NeutralCounts {
+        load: NeutralLoad,
+        variant: Variant,
+        probes: &'static str,
+    },
     /// Stops all nodes of one datacenter for the second half of the load.
     Outage(Workload),
     /// Offers [`OVERLOAD`] at each of these pushes per second, each time to a new cluster on one core.
@@ -236,6 +246,8 @@ pub(crate) const ONLY_MESSAGES: Variant = Variant { name: "", ..WITH_MESSAGES };
 const WITH_MESSAGES: Variant = variant("messages", &["trunkline"]);
 const WITH_BATCHES: Variant = variant("batches", &["trunkline", "--batches"]);
 const THROUGH_GATEWAY: Variant = Variant { uses_gateway: true, ..variant("gateway", &["kafka"]) };
+const KEYS_AND_PARTITIONS: Variant =
+    variant("keys, 256 partitions", &["trunkline", "--keys", "--partitions=256"]);
 const PARTITION_VARIANTS: &[Variant] = &[
     WITH_MESSAGES,
     variant("messages, 256 partitions", &["trunkline", "--partitions=256"]),
@@ -243,7 +255,7 @@ const PARTITION_VARIANTS: &[Variant] = &[
     WITH_BATCHES,
     variant("batches, 256 partitions", &["trunkline", "--batches", "--partitions=256"]),
     variant("keys", &["trunkline", "--keys"]),
-    variant("keys, 256 partitions", &["trunkline", "--keys", "--partitions=256"]),
+    KEYS_AND_PARTITIONS,
 ];
 pub(crate) const NATS_VARIANTS: &[Variant] = &[variant("", &["nats"])];
 pub(crate) const KAFKA_VARIANTS: &[Variant] =
@@ -266,6 +278,9 @@ const FULL_LOAD: &[&str] = &[
     MACHINE_BUSY,
     MACHINE_STEAL,
 ];
+/// The objectives of the full load.
+const OBJECTIVES: &[(&str, f64)] =
+    &[(PUSH_P99, 500.0), (POP_P99, 500.0), (VISIBLE_P99, 1_000.0), (FAILED, 1.0)];
 
 impl Case {
     const fn new(name: &'static str, description: &'static str, scenario: Scenario, duration_s: u64) -> Self {
@@ -276,6 +291,7 @@ impl Case {
             duration: seconds(duration_s),
             runs: 1,
             metrics: &[],
+            limits: &[],
             is_published: true,
         }
     }
@@ -293,6 +309,10 @@ impl Case {
         Self { metrics, ..self }
     }
 
+    const fn limited(self, limits: &'static [(&'static str, f64)]) -> Self {
+        Self { limits, ..self }
+    }
+
     const fn repeated(self) -> Self {
         Self { runs: 3, ..self }
     }
@@ -304,7 +324,9 @@ impl Case {
 
 /// All cases, in the order in which they run. `plan` follows the cases from which the plan's constants are derived.
 static CASES: &[Case] = &[
-    Case::load("full-real", "the full load, nine voters, real WAN", FULL, 600).showing(FULL_LOAD),
+    Case::load("full-real", "the full load, nine voters, real WAN", FULL, 600)
+        .showing(FULL_LOAD)
+        .limited(OBJECTIVES),
     // The cluster is configured as for `full-real`, so that the difference is the cost of pops.
     Case::load(
         "full-unpopped",
@@ -318,14 +340,39 @@ static CASES: &[Case] = &[
         Workload { wan: "150ms", ..FULL },
         180,
     )
-    .showing(FULL_LOAD),
+    .showing(FULL_LOAD)
+    .limited(OBJECTIVES),
     Case::new(
         "full-outage",
         "the full load, nine voters, real WAN, without one datacenter in the second half",
         Scenario::Outage(FULL),
         180,
     )
-    .showing(&[PUSH_P99, POP_P99, VISIBLE_REMAINING_P99, POPPED_RATE, FAILED, REDELIVERED]),
+    .showing(&[PUSH_P99, POP_P99, VISIBLE_REMAINING_P99, POPPED_RATE, FAILED, REDELIVERED])
+    .limited(&[(PUSH_P99, 500.0), (POP_P99, 500.0), (VISIBLE_REMAINING_P99, 1_000.0), (FAILED, 1.0)]),
+    Case::new("counts-full", "the full load, nine voters, real WAN", Scenario::Counts(FULL), 180)
+        .showing(&[COPIED, ROWS, POLLS, FSYNCS])
+        .limited(&[(COPIED, 100.0), (ROWS, 12.0), (POLLS, 25.0), (FSYNCS, 0.9)]),
+    Case::new(
+        "counts-copies",
+        "5 kB at the maximum rate, three servers, 3 subscribers",
+        Scenario::NeutralCounts { load: LARGE_SATURATED, variant: WITH_MESSAGES, probes: "" },
+        5,
+    )
+    .showing(&[COPIES])
+    .limited(&[(COPIES, 6.0)]),
+    Case::new(
+        "counts-keys",
+        "100 B with keys at the maximum rate, 256 partitions, three servers, 3 subscribers",
+        Scenario::NeutralCounts {
+            load: SMALL_SATURATED,
+            variant: KEYS_AND_PARTITIONS,
+            probes: "allocations",
+        },
+        10,
+    )
+    .showing(&[ALLOCATIONS])
+    .limited(&[(ALLOCATIONS, 10.0)]),
     Case::new(
         "overload",
         "pushes of 5 kB, 345 topics, 3,450 polling subscriptions, the cluster on one core, real WAN",

@@ -67,8 +67,8 @@ fn main() -> Result<()> {
     })
 }
 
-/// Runs the selected cases, and prints and saves each result. A failed case keeps its saved result, and does not stop
-/// the others.
+/// Runs the selected cases, and prints and saves each result. A failed case does not stop the others. It keeps its
+/// saved result, unless it has only exceeded a limit.
 async fn run_cases(options: &Options) -> Result<()> {
     let cases = cases::select(&options.cases)?;
     let (runner, mut context) = (Runner::prepare(options, &cases)?, context());
@@ -88,6 +88,11 @@ async fn run_cases(options: &Options) -> Result<()> {
         match runner.run(case, &mut context).await {
             Ok(result) => {
                 context.out.summarize(&table::of_cases(&[(case, &result)], Ratios::Shown))?;
+                let violations = result.violations(case.limits);
+                if !violations.is_empty() {
+                    context.note(&format!("{} FAILED: {}", case.name, violations.join("; ")));
+                    failed.push(case.name);
+                }
                 if options.save && case.is_published {
                     saved.insert(case.name.to_owned(), result);
                     results::save(&saved)?;

@@ -37,6 +37,12 @@ pub(crate) const WRITTEN_PER_PAYLOAD: &str = "bytes written per payload byte";
 pub(crate) const INDEX_PER_MESSAGE: &str = "index bytes per message";
 pub(crate) const FILTERS_PER_MESSAGE: &str = "Bloom filter bytes per message";
 pub(crate) const IDLE_CORES: &str = "idle: server cores";
+pub(crate) const COPIES: &str = "copies of the payload";
+pub(crate) const COPIED: &str = "kB copied per message";
+pub(crate) const ROWS: &str = "RocksDB rows per message";
+pub(crate) const POLLS: &str = "task polls per message";
+pub(crate) const FSYNCS: &str = "fsyncs per message";
+pub(crate) const ALLOCATIONS: &str = "allocations per message";
 // The load generator in bench/compare prints these names.
 pub(crate) const ACK_P50: &str = "ack p50, ms";
 pub(crate) const ACK_P99: &str = "ack p99, ms";

@@ -55,6 +55,20 @@ impl CaseResult {
         self.columns.first()?.median(metric)
     }
 
+    /// Describes each of `limits` that a run in the first column exceeds, or that no run has measured.
+    pub(crate) fn violations(&self, limits: &[(&str, f64)]) -> Vec<String> {
+        let violation = |&(metric, limit): &(&str, f64)| match self
+            .columns
+            .first()
+            .and_then(|first| first.summary(metric))
+        {
+            Some([.., max]) if max <= limit => None,
+            Some([.., max]) => Some(format!("{metric}: {max} exceeds the limit of {limit}")),
+            None => Some(format!("{metric}: not measured")),
+        };
+        limits.iter().filter_map(violation).collect()
+    }
+
     /// Returns the first eight digits of the commit. A label such as `2597203d+pgo` is not shortened.
     pub(crate) fn short_commit(&self) -> &str {
         self.commit.get(..8).filter(|_| !self.commit.contains('+')).unwrap_or(&self.commit)
@@ -84,4 +98,22 @@ pub(crate) fn load(root: &Path) -> Result<Results> {
 pub(crate) fn save(results: &Results) -> Result<()> {
     let text = format!("# Written by `make bench`.\n\n{}", toml::to_string(results)?);
     fs::write(FILE, text).with_context(|| format!("cannot write {FILE}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metric::values;
+
+    #[test]
+    fn limits_apply_to_every_run_of_the_measured_binary() {
+        let mut result = CaseResult::default();
+        for (column, polls) in [("ours", 1.0), ("baseline", 9.0), ("ours", 1.0), ("ours", 3.0)] {
+            result.record(column, values([("polls", polls)]));
+        }
+        assert_eq!(
+            result.violations(&[("polls", 3.0), ("polls", 2.0), ("rows", 1.0)]),
+            ["polls: 3 exceeds the limit of 2", "rows: not measured"]
+        );
+    }
 }

@@ -70,7 +70,13 @@ impl<'a> Runner<'a> {
         }
         let target = env::current_dir()?.join("target/compare");
         let needs_generator = |case: &&Case| {
-            matches!(case.scenario, Scenario::Comparison { .. } | Scenario::Stretched(_) | Scenario::Deployed)
+            matches!(
+                case.scenario,
+                Scenario::Comparison { .. }
+                    | Scenario::NeutralCounts { .. }
+                    | Scenario::Stretched(_)
+                    | Scenario::Deployed
+            )
         };
         if options.generator.is_none() && cases.iter().any(needs_generator) {
             let mut cargo = Command::new("cargo");

@@ -2,6 +2,7 @@
 
 mod comparison;
 mod compression;
+mod counts;
 mod delay_proxy;
 mod groups;
 mod interference;
@@ -88,6 +89,10 @@ pub(crate) async fn measure(
     let generator = fixtures.generator;
     let values = match scenario {
         Scenario::Load(workload) => load::steady(run, workload).await,
+        Scenario::Counts(workload) => counts::of_dev(run, workload).await,
+        Scenario::NeutralCounts { load, variant, probes } => {
+            counts::of_three_servers(run, generator, &load, &variant, probes).await
+        }
         Scenario::Outage(workload) => load::outage(run, workload).await,
         Scenario::Large(workload) => interference::large(run, workload).await,
         Scenario::Replay { bytes, fresh } => interference::replay(run, bytes, fresh).await,

@@ -44,13 +44,21 @@ pub(super) async fn trunkline(
 
 /// Starts one server with all roles in each datacenter.
 pub(super) async fn start_three_servers(run: &Run<'_>, has_gateways: bool) -> Result<Cluster> {
-    let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
-    let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
+    let mut cluster = define_three_servers(run)?;
     if has_gateways {
         add_gateways(&mut cluster);
     }
-    start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
+    start_defined(&mut cluster).await?;
     Ok(cluster)
+}
+
+/// Like [`start_three_servers`], but leaves the start to [`start_defined`].
+pub(super) fn define_three_servers(run: &Run<'_>) -> Result<Cluster> {
+    Cluster::serve(run.binary, &run.options.data, &DATACENTERS.map(|name| (name, ALL_ROLES)))
+}
+
+pub(super) async fn start_defined(cluster: &mut Cluster) -> Result<()> {
+    start(cluster, THREE_SERVERS, [1; 3]).await
 }
 
 /// Returns the bootstrap address of the three servers. It selects a client's home, so there must be only one.
@@ -153,7 +161,7 @@ async fn start(cluster: &mut Cluster, settings: &str, round_trips_ms: [u32; 3]) 
 }
 
 /// Applies one load to a new topic. The names of the returned values begin with that of the load.
-async fn apply(
+pub(super) async fn apply(
     generator: &Path,
     variant: &Variant,
     cluster: &mut Cluster,

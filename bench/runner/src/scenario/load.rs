@@ -75,8 +75,16 @@ pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Valu
     Ok(all)
 }
 
-/// Starts a cluster. With polling subscribers, its caches are sized for the load, as those of a deployment would be.
+/// Starts the cluster of [`define`].
 pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Cluster> {
+    let mut cluster = define(run, workload, flags)?;
+    cluster.start_dev().await?;
+    Ok(cluster)
+}
+
+/// Returns a cluster that is not started. With polling subscribers, its caches are sized for the load, as those of a
+/// deployment would be.
+pub(super) fn define(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Cluster> {
     let mut cluster = run.dev(workload, flags)?;
     if let (Subscribers::Polling { every, .. }, Some(rate)) = (workload.subscribers, workload.rate) {
         let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
@@ -85,7 +93,6 @@ pub(super) async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> 
         // Each store gets all of that. `dev` has only 16 buckets, so one store can serve most of a datacenter's reads.
         cluster.command_of(DEV).arg(format!("--record-cache-bytes={cached_bytes}"));
     }
-    cluster.start_dev().await?;
     Ok(cluster)
 }
 
