@@ -157,6 +157,7 @@ impl Reader<'_> {
                 min_bytes: size(request.min_bytes).saturating_sub(bytes),
                 wait: wait.try_into().ok(),
                 uncommitted: request.isolation_level != READ_COMMITTED,
+                bounds_only: false,
             };
             call.native_within(wait + DEADLINE_DEFAULT, log_service::READ_BATCHES, read)
         };

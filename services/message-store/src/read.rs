@@ -7,12 +7,13 @@
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
 //! ([`cold`]) and commit times ([`times`]) from disk.
 //! [`timestamps`] indexes and finds the timestamps of records. [`compacted`] reads the compacted part of a partition.
-//! [`aborted`] skips the records of aborted transactions.
+//! [`aborted`] skips the records of aborted transactions. [`ends`] reports the ends of many partitions at once.
 
 mod aborted;
 pub(crate) mod cold;
 pub(crate) mod compacted;
 pub(crate) mod duplicates;
+mod ends;
 pub(crate) mod lookup;
 pub(crate) mod redriven;
 pub(crate) mod stream;
@@ -29,11 +30,14 @@ use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::NodeContext;
-use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
+use trunkline_types::limits::{
+    LOG_PARTITIONS_MAX, READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX,
+};
 use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, TaggedRead};
 
 use self::compacted::CompactedTopics;
+use self::ends::WaitingQueries;
 use self::lookup::read_limits;
 use self::timestamps::OpenBlocks;
 use self::waiting::{PendingRead, ReadQueue, WaitingReads};
@@ -51,6 +55,8 @@ use crate::state::StoreState;
 const FROM_DISK_BYTES_MAX: u64 = READS_IN_FLIGHT_BYTES_MAX / 2;
 /// How long after a read the store expects further reads of its bucket.
 const READERS_EXPECTED_FOR: Duration = Duration::from_secs(60);
+/// A waiting query for ends counts as one more waiting read for each time this number of partitions.
+const PARTITIONS_PER_SLOT: usize = 64;
 
 #[derive(Debug)]
 struct ReadStream {
@@ -105,6 +111,7 @@ pub(crate) struct Readers {
     wake: Arc<Notify>,
     streams: BTreeMap<u64, ReadStream>,
     waiting: WaitingReads,
+    waiting_queries: WaitingQueries,
     /// When a read of each bucket last arrived on a stream.
     read_at: BTreeMap<Bucket, Duration>,
     open_blocks: OpenBlocks,
@@ -115,7 +122,19 @@ impl Readers {
     pub(crate) fn new(rpc: &RpcContext, wake: Arc<Notify>) -> Self {
         let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         let (streams, waiting, read_at, open_blocks, compacted) = Default::default();
-        Self { ctx, diverged, metrics, wake, streams, waiting, read_at, open_blocks, compacted }
+        let waiting_queries = WaitingQueries::new(ctx.map().partition_layout());
+        Self {
+            ctx,
+            diverged,
+            metrics,
+            wake,
+            streams,
+            waiting,
+            waiting_queries,
+            read_at,
+            open_blocks,
+            compacted,
+        }
     }
 
     /// Returns whether a pop server has recently read a topic of `bucket` here.
@@ -185,13 +204,14 @@ impl Readers {
 
     /// Applies the cancellations and the flow control of a stream.
     fn update_stream(&mut self, stream_id: u64, cancelled: &[u64], received_bytes: u64) {
-        let Self { streams, waiting, .. } = self;
+        let Self { streams, waiting, waiting_queries, .. } = self;
         let Some(stream) = streams.get_mut(&stream_id) else { return };
         stream.received_bytes = stream.received_bytes.max(received_bytes);
         for tag in cancelled {
             if let Some((topic, from)) = stream.waits.remove(tag) {
                 waiting.cancel(topic, from, stream_id, *tag);
             }
+            waiting_queries.cancel(stream_id, *tag);
         }
         if !cancelled.is_empty() {
             let cancelled: BTreeSet<u64> = cancelled.iter().copied().collect();
@@ -206,41 +226,58 @@ impl Readers {
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
         stream_id: u64,
-        TaggedRead { tag, read, wait, traceparent, principal_tag, timeout_ms }: TaggedRead,
+        TaggedRead { tag, read, wait, traceparent, principal_tag, timeout_ms, ends: query }: TaggedRead,
     ) {
         let mut request = read.unwrap_or_default();
         let (_, bytes) = read_limits(&request);
         request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
-        let (topic, from) = (TopicId(request.topic_id), MessageId(request.from));
-        let ends = |topic: &TopicIndex| topic.ends(request.uncommitted);
-        let waits_for =
-            |topic: &&TopicIndex| !topic.deleted && from >= ends(topic).0 && from >= topic.earliest();
+        let (topic, from, uncommitted) =
+            (TopicId(request.topic_id), MessageId(request.from), request.uncommitted);
+        let waits_for = |topic: &&TopicIndex| {
+            !topic.deleted && from >= topic.ends(uncommitted).0 && from >= topic.earliest()
+        };
         let state = store.catalog.topic(topic).filter(waits_for);
-        let (waits, indexed) = (wait && state.is_some(), state.is_some_and(|topic| from < ends(topic).1));
-        let slot = waits.then(|| self.waiting.reserve(topic, principal_tag)).flatten();
+        let waits = match &query {
+            Some(query) => query.wait && ends::are_unchanged(store, query, uncommitted),
+            None => wait && state.is_some(),
+        };
+        let span = self.ctx.traces.child_span(Some(&traceparent), "read");
+        let ready_at = Instant::now();
+        let deadline = (timeout_ms > 0).then(|| ready_at + Duration::from_millis(timeout_ms.into()));
+        let mut pending = PendingRead {
+            tag,
+            request,
+            ends: query.map(Box::new),
+            rejection: None,
+            span,
+            ready_at,
+            deadline,
+        };
+        let slot_count = 1 + pending.partitions().len() / PARTITIONS_PER_SLOT;
+        let slot = waits.then(|| self.waiting.reserve(topic, principal_tag, slot_count)).flatten();
         let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
-        let rejection = if request.from == 0 {
+        let rejection = if from == MessageId(0) {
             Some(StoreError::Invalid("from", "must be at least 1"))
-        } else if let Err(rejection) = self.check_readable(store, is_copying, &request) {
+        } else if pending.partitions().len() > LOG_PARTITIONS_MAX {
+            Some(StoreError::Invalid("ends.partitions", "must have at most 10,000 entries"))
+        } else if let Err(rejection) = self.check_readable(store, is_copying, &pending) {
             Some(rejection)
         } else if is_full {
             Some(StoreError::Overloaded("too many reads are waiting"))
         } else {
             None
         };
-        let span = self.ctx.traces.child_span(Some(&traceparent), "read");
-        let Self { streams, waiting, .. } = self;
+        pending.rejection = rejection.map(Box::new);
+        let Self { streams, waiting, waiting_queries, .. } = self;
         let Some(stream) = streams.get_mut(&stream_id) else { return };
-        let slot = slot.filter(|_| rejection.is_none());
-        let ready_at = Instant::now();
-        let deadline = (timeout_ms > 0).then(|| ready_at + Duration::from_millis(timeout_ms.into()));
-        let pending =
-            PendingRead { tag, request, rejection: rejection.map(Box::new), span, ready_at, deadline };
-        if let Some(slot) = slot {
-            stream.waits.insert(tag, (topic, from));
-            waiting.add(topic, stream_id, pending, indexed, slot);
-        } else {
-            stream.mark_ready(pending);
+        match slot.filter(|_| pending.rejection.is_none()) {
+            Some(slot) if pending.ends.is_some() => waiting_queries.add(stream_id, pending, slot),
+            Some(slot) => {
+                stream.waits.insert(tag, (topic, from));
+                let indexed = state.is_some_and(|topic| from < topic.ends(uncommitted).1);
+                waiting.add(topic, stream_id, pending, indexed, slot);
+            }
+            None => stream.mark_ready(pending),
         }
     }
 
@@ -250,20 +287,24 @@ impl Readers {
         &self,
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
-        request: &ReadRequest,
+        pending: &PendingRead,
     ) -> Result<(), StoreError> {
-        let topic = TopicId(request.topic_id);
-        lookup::check_replica(store, topic)?;
-        self.diverged.check(topic.bucket())?;
-        if is_copying(store.catalog.groups().group_of(topic.bucket()))
-            && store
-                .catalog
-                .topic(topic)
-                .is_none_or(|topic| MessageId(request.from) >= topic.ends(request.uncommitted).0)
-        {
-            return Err(StoreError::Behind);
-        }
-        Ok(())
+        let ReadRequest { topic_id, from, uncommitted, .. } = pending.request;
+        let check = |topic: TopicId| -> Result<(), StoreError> {
+            lookup::check_replica(store, topic)?;
+            self.diverged.check(topic.bucket())?;
+            if is_copying(store.catalog.groups().group_of(topic.bucket()))
+                && store.catalog.topic(topic).is_none_or(|topic| MessageId(from) >= topic.ends(uncommitted).0)
+            {
+                return Err(StoreError::Behind);
+            }
+            Ok(())
+        };
+        check(TopicId(topic_id))?;
+        // A query for ends starts past the end, so the result depends only on the bucket.
+        let mut buckets = BTreeSet::new();
+        let partitions = pending.partitions().iter().map(|&partition| TopicId(partition));
+        partitions.filter(|partition| buckets.insert(partition.bucket())).try_for_each(check)
     }
 
     /// Ends the waiting reads of a group that currently applies no events, so that the pop server uses
@@ -274,17 +315,26 @@ impl Readers {
         is_copying: &impl Fn(u16) -> bool,
         group: u16,
     ) {
-        let mut released =
-            self.waiting.take_topics(|topic| store.catalog.groups().group_of(topic.bucket()) == group);
+        let is_in_group = |topic: TopicId| store.catalog.groups().group_of(topic.bucket()) == group;
+        let mut released = self.waiting.take_topics(is_in_group);
+        released.extend(
+            self.waiting_queries
+                .take_if(|_, read| read.partitions().iter().any(|&id| is_in_group(TopicId(id)))),
+        );
         for (_, pending) in &mut released {
-            pending.rejection = self.check_readable(store, is_copying, &pending.request).err().map(Box::new);
+            pending.rejection = self.check_readable(store, is_copying, pending).err().map(Box::new);
         }
         self.mark_ready(released);
     }
 
     /// Ends the waiting reads of the buckets of which this store is no longer a replica.
     pub(crate) fn on_layout_changed(&mut self, store: &StoreState) {
-        let released = self.waiting.take_topics(|topic| !store.layout.is_replica(topic.bucket()));
+        let has_moved = |topic: TopicId| !store.layout.is_replica(topic.bucket());
+        let mut released = self.waiting.take_topics(has_moved);
+        released.extend(
+            self.waiting_queries
+                .take_if(|_, read| read.partitions().iter().any(|&id| has_moved(TopicId(id)))),
+        );
         self.mark_ready(released);
     }
 
@@ -304,6 +354,13 @@ impl Readers {
         let Some(state) = store.catalog.topic(topic) else { return };
         let readable = self.waiting.take_readable(topic, state);
         self.mark_ready(readable);
+        self.wake_queries(topic);
+    }
+
+    /// Wakes the queries for the ends of a partition that has changed.
+    fn wake_queries(&mut self, topic: TopicId) {
+        let changed = self.waiting_queries.take_changed(topic);
+        self.mark_ready(changed);
     }
 
     /// Drops the state of a deleted topic.
@@ -317,6 +374,7 @@ impl Readers {
             store.catalog.topic(topic).filter(|state| state.watermark() + 1 < state.next_id())
         {
             self.waiting.on_indexed(topic, state);
+            self.wake_queries(topic);
         }
     }
 
@@ -328,11 +386,16 @@ impl Readers {
 
     /// Removes closed streams, and releases the waiting reads of deleted topics. Called once a second.
     pub(crate) fn each_second(&mut self, store: &StoreState) {
-        let Self { streams, waiting, .. } = self;
+        let Self { streams, waiting, waiting_queries, .. } = self;
         streams.retain(|_, stream| !stream.tx.is_closed());
         waiting.retain_streams(|stream| streams.contains_key(&stream));
         let is_deleted = |topic: TopicId| store.catalog.topic(topic).is_none_or(|topic| topic.deleted);
-        let released = waiting.take_topics(is_deleted);
+        let mut released = waiting.take_topics(is_deleted);
+        // The creation and the deletion of a partition wake no query.
+        released.extend(waiting_queries.take_if(|stream, read| {
+            let query = read.ends.as_ref().filter(|_| streams.contains_key(&stream));
+            !query.is_some_and(|query| ends::are_unchanged(store, query, read.request.uncommitted))
+        }));
         self.mark_ready(released);
     }
 
@@ -393,12 +456,17 @@ impl Readers {
             Some(error) => Err(*error),
             None if pending.deadline.is_some_and(|deadline| deadline < now) => Err(StoreError::ReadExpired),
             // The store's role may have changed while the read was queued.
-            None => lookup::check_replica(store, TopicId(pending.request.topic_id))
-                .map(|()| lookup::read(store, &self.metrics, &pending.request)),
+            None => lookup::check_replica(store, TopicId(pending.request.topic_id)).map(|()| match &pending
+                .ends
+            {
+                Some(query) => ReadLookup::Ready(ends::look_up(store, query, pending.request.uncommitted)),
+                None => lookup::read(store, &self.metrics, &pending.request),
+            }),
         };
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
-                (found.batches.iter().map(|batch| batch.encoded_len() as u64).sum(), None)
+                let batch_bytes: usize = found.batches.iter().map(|batch| batch.encoded_len()).sum();
+                ((batch_bytes + size_of_val(found.ends.as_slice())) as u64, None)
             }
             Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. } | ReadLookup::MaybeAborted(_)) => {
                 let Some(disk_permit) = disk_permits.and_then(DiskReadPermits::try_acquire) else {

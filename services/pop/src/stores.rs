@@ -8,6 +8,7 @@
 
 pub(crate) mod append;
 mod batches;
+pub(crate) mod ends;
 mod keys;
 mod lag;
 pub(crate) mod memory;
@@ -106,6 +107,11 @@ impl Isolation {
     /// Converts the flag of a request.
     pub(crate) fn new(uncommitted: bool) -> Self {
         if uncommitted { Self::Uncommitted } else { Self::Committed }
+    }
+
+    /// Returns whether stores are asked for the records of open and aborted transactions.
+    fn reads_uncommitted(self) -> bool {
+        matches!(self, Self::Uncommitted | Self::Restored)
     }
 
     /// Returns whether the read returns the records as a backup needs them.
@@ -630,10 +636,11 @@ impl StoreClient {
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,
                 long_poll,
-                uncommitted: matches!(range.isolation, Isolation::Uncommitted | Isolation::Restored),
+                uncommitted: range.isolation.reads_uncommitted(),
                 may_linger: range.may_linger,
                 deadline,
                 traceparent: trace::current(),
+                ends: None,
             };
             self.links.read(to.node, &to.peer, params)
         };

@@ -10,7 +10,7 @@ use trunkline_ports::Span;
 use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_THROUGH_AFTER, READ_WAITERS_MAX};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::ReadRequest;
+use trunkline_wire::internal::{EndsQuery, ReadRequest};
 
 use crate::error::StoreError;
 
@@ -48,10 +48,10 @@ fn keys(topic: TopicId, ids: RangeInclusive<MessageId>) -> RangeInclusive<Key> {
 }
 
 impl WaitingReads {
-    /// Reserves a slot for one more waiting read, or returns `None` if the principal has used up its share. With a
+    /// Reserves `count` slots for one more waiting read, or returns `None` if the principal has used up its share. With a
     /// `principal_tag` of 0, the read counts toward the share of `topic`.
-    pub(super) fn reserve(&self, topic: TopicId, principal_tag: u64) -> Option<Reservation> {
-        self.slots.try_reserve(if principal_tag == 0 { topic.0 } else { principal_tag }, 1)
+    pub(super) fn reserve(&self, topic: TopicId, principal_tag: u64, count: usize) -> Option<Reservation> {
+        self.slots.try_reserve(if principal_tag == 0 { topic.0 } else { principal_tag }, count)
     }
 
     /// Adds a waiting read. `indexed` is true if its message is already ordered.
@@ -143,6 +143,8 @@ const HALVINGS_MAX: u128 = 4;
 pub(super) struct PendingRead {
     pub(super) tag: u64,
     pub(super) request: ReadRequest,
+    /// Set if the read returns the ends of partitions, and no messages.
+    pub(super) ends: Option<Box<EndsQuery>>,
     /// The error to return instead of a result.
     pub(super) rejection: Option<Box<StoreError>>,
     /// The read's tracing span, if its call is traced.
@@ -154,6 +156,11 @@ pub(super) struct PendingRead {
 }
 
 impl PendingRead {
+    /// Returns the topic IDs in [`Self::ends`].
+    pub(super) fn partitions(&self) -> &[u64] {
+        self.ends.as_ref().map(|query| query.partitions.as_slice()).unwrap_or_default()
+    }
+
     /// Returns the size limit for reading from disk at `now`. Smaller reads shorten a long queue, so that every reader
     /// gets some messages before its deadline.
     pub(super) fn disk_bytes_max(&self, now: Instant) -> u64 {

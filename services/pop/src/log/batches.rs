@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::{Status, status, v1};
 use trunkline_cluster::respond_by;
 use trunkline_frontend::topics::TopicResolver;
@@ -17,7 +17,7 @@ use trunkline_rpc::{CallContext, Reservation, ResponseMeter};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_MAX, PEER_NUMBER_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId, TopicName};
-use trunkline_wire::internal::PartitionRange;
+use trunkline_wire::internal::{PartitionEnds, PartitionRange};
 
 use super::targets::{self, Ranges, Target};
 use crate::calls::access::{AccessControl, Allowance};
@@ -26,6 +26,7 @@ use crate::calls::pacing::{Paced, Poller};
 use crate::calls::{unless_cut_off, validate};
 use crate::error::PopError;
 use crate::partitions::{CONCURRENCY_MAX, stable_end};
+use crate::stores::ends::{End, EndWatch, EndsReport, POLLED_PARTITIONS_MAX};
 use crate::stores::unopened::UnopenedBatch;
 use crate::stores::{ID_PAST_END, Isolation, ReadBatch, ReadRange, StoreClient};
 
@@ -49,7 +50,7 @@ type Outcome = (usize, Result<ReadBatch, PopError>);
 pub(super) struct BatchReader<'a> {
     pub(super) access: &'a AccessControl,
     pub(super) topics: &'a TopicResolver,
-    pub(super) stores: &'a StoreClient,
+    pub(super) stores: &'a Arc<StoreClient>,
     pub(super) context: &'a CallContext,
     pub(super) isolation: Isolation,
     pub(super) deadline: Instant,
@@ -98,11 +99,14 @@ impl BatchReader<'_> {
         let mut response =
             Response::new(request, targets, self.room(request, allowance), self.context.meter.clone());
 
-        self.read_bounds(&mut response).await;
-        self.read_existing(&mut response).await;
+        let mut watch = EndWatch::new(self.stores.clone(), caller.principal_tag(), self.isolation);
+        self.read_bounds(&mut response, &mut watch).await;
+        if !request.bounds_only {
+            self.read_existing(&mut response).await;
+        }
         self.confirm_starts(&mut response).await;
         if !response.is_complete() && Instant::now() < until {
-            self.wait_unless_cut_off(&mut response, wait, until).await?;
+            self.wait_unless_cut_off(&mut response, &mut watch, wait, until).await?;
         } else if response.is_idle()
             && response.first_topic().is_some_and(|name| self.topics.client().is_cut_off(&name))
         {
@@ -127,11 +131,16 @@ impl BatchReader<'_> {
 
     /// Reads the bounds of all partitions, so that only those with messages take a share of the memory. The read of a single
     /// partition returns them anyway.
-    async fn read_bounds(&self, response: &mut Response) {
-        let wanted = response.wanted();
-        if wanted.len() == 1 {
+    async fn read_bounds(&self, response: &mut Response, watch: &mut EndWatch) {
+        if response.partitions().count() == 1 && !response.is_bounds_only {
             return;
         }
+        watch.check(response.partitions());
+        while watch.is_checking() {
+            let Ok(report) = timeout_at(self.deadline, watch.next()).await else { break };
+            response.take_report(&report);
+        }
+        let wanted = response.wanted_unless_watched();
         for round in wanted.chunks(BOUNDS_CONCURRENCY_MAX) {
             let mut reads = Vec::new();
             for &wanted in round {
@@ -140,7 +149,7 @@ impl BatchReader<'_> {
             }
             for (index, result) in join_all(reads).await {
                 match result {
-                    Ok(read) => response.take_bounds(index, &read),
+                    Ok(read) => response.take_bounds(index, read.ends()),
                     Err(error) => response.fail(index, error.into()),
                 }
             }
@@ -182,35 +191,59 @@ impl BatchReader<'_> {
     async fn wait_unless_cut_off(
         &self,
         response: &mut Response,
+        watch: &mut EndWatch,
         wait: Duration,
         until: Instant,
     ) -> Result<(), PopError> {
         // A response with some batches is not given up. Otherwise one topic stands for the datacenter.
         let Some(name) = response.first_topic().filter(|_| response.is_empty()) else {
-            self.wait(response, until).await;
+            self.wait(response, watch, until).await;
             return Ok(());
         };
         let call = pin!(async {
-            self.wait(response, until).await;
+            self.wait(response, watch, until).await;
             Ok::<_, PopError>(response.is_empty() && !response.is_complete())
         });
         unless_cut_off(self.topics.client(), &name, wait, call, |is_empty: &bool| *is_empty).await.map(drop)
     }
 
     /// Waits for messages in all partitions, until the response is complete. Returning cancels the remaining reads.
-    async fn wait(&self, response: &mut Response, until: Instant) {
-        let (mut reads, mut bytes) = (FuturesUnordered::new(), 0);
-        for wanted in response.wanted() {
-            let read = self.read_store(wanted, DEADLINE_MAX);
-            bytes += size_of_val(&read);
-            reads.push(read);
+    ///
+    /// Of many partitions, only those have a read for which `watch` reports a message, or cannot report one.
+    async fn wait(&self, response: &mut Response, watch: &mut EndWatch, until: Instant) {
+        let uses_watch = response.partitions().count() > POLLED_PARTITIONS_MAX;
+        let (mut reads, mut bytes) = (FuturesUnordered::new(), size_of_val(response.cursors.as_slice()));
+        for index in 0..response.cursors.len() {
+            if let Some(wanted) = response.start_read(index, uses_watch) {
+                let read = self.read_store(wanted, DEADLINE_MAX);
+                bytes += size_of_val(&read);
+                reads.push(read);
+            }
         }
         let _reservation = self.context.meter.as_ref().and_then(|meter| meter.reserve(bytes));
+        let (mut timeout, mut is_watch_due) = (pin!(sleep_until(until)), uses_watch);
         while !response.is_complete() && Instant::now() < until {
-            let Ok(Some((index, result))) = timeout_at(until, reads.next()).await else { return };
-            response.add(index, result);
-            if let Some(wanted) = response.wanted_of(index).filter(|_| !response.is_complete()) {
-                reads.push(self.read_store(wanted, DEADLINE_MAX));
+            if std::mem::take(&mut is_watch_due) {
+                watch.wait(response.partitions());
+            }
+            tokio::select! {
+                biased;
+                Some((index, result)) = reads.next() => {
+                    response.add(index, result);
+                    if let Some(wanted) = response.start_read(index, uses_watch) {
+                        reads.push(self.read_store(wanted, DEADLINE_MAX));
+                    }
+                }
+                report = watch.next() => {
+                    is_watch_due = true;
+                    response.take_report(&report);
+                    for (index, end) in report.partitions() {
+                        let Some(wanted) = response.start_read(index, uses_watch) else { continue };
+                        let exists = matches!(end, End::Known(ends) if wanted.from.0 <= ends.watermark);
+                        reads.push(self.read_store(wanted, if exists { Duration::ZERO } else { DEADLINE_MAX }));
+                    }
+                }
+                () = &mut timeout => return,
             }
         }
         // Messages that were ordered together arrive together.
@@ -271,6 +304,12 @@ struct Cursor {
     progress: Progress,
     from: MessageId,
     next: MessageId,
+    /// The highest ID that a store has reported as ordered and visible to the caller.
+    visible: u64,
+    /// Whether the watch knows the partition's end.
+    is_watched: bool,
+    /// Whether a read from [`Response::start_read`] is in flight.
+    is_reading: bool,
     bytes_left: u64,
     /// The factor by which compression has shrunk the last batch.
     ratio: u64,
@@ -303,6 +342,7 @@ struct Response {
     gap_count: usize,
     /// Whether a partition is closed.
     has_closed: bool,
+    is_bounds_only: bool,
     meter: Option<Arc<dyn ResponseMeter>>,
     reservations: Vec<Reservation>,
 }
@@ -327,6 +367,9 @@ impl Response {
                 target,
                 from: MessageId(read.from),
                 next: MessageId(read.from),
+                visible: 0,
+                is_watched: false,
+                is_reading: false,
                 bytes_left: read.max_bytes,
                 ratio: 1,
                 result: v1::PartitionBatches { earliest: 1, ..Default::default() },
@@ -343,6 +386,7 @@ impl Response {
             batch_count: 0,
             gap_count: 0,
             has_closed,
+            is_bounds_only: request.bounds_only,
             meter,
             reservations: Vec::new(),
         }
@@ -387,9 +431,40 @@ impl Response {
         })
     }
 
-    /// Returns the next read from each partition that is not closed.
-    fn wanted(&self) -> Vec<Wanted> {
-        (0..self.cursors.len()).filter_map(|index| self.wanted_of(index)).collect()
+    /// Returns the index and the topic ID of each partition that is not closed.
+    fn partitions(&self) -> impl Iterator<Item = (usize, TopicId)> + '_ {
+        let open = self.cursors.iter().enumerate().filter(|(_, cursor)| cursor.progress != Progress::Closed);
+        open.filter_map(|(index, cursor)| Some((index, cursor.target.as_ref().ok()?.partition)))
+    }
+
+    /// Returns the next read from each partition that is not closed, and whose end the watch does not know.
+    fn wanted_unless_watched(&self) -> Vec<Wanted> {
+        let unwatched = (0..self.cursors.len()).filter(|&index| !self.cursors[index].is_watched);
+        unwatched.filter_map(|index| self.wanted_of(index)).collect()
+    }
+
+    /// Returns the read that a partition needs during the wait, unless it has one. With `uses_watch`, it needs none at its end.
+    fn start_read(&mut self, index: usize, uses_watch: bool) -> Option<Wanted> {
+        let cursor = &self.cursors[index];
+        let is_idle = uses_watch && cursor.is_watched && cursor.visible < cursor.next.0;
+        if is_idle || cursor.is_reading || self.is_complete() {
+            return None;
+        }
+        self.cursors[index].is_reading = true;
+        self.wanted_of(index)
+    }
+
+    fn take_report(&mut self, report: &EndsReport) {
+        for (index, end) in report.partitions() {
+            match end {
+                End::Unchanged => {}
+                End::Unknown => self.cursors[index].is_watched = false,
+                End::Known(ends) => {
+                    self.cursors[index].is_watched = true;
+                    self.take_bounds(index, ends);
+                }
+            }
+        }
     }
 
     /// Returns up to `count_max` reads that can be served at once. Stops early when they would fill the response.
@@ -432,7 +507,9 @@ impl Response {
 
     /// Adds the result of the partition's [`Wanted`] read.
     fn add(&mut self, index: usize, read: Result<ReadBatch, PopError>) {
+        self.cursors[index].is_reading = false;
         let read = match read {
+            Ok(read) if self.is_bounds_only => return self.take_bounds(index, read.ends()),
             Ok(read) => read,
             Err(error) => return self.fail(index, error.into()),
         };
@@ -453,7 +530,7 @@ impl Response {
                 self.close(index);
             }
         }
-        self.take_bounds(index, &read);
+        self.take_bounds(index, read.ends());
         let cursor = &mut self.cursors[index];
         // A message can have an ID before a store has it.
         if cursor.progress == Progress::Unread && cursor.next == from {
@@ -470,15 +547,18 @@ impl Response {
         }
     }
 
-    fn take_bounds(&mut self, index: usize, read: &ReadBatch) {
+    fn take_bounds(&mut self, index: usize, ends: PartitionEnds) {
         let cursor = &mut self.cursors[index];
-        let visible = read.watermark.max(read.indexed);
-        let stable = read.open_from.map_or(visible, |first| visible.min(first - 1));
-        cursor.add_bounds(read.earliest.0, stable.0, visible.max(read.open_watermark).0);
-        if cursor.progress == Progress::Unread
-            && cursor.next.0 > visible.0.max(cursor.result.stable_watermark)
+        let visible = ends.watermark.max(ends.indexed);
+        let stable = if ends.open_from > 0 { visible.min(ends.open_from - 1) } else { visible };
+        cursor.add_bounds(ends.earliest, stable, visible.max(ends.open_watermark));
+        cursor.visible = cursor.visible.max(visible);
+        if cursor.progress == Progress::Unread && cursor.next.0 > visible.max(cursor.result.stable_watermark)
         {
             cursor.progress = Progress::AtEnd;
+        }
+        if self.is_bounds_only && cursor.next.0 <= visible {
+            self.missing_bytes = 0;
         }
         self.fail_if_expired(index);
     }
@@ -545,12 +625,20 @@ impl Response {
         }
     }
 
-    /// Replaces the result of each partition for which `check` fails.
+    /// Replaces the results of each topic for which `check` fails. Consecutive partitions of a topic share one check.
     fn check_all(&mut self, check: impl Fn(&Target) -> Result<(), Status>) {
+        let mut passed = None;
         for cursor in &mut self.cursors {
-            if let Some(error) = cursor.target.as_ref().ok().and_then(|target| check(target).err()) {
-                cursor.target = Err(error);
-                cursor.sizes.clear();
+            let Some(target) = cursor.target.as_ref().ok().filter(|target| passed != Some(target.topic))
+            else {
+                continue;
+            };
+            match check(target) {
+                Ok(()) => passed = Some(target.topic),
+                Err(error) => {
+                    cursor.target = Err(error);
+                    cursor.sizes.clear();
+                }
             }
         }
     }

@@ -22,7 +22,7 @@ type Charge<'a> = dyn Fn() + Sync + 'a;
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) name: TopicName,
-    topic: TopicId,
+    pub(super) topic: TopicId,
     /// The topic ID of the partition.
     pub(super) partition: TopicId,
 }

@@ -12,7 +12,7 @@ use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
 use trunkline_position::Filters;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::KeptIds;
-use trunkline_wire::internal::{ReadResponse, SelectedBatch};
+use trunkline_wire::internal::{PartitionEnds, ReadResponse, SelectedBatch};
 
 use super::batches::SharedBatch;
 use super::memory::CachedMessage;
@@ -95,6 +95,17 @@ impl ReadBatch {
             held_below: MessageId(if response.next_id > 0 { 0 } else { response.held_below }),
             lost: response.lost,
             ..Self::default()
+        }
+    }
+
+    /// Returns the ends of the partition at the store that has served the read.
+    pub(crate) fn ends(&self) -> PartitionEnds {
+        PartitionEnds {
+            earliest: self.earliest.0,
+            watermark: self.watermark.0,
+            indexed: self.indexed.0,
+            open_from: self.open_from.map_or(0, |first| first.0),
+            open_watermark: self.open_watermark.0,
         }
     }
 

@@ -31,7 +31,7 @@ use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 use crate::error;
 use pending::{PendingReads, QueuedRead};
 
-pub(crate) use pending::{ReadParams, SharedReadResult};
+pub(crate) use pending::{EndsParams, ReadParams, SharedReadResult};
 
 /// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;

@@ -4,12 +4,13 @@
 //! caller has taken that result, so busy partitions take turns.
 //!
 //! - Partitions with a backlog are read a few at a time, while the queue has room.
-//! - A partition without one has a long poll that is rarely renewed, so it costs nothing while it is idle.
+//! - A partition without one has no read. An [`EndWatch`] reports its next message.
+//! - It has a long poll instead if the watch cannot vouch for it, or if the reader has only a few partitions.
 //! - A partition whose reads fail backs off alone.
-//! - A *check* compares all cursors with the stores in a few batched calls. It starts the reader, and it confirms that there
-//!   is no new message. A single partition is read instead, which saves a round trip.
+//! - A *check* compares all cursors with the stores. It starts the reader, and it confirms that there is no new message. A
+//!   single partition is read instead, which saves a round trip.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -28,14 +29,12 @@ use trunkline_rpc::Backoff;
 use trunkline_types::limits::{
     POP_MESSAGES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX,
 };
-use trunkline_types::{MessageId, PartitionCount, TopicId};
-use trunkline_wire::internal::{TopicDescription, TopicQuery};
+use trunkline_types::{MessageId, Partition, TopicId};
 
+use super::ends::{End, EndWatch, EndsReport, LONG_POLL_WAIT, POLLED_PARTITIONS_MAX};
 use super::memory::CachedMessage;
-use super::{PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
+use super::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreClient};
 
-/// How long one long poll waits at a store. A check detects one that misses a message.
-const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
 /// The size limit of a read that does not wait for room in the queue, and the lowest limit of the queue.
 const SMALL_READ_BYTES: u64 = 64 << 10;
 /// The highest message limit of a read. A dispatcher prefetches only if it has room for this many.
@@ -54,10 +53,12 @@ enum State {
     Reading,
     /// A small read is in flight, because it is unknown whether there are messages.
     Probing,
+    /// It had no further message, and the watch reports the next one.
+    Watched,
     /// It had no further message, and a long poll is in flight.
     Polling(AbortHandle),
     /// The last read has failed, and a retry is scheduled or in flight.
-    Failing(ReadError),
+    Failing(Box<ReadError>),
     /// A result is in the queue.
     Queued,
 }
@@ -67,11 +68,21 @@ struct Cursor {
     topic: TopicId,
     /// The first ID that the caller has not taken.
     next: MessageId,
-    /// The watermark that a check has found while an older read was in flight or queued, or 0.
+    /// The watermark that the watch has reported, or 0 if a read has finished since.
     checked: MessageId,
+    /// The highest ID that the watch has reported as ordered.
+    indexed: MessageId,
+    /// Whether the watch knows the partition's end.
+    is_known: bool,
     filters: Option<Arc<Filters>>,
     state: State,
-    backoff: Backoff,
+}
+
+impl Cursor {
+    /// Returns whether the watch has found no ID from the cursor on.
+    fn is_at_end(&self) -> bool {
+        self.is_known && self.indexed < self.next
+    }
 }
 
 /// The result of a read that has found messages, or expired, aborted, removed or lost IDs.
@@ -106,7 +117,11 @@ pub(crate) struct PartitionReader {
     /// One for each partition from `first` on.
     cursors: Vec<Cursor>,
     is_running: bool,
-    check: Option<BoxFuture<'static, Vec<Option<TopicDescription>>>>,
+    watch: EndWatch,
+    /// Whether the watch must be asked to wait, because it has reported or has not started.
+    is_watch_due: bool,
+    /// The backoff of each partition whose reads have failed recently, by index.
+    backoffs: BTreeMap<usize, Backoff>,
     reads: FuturesUnordered<ReadFuture>,
     /// The indexes of the partitions in [`State::Backlog`], in the order of their turns.
     backlog: VecDeque<usize>,
@@ -130,6 +145,7 @@ impl PartitionReader {
         principal: Option<PrincipalTag>,
     ) -> Self {
         Self {
+            watch: EndWatch::new(stores.clone(), principal, Isolation::Committed),
             stores,
             topics,
             first,
@@ -137,7 +153,8 @@ impl PartitionReader {
             includes_redriven: false,
             cursors: Vec::new(),
             is_running: false,
-            check: None,
+            is_watch_due: true,
+            backoffs: BTreeMap::new(),
             reads: FuturesUnordered::new(),
             backlog: VecDeque::new(),
             reading: 0,
@@ -162,17 +179,19 @@ impl PartitionReader {
     /// Adds the topic's next partition, which is read from the ID `from` on. Messages that `filters` exclude are only counted.
     pub(crate) fn add_partition(&mut self, from: MessageId, filters: Option<Arc<Filters>>) {
         let index = self.cursors.len();
-        let number = self.first.partition().index() + index;
-        let partition = PartitionCount::MAX.partitions().nth(number).expect("within the limit");
+        let number = u32::try_from(self.first.partition().index() + index).ok();
+        let partition = number.and_then(Partition::new).expect("within the limit");
         self.cursors.push(Cursor {
             topic: self.topics.client().layout().partition_id(self.topic(), partition),
             next: from.max(MessageId::FIRST),
             checked: MessageId(0),
+            indexed: MessageId(0),
+            is_known: false,
             filters: filters.filter(|filters| !filters.is_empty()),
             state: State::Unknown,
-            backoff: RETRY,
         });
         if self.is_running {
+            self.is_watch_due = true;
             self.enter(index, State::Probing);
         }
     }
@@ -196,17 +215,15 @@ impl PartitionReader {
             self.enter(0, State::Backlog);
             return self.read_backlog();
         }
-        let query = |cursor: &Cursor| TopicQuery { topic_id: cursor.topic.0, message_id: 0, recipient: 0 };
-        let (topics, queries) = (self.topics.clone(), Vec::from_iter(self.cursors.iter().map(query)));
-        let deadline = self.stores.failure_deadline();
-        self.check = Some(async move { topics.client().describe(&queries, deadline).await }.boxed());
+        self.watch.check(self.cursors.iter().map(|cursor| cursor.topic).enumerate());
     }
 
     /// Cancels all reads and drops the queue. The cursors stay.
     pub(crate) fn stop(&mut self) {
         self.cursors.iter_mut().for_each(|cursor| cursor.state = State::Unknown);
         (self.reads, self.backlog, self.queue) = (FuturesUnordered::new(), VecDeque::new(), VecDeque::new());
-        (self.is_running, self.check, self.reading, self.queued_bytes) = (false, None, 0, 0);
+        (self.is_running, self.is_watch_due, self.reading, self.queued_bytes) = (false, true, 0, 0);
+        self.watch.stop();
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -215,7 +232,7 @@ impl PartitionReader {
 
     /// Returns whether the stores have yet to respond to a check.
     pub(crate) fn is_checking(&self) -> bool {
-        self.check.is_some()
+        self.watch.is_checking()
     }
 
     /// Returns whether the last check and the reads that it has caused are complete.
@@ -232,13 +249,13 @@ impl PartitionReader {
 
     /// Returns, for each partition, whether the caller has taken all its messages and the reader waits for more.
     pub(crate) fn caught_up(&self) -> impl Iterator<Item = bool> + '_ {
-        self.cursors.iter().map(|cursor| matches!(cursor.state, State::Polling(_)))
+        self.cursors.iter().map(|cursor| matches!(cursor.state, State::Watched | State::Polling(_)))
     }
 
     /// Returns the error of a partition that cannot be read.
     pub(crate) fn failure(&self) -> Option<ReadError> {
         self.cursors.iter().find_map(|cursor| match &cursor.state {
-            State::Failing(error) => Some(error.clone()),
+            State::Failing(error) => Some(ReadError::clone(error)),
             _ => None,
         })
     }
@@ -305,9 +322,11 @@ impl PartitionReader {
 
     fn poll_advance(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ReadError>> {
         let mut has_advanced = false;
-        if let Some(Poll::Ready(found)) = self.check.as_mut().map(|check| check.poll_unpin(context)) {
-            (self.check, has_advanced) = (None, true);
-            self.on_checked(found)?;
+        loop {
+            self.continue_watch();
+            let Poll::Ready(report) = self.watch.poll_next(context) else { break };
+            has_advanced = true;
+            self.on_report(&report);
         }
         while let Poll::Ready(Some(finished)) = self.reads.poll_next_unpin(context) {
             // An error is a long poll that a check has replaced.
@@ -319,42 +338,59 @@ impl PartitionReader {
         if has_advanced { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    fn on_checked(&mut self, found: Vec<Option<TopicDescription>>) -> Result<(), ReadError> {
-        for (index, found) in found.into_iter().enumerate() {
-            if found.is_some_and(|found| found.topic_deleted) {
-                return Err(ReadError::Deleted);
+    /// Returns whether idle partitions rely on the watch.
+    fn uses_watch(&self) -> bool {
+        self.cursors.len() > POLLED_PARTITIONS_MAX
+    }
+
+    /// Makes the watch wait for its next report. That is of no use while every partition has a backlog.
+    fn continue_watch(&mut self) {
+        if self.is_watch_due && self.uses_watch() && self.caught_up().any(|is_idle| is_idle) {
+            self.is_watch_due = false;
+            self.watch.wait(self.cursors.iter().map(|cursor| cursor.topic).enumerate());
+        }
+    }
+
+    fn on_report(&mut self, report: &EndsReport) {
+        self.is_watch_due = true;
+        let uses_watch = self.uses_watch();
+        for (index, end) in report.partitions() {
+            let cursor = &mut self.cursors[index];
+            match end {
+                End::Unchanged => {}
+                End::Unknown => cursor.is_known = false,
+                End::Known(ends) => {
+                    (cursor.is_known, cursor.checked) = (true, MessageId(ends.watermark));
+                    cursor.indexed = cursor.indexed.max(MessageId(ends.indexed));
+                }
             }
-            let Cursor { next, checked, state, .. } = &mut self.cursors[index];
-            let (next, is_unknown) = (next.0, matches!(state, State::Unknown));
-            if !is_unknown && !matches!(state, State::Polling(_)) {
-                *checked = MessageId(found.map_or(0, |found| found.watermark));
-                continue;
-            }
-            match found.filter(|found| !found.unknown_topic) {
-                Some(found) if next <= found.watermark => self.enter(index, State::Backlog),
-                Some(found) if found.indexed < next && is_unknown => self.poll(index),
-                Some(found) if found.indexed < next => {}
-                // A read also tries the stores of other datacenters.
-                _ => self.enter(index, State::Probing),
+            let (has_backlog, is_at_end) = (cursor.next <= cursor.checked, cursor.is_at_end());
+            match cursor.state {
+                State::Backlog | State::Reading | State::Probing | State::Failing(_) | State::Queued => {}
+                _ if has_backlog => self.enter(index, State::Backlog),
+                // A read also tries the other stores.
+                _ if report.is_check && !is_at_end => self.enter(index, State::Probing),
+                State::Polling(_) if !(uses_watch && is_at_end) => {}
+                State::Watched if is_at_end => {}
+                State::Unknown | State::Watched | State::Polling(_) => self.await_message(index),
             }
         }
         self.read_backlog();
-        Ok(())
     }
 
     fn on_read(&mut self, index: usize, result: Result<ReadBatch, ReadError>) -> Result<(), ReadError> {
-        let cursor = &mut self.cursors[index];
+        let cursor = &self.cursors[index];
         let from = cursor.next;
         self.reading -= u64::from(matches!(cursor.state, State::Reading));
         // A successful retry does not show that a long poll is possible.
         if result.is_ok() && !matches!(cursor.state, State::Failing(_)) {
-            cursor.backoff.reset();
+            self.backoffs.remove(&index);
         }
         match result {
             Err(ReadError::Deleted) => return Err(ReadError::Deleted),
             Err(error) => {
                 debug!(topic = %cursor.topic, %error, "read failed, retrying");
-                self.enter(index, State::Failing(error));
+                self.enter(index, State::Failing(Box::new(error)));
             }
             Ok(batch) if batch.is_empty(from) => self.resume(index, MessageId(0)),
             Ok(_) if self.queued_bytes >= self.bytes_max => self.enter(index, State::Backlog),
@@ -386,11 +422,15 @@ impl PartitionReader {
         if cursor.next <= watermark.max(checked) {
             self.enter(index, State::Backlog);
         } else {
-            self.poll(index);
+            self.await_message(index);
         }
     }
 
-    fn poll(&mut self, index: usize) {
+    /// Waits for the next message of a partition. Only a long poll finds one that is ordered, but missing at the first store.
+    fn await_message(&mut self, index: usize) {
+        if self.uses_watch() && self.cursors[index].is_at_end() {
+            return self.enter(index, State::Watched);
+        }
         let handle = self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max);
         self.enter(index, State::Polling(handle));
     }
@@ -402,10 +442,11 @@ impl PartitionReader {
             State::Reading => _ = self.read(index, Duration::ZERO, Duration::ZERO, self.bytes_max),
             State::Probing => _ = self.read(index, Duration::ZERO, Duration::ZERO, SMALL_READ_BYTES),
             State::Failing(_) => {
-                let delay = self.cursors[index].backoff.next(&self.stores.peers.ctx().process);
+                let delay =
+                    self.backoffs.entry(index).or_insert(RETRY).next(&self.stores.peers.ctx().process);
                 self.read(index, delay, Duration::ZERO, SMALL_READ_BYTES);
             }
-            State::Unknown | State::Polling(_) | State::Queued => {}
+            State::Unknown | State::Watched | State::Polling(_) | State::Queued => {}
         }
         if let State::Polling(previous) = std::mem::replace(&mut self.cursors[index].state, state) {
             previous.abort();

@@ -12,7 +12,7 @@ use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
 use trunkline_wire::internal::{
-    ReadRequest, ReadResponse, ReadResult, ReadsRequest, TaggedRead, read_result,
+    EndsQuery, ReadRequest, ReadResponse, ReadResult, ReadsRequest, TaggedRead, read_result,
 };
 
 use crate::error;
@@ -20,11 +20,23 @@ use crate::stores::batches::SharedResponse;
 
 /// Maximum number of reads, and of cancellations, in one stream message.
 const READS_PER_MESSAGE_MAX: usize = 1_000;
+/// A stream message takes no further read once its queries for ends name this many partitions.
+const PARTITIONS_PER_MESSAGE_MAX: usize = 20_000;
 /// Maximum number of entries in `PendingReads::backlogs`.
 const BACKLOGS_MAX: usize = 1_024;
 
 /// The result of a read. Long polls for the same message share the response.
 pub(crate) type SharedReadResult = Result<Arc<SharedResponse>, Status>;
+
+/// The topic ID, the first message ID, whether the read is uncommitted, and its query for ends.
+type SharingKey = (TopicId, u64, bool, Option<EndsParams>);
+
+/// See [`EndsQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EndsParams {
+    pub(crate) digest: u64,
+    pub(crate) partitions: Arc<[u64]>,
+}
 
 /// The parameters of one read from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,12 +56,14 @@ pub(crate) struct ReadParams {
     /// When the caller cancels the read.
     pub(crate) deadline: Instant,
     pub(crate) traceparent: Option<String>,
+    /// If set, the read returns the ends of these partitions, and a long poll waits for a change in them.
+    pub(crate) ends: Option<EndsParams>,
 }
 
 impl ReadParams {
     /// Returns the key under which long polls share a response.
-    fn sharing_key(&self) -> (TopicId, u64, bool) {
-        (self.topic, self.from, self.uncommitted)
+    fn sharing_key(&self) -> SharingKey {
+        (self.topic, self.from, self.uncommitted, self.ends.clone())
     }
 }
 
@@ -97,7 +111,7 @@ impl Default for Slots {
 pub(super) struct PendingReads {
     reads: BTreeMap<u64, PendingRead>,
     /// The tag of the long poll for each [`ReadParams::sharing_key`].
-    long_polls: BTreeMap<(TopicId, u64, bool), u64>,
+    long_polls: BTreeMap<SharingKey, u64>,
     /// The watermarks of topics for which a response has left messages at the store. A long poll up to the watermark
     /// finds messages at once, so delaying it would only slow down a reader that is behind.
     backlogs: BTreeMap<TopicId, u64>,
@@ -214,13 +228,18 @@ impl PendingReads {
 
     /// Returns the next message for the store. Anything that does not fit remains due.
     pub(super) fn next_message(&mut self) -> ReadsRequest {
-        let count = self.unsent.len().min(READS_PER_MESSAGE_MAX);
-        let mut requests = Vec::with_capacity(count);
-        for tag in self.unsent.drain(..count) {
+        let mut requests = Vec::with_capacity(self.unsent.len().min(READS_PER_MESSAGE_MAX));
+        let (mut count, mut partitions) = (0, 0);
+        while count < self.unsent.len().min(READS_PER_MESSAGE_MAX) && partitions < PARTITIONS_PER_MESSAGE_MAX
+        {
+            let tag = self.unsent[count];
+            count += 1;
             let Some(read) = self.reads.get_mut(&tag) else { continue };
             read.sent = true;
+            partitions += read.params.ends.as_ref().map_or(0, |ends| ends.partitions.len());
             requests.push(encode_read(tag, &read.params));
         }
+        self.unsent.drain(..count);
         self.needs_next_tick &= !self.unsent.is_empty();
         self.urgent &= !self.unsent.is_empty();
         let count = self.abandoned.len().min(READS_PER_MESSAGE_MAX);
@@ -292,11 +311,17 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
     // A read that starts just before its deadline would finish too late. A long poll may get further callers.
     let timeout = params.deadline.saturating_duration_since(Instant::now()) * 3 / 4;
     let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
+    let ends = params.ends.as_ref().map(|ends| EndsQuery {
+        partitions: ends.partitions.to_vec(),
+        digest: ends.digest,
+        wait: params.long_poll,
+    });
     TaggedRead {
         tag,
         timeout_ms: if params.long_poll { 0 } else { timeout_ms },
         read: Some(read),
-        wait: params.long_poll,
+        wait: params.long_poll && ends.is_none(),
+        ends,
         principal_tag: params.principal.map_or(0, u64::from),
         traceparent: params.traceparent.clone().unwrap_or_default(),
     }
@@ -323,6 +348,7 @@ mod tests {
             may_linger: false,
             deadline: Instant::now() + Duration::from_secs(8),
             traceparent: None,
+            ends: None,
         };
         (QueuedRead { params, caller }, result)
     }

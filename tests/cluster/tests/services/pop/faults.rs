@@ -8,12 +8,12 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, ReadsRequest, read_res
 use super::*;
 
 impl TestNode {
-    /// Returns one entry per read so far: its traceparent, or an empty string if it had none.
+    /// Returns one entry per read of a single partition so far: its traceparent, or an empty string if it had none.
     pub(super) fn reads(&self) -> Vec<String> {
         let streamed =
             self.requests::<ReadsRequest>(READS.path()).into_iter().flat_map(|request| request.reads);
         let unary = self.requests::<ReadRequest>(READ.path()).into_iter().map(|_| String::new());
-        streamed.map(|read| read.traceparent).chain(unary).collect()
+        streamed.filter(|read| read.ends.is_none()).map(|read| read.traceparent).chain(unary).collect()
     }
 
     /// Corrupts the batch of message `id` in every topic, and all large payloads, on their way from the store.
@@ -39,6 +39,11 @@ impl TestNode {
                 read.lost = read.first_id == id;
             }
         });
+    }
+
+    /// Removes the answer to each query for the ends of partitions, which a store of an older version ignores.
+    pub(super) fn omit_ends(&self) {
+        self.edit_reads(|read| (read.ends_digest, read.ends) = (0, Vec::new()));
     }
 
     /// Makes a search by time cover only the IDs below `end`, as if the store had not learned of the others.

@@ -16,6 +16,7 @@ fn request(starts: &[u64], wait_s: i64) -> v1::ReadBatchesRequest {
     };
     v1::ReadBatchesRequest {
         uncommitted: false,
+        bounds_only: false,
         partitions: (0..).zip(starts).map(read).collect(),
         max_bytes: 1 << 20,
         min_bytes: 1,
@@ -126,6 +127,30 @@ async fn read_waits_for_min_bytes_in_any_partition_but_not_after_an_error() {
     });
     assert_eq!(counts(&results), [0, 2]);
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_many_partitions_reads_only_those_with_messages() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.set_partitions("t", 100);
+    cluster.topics.partition(3).push("t", 2).await;
+    sleep(2 * SECOND).await;
+    let mut starts = [1; 100];
+    starts[3] = 3;
+    for (bounds_only, partition) in [(false, 70), (true, 71)] {
+        let (began, reads) = (Instant::now(), cluster.reads());
+        let request = v1::ReadBatchesRequest { bounds_only, ..request(&starts, 8) };
+        let (results, ()) = tokio::join!(read(&cluster, &request), async {
+            sleep(SECOND).await;
+            assert_eq!(cluster.reads(), reads);
+            cluster.topics.partition(partition).push("t", 1).await;
+        });
+        let index = partition as usize;
+        assert_eq!((results[3].watermark, results[index].watermark), (2, 1));
+        assert_eq!(counts(&results).iter().sum::<usize>(), usize::from(!bounds_only));
+        assert!(began.elapsed() < 3 * SECOND, "{:?}", began.elapsed());
+        starts[index] = 2;
+    }
 }
 
 #[tokio::test(start_paused = true)]

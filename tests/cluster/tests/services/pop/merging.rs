@@ -180,15 +180,38 @@ async fn filter_applies_to_all_partitions() {
 #[tokio::test(start_paused = true)]
 async fn idle_partitions_start_no_read() {
     let cluster = subscribed(&[0; 256]).await;
-    let mut stream = cluster.consume("nyc", consume::start(), 9).await;
     sleep(2 * SECOND).await;
     let reads = cluster.reads();
+    let mut stream = cluster.consume("nyc", consume::start(), 9).await;
+    let mut reader = cluster.consume("nyc", reading(&[1; 256]), 9).await;
     sleep(60 * SECOND).await;
     assert_eq!(cluster.reads(), reads);
     let pushed = Instant::now();
     cluster.topics.partition(200).push("t", 1).await;
     assert_eq!(names(&stream.deliveries().await), ["200:1"]);
+    assert_eq!(names(&reader.deliveries().await), ["200:1"]);
     assert!(pushed.elapsed() < SECOND / 2, "{:?}", pushed.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_partitions_are_polled_at_stores_that_do_not_report_their_ends() {
+    let cluster = subscribed(&[0; 8]).await;
+    cluster.nodes_of(Role::MessageStore).for_each(|store| store.omit_ends());
+    let mut stream = cluster.consume("nyc", consume::start(), 9).await;
+    for (partition, name) in [(7, "7:1"), (2, "2:1")] {
+        sleep(3 * SECOND).await;
+        cluster.topics.partition(partition).push("t", 1).await;
+        assert_eq!(names(&stream.deliveries().await), [name]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_of_many_idle_partitions_ends_with_its_topic() {
+    let cluster = subscribed(&[0; 8]).await;
+    let mut stream = cluster.consume("nyc", reading(&[1; 8]), 9).await;
+    sleep(3 * SECOND).await;
+    cluster.topics.delete("t");
+    assert_eq!(stream.end().await.code(), Code::NotFound);
 }
 
 #[tokio::test(start_paused = true)]
