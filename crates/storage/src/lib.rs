@@ -6,6 +6,7 @@
 //! - [`options`] holds the operator's settings.
 //! - [`memory`] holds the block cache and write buffers that all databases of a process share.
 //! - `forecast` predicts when a disk will be full.
+//! - `preallocation` makes the fsyncs of small commits cheaper.
 //! - `segment` defines the files that hold payloads.
 //! - [`rocks`] implements [`trunkline_ports::Storage`].
 //!
@@ -20,6 +21,7 @@ pub mod error;
 mod forecast;
 pub mod memory;
 pub mod options;
+mod preallocation;
 pub mod rocks;
 mod segment;
 

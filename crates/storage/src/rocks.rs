@@ -15,6 +15,7 @@ mod segments;
 mod shared;
 mod tuning;
 mod verify;
+mod wal;
 mod write_queue;
 mod writer;
 
@@ -135,8 +136,8 @@ impl RocksStorage {
         let shared = Arc::new(Shared::new(path, database, integrity, families, options, process));
         let failed =
             |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
-        let writer =
-            writer::start(shared.clone(), UsageHistory::new(options.forecast_after)).map_err(failed)?;
+        let history = UsageHistory::new(options.forecast_after);
+        let writer = writer::start(shared.clone(), path, history).map_err(failed)?;
         let mut storage =
             Self { shared, threads: Mutex::new(Threads { cleaner: None, writer: Some(writer) }) };
         if open::has_payloads(&storage.shared.families) {

@@ -10,7 +10,8 @@
 //! values   the payloads, in the order of their entries
 //! ```
 //!
-//! Each value has its own checksum, so a damaged value does not affect the rest of its frame.
+//! Each value has its own checksum, so a damaged value does not affect the rest of its frame. The newest log segment
+//! may end with preallocated zeros, which are no valid header.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
@@ -21,6 +22,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use trunkline_types::hash64;
 
 use crate::directory::create_durably;
+use crate::preallocation;
 
 const HEADER_SIZE: u32 = 32;
 const HEADER_BYTES: usize = HEADER_SIZE as usize;
@@ -158,11 +160,13 @@ impl SegmentFolder {
     /// Opens a segment for appending at `end`, and cuts off any bytes after that. Creates the segment if necessary.
     /// The file and its first `end` bytes are durable afterwards.
     pub(crate) fn append_to(&self, segment: u32, end: u32) -> io::Result<SegmentWriter> {
-        let file = File::options().append(true).create(true).mode(0o600).open(self.path(segment))?;
+        let path = self.path(segment);
+        let mut file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
         file.set_len(end.into())?;
         file.sync_all()?;
         File::open(&self.0)?.sync_all()?;
-        Ok(SegmentWriter { file, segment, end })
+        file.seek(SeekFrom::Start(end.into()))?;
+        Ok(SegmentWriter { file, segment, end, zeros_end: 0 })
     }
 
     /// Returns a reader of the frames from `offset` on.
@@ -260,12 +264,36 @@ pub(crate) struct SegmentWriter {
     file: File,
     segment: u32,
     end: u32,
+    /// The end of the latest preallocation.
+    zeros_end: u64,
 }
 
 impl SegmentWriter {
-    /// Returns the size of the segment.
+    /// Returns the end of the last frame.
     pub(crate) fn end(&self) -> u32 {
         self.end
+    }
+
+    /// Returns the number of zeros after the last frame.
+    pub(crate) fn preallocated_bytes(&self) -> u64 {
+        self.zeros_end.saturating_sub(self.end.into())
+    }
+
+    /// Extends the file with zeros, unless those that it has suffice for a frame of `frame_bytes`.
+    pub(crate) fn preallocate(&mut self, frame_bytes: u64) {
+        if self.preallocated_bytes() < frame_bytes {
+            self.zeros_end = preallocation::extend(&self.file, self.zeros_end.max(self.end.into()));
+        }
+    }
+
+    /// Cuts off the preallocated zeros durably.
+    pub(crate) fn trim(&mut self) -> io::Result<()> {
+        if self.preallocated_bytes() > 0 {
+            self.file.set_len(self.end.into())?;
+            self.file.sync_all()?;
+            self.zeros_end = 0;
+        }
+        Ok(())
     }
 
     /// Appends one frame and fsyncs it. After an error, the end of the file is unknown.

@@ -182,10 +182,11 @@ class Faults:
         rng.shuffle(patterns)
         candidates = (sorted(path for path in self.machines.data(node).glob(one) if path.stat().st_size) for one in patterns)
         path = rng.choice(next(filter(None, candidates)))
-        offset, mask = rng.randrange(path.stat().st_size), 1 << rng.randrange(8)
+        # A log may end with preallocated zeros, which the node overwrites.
+        offset, mask = rng.randrange(len(path.read_bytes().rstrip(b"\0")) or 1), 1 << rng.randrange(8)
         flip(path, offset, mask)
         if any(map(path.match, append_only)):
-            self.flipped = path, offset, mask, path.read_bytes()
+            self.flipped = path, offset, mask, path.read_bytes().rstrip(b"\0")
         yield f"{node}, byte {offset} of {path.name}"
 
     def restore_directory(self, rng):

@@ -159,7 +159,8 @@ impl Cleaner<'_> {
 
     /// Updates the size of new log segments, the status and the metrics.
     fn publish(&mut self) {
-        let (segment_bytes, usage) = self.decide(|policy| (policy.segment_bytes(), policy.usage()));
+        let (segment_bytes, mut usage) = self.decide(|policy| (policy.segment_bytes(), policy.usage()));
+        usage.file_bytes.0 += self.shared.preallocated_bytes.load(Ordering::Relaxed);
         self.shared.set_segment_bytes(segment_bytes);
         self.shared.disk_space.publish_segments(usage);
         self.shared.metrics.set_segment_usage(usage);

@@ -72,7 +72,11 @@ fn save_erased_until(shared: &Shared, until_ms: u64) -> Result<(), StorageError>
     // The writer thread assumes that RocksDB's latest write is durable.
     let mut durable = WriteOptions::default();
     durable.set_sync(true);
-    shared.write(|database| Ok(database.put_opt(ERASED_UNTIL_KEY, until_ms.to_be_bytes(), &durable)?))
+    shared.write(|database| {
+        // The writer thread must not preallocate the log meanwhile.
+        let _log = shared.log();
+        Ok(database.put_opt(ERASED_UNTIL_KEY, until_ms.to_be_bytes(), &durable)?)
+    })
 }
 
 /// Replaces RocksDB's write-ahead log and table files with files that have only the current rows.

@@ -96,6 +96,16 @@ impl Log {
         self.tail.written.last_frame
     }
 
+    /// Prepares the current segment for a small commit of about `bytes`.
+    pub(super) fn preallocate(&mut self, bytes: u64) {
+        self.file.preallocate(bytes);
+    }
+
+    /// Returns the space that the current segment takes after its last frame.
+    pub(super) fn preallocated_bytes(&self) -> u64 {
+        self.file.preallocated_bytes()
+    }
+
     /// Starts the next segment if the current one has `segment_bytes` or [`PAYLOADS_MAX`].
     pub(super) fn seal_if_full(
         &mut self,
@@ -155,6 +165,8 @@ impl Log {
         segment: u32,
     ) -> Result<(), WriteError> {
         if segment == self.tail.segment {
+            // Recovery accepts bytes after the last frame only in the newest segment.
+            self.file.trim()?;
             self.tail.start_next();
             self.file = self.folder.append_to(self.tail.segment, 0)?;
             self.tail.apply(database, table, WriteBatch::new(), &[])?;

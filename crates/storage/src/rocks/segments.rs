@@ -42,7 +42,7 @@ pub(super) struct Deletion {
 /// The counters of the data that has been appended to a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Written {
-    /// The size of the file.
+    /// The size of the file, without preallocated zeros.
     pub(super) bytes: u32,
     /// The part of `bytes` that is payloads and their entries.
     pub(super) payload_bytes: u64,

@@ -84,12 +84,14 @@ pub(super) struct Shared {
     database: RwLock<Option<DB>>,
     pub(super) families: Vec<ColumnFamily>,
     pub(super) write_queue: WriteQueue,
-    /// `None` for a database without payloads.
+    /// `None` for a database without payloads. Each write to RocksDB's own log also holds this lock.
     log: Mutex<Option<Log>>,
     pub(super) folder: SegmentFolder,
     pub(super) segments: SegmentTable,
     /// The size at which a log segment is sealed.
     segment_bytes: AtomicU64,
+    /// [`Log::preallocated_bytes`], for readers that must not wait for a commit.
+    pub(super) preallocated_bytes: AtomicU64,
     /// Whether reads of payloads bypass the page cache.
     pub(super) direct_reads: bool,
     pub(super) disk_space: DiskSpace,
@@ -135,6 +137,7 @@ impl Shared {
             folder: SegmentFolder::new(path),
             segments,
             segment_bytes: AtomicU64::new(options.segment_size.as_u64()),
+            preallocated_bytes: AtomicU64::new(0),
             direct_reads: options.direct_reads,
             disk_space: DiskSpace::new(path, options.disk_reserve),
             ballast: integrity.as_ref().map(|integrity| Ballast::new(integrity.directory())),
@@ -176,7 +179,11 @@ impl Shared {
     /// Ensures that no further commit appends to `segment`.
     pub(super) fn seal(&self, segment: u32) -> Result<(), StorageError> {
         self.write(|database| {
-            self.log().as_mut().map_or(Ok(()), |log| log.seal(database, &self.segments, segment))
+            if let Some(log) = self.log().as_mut() {
+                log.seal(database, &self.segments, segment)?;
+                self.preallocated_bytes.store(log.preallocated_bytes(), Ordering::Relaxed);
+            }
+            Ok(())
         })
     }
 

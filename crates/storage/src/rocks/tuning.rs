@@ -39,7 +39,7 @@ pub(super) fn database_options(
     options: &Options,
     memory: &SharedMemory,
 ) -> rocksdb::Options {
-    // A preallocated log would take up to a write buffer of disk space at once, which can be all of the reserve. The
+    // RocksDB's own preallocation takes up to a write buffer of disk space at once, which can be all of the reserve. The
     // bindings have no setter for this.
     let mut database = rocksdb::Options::default()
         .get_options_from_string("allow_fallocate=false")

@@ -3,7 +3,9 @@
 //!
 //! The next group accumulates during the fsync, so groups grow with the load and no timer is needed.
 
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -13,20 +15,32 @@ use trunkline_ports::storage::Change;
 use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
-use super::disk_space;
 use super::log::WriteError;
 use super::open::last_write;
 use super::segments::handle;
 use super::shared::{FailOnPanic, Shared, closed};
 use super::write_queue::{Dequeued, WriteJob};
+use super::{disk_space, wal};
 use crate::forecast::UsageHistory;
+use crate::preallocation::CommitSizes;
 
-/// Starts the writer thread, which also samples the disk usage into `history`.
-pub(super) fn start(shared: Arc<Shared>, history: UsageHistory) -> std::io::Result<JoinHandle<()>> {
-    thread::Builder::new().name("storage-writer".into()).spawn(move || run(&shared, history))
+/// The writer thread's state for the preallocation of log files.
+struct Preallocation {
+    commits: CommitSizes,
+    wal: wal::Preallocator,
 }
 
-fn run(shared: &Shared, mut history: UsageHistory) {
+/// Starts the writer thread of the database in `path`. It also samples the disk usage into `history`.
+pub(super) fn start(
+    shared: Arc<Shared>,
+    path: &Path,
+    history: UsageHistory,
+) -> std::io::Result<JoinHandle<()>> {
+    let preallocation = Preallocation { commits: CommitSizes::default(), wal: wal::Preallocator::new(path) };
+    thread::Builder::new().name("storage-writer".into()).spawn(move || run(&shared, preallocation, history))
+}
+
+fn run(shared: &Shared, mut preallocation: Preallocation, mut history: UsageHistory) {
     let _guard = FailOnPanic(shared);
     let started = Instant::now();
     let mut checked_at = started;
@@ -40,7 +54,7 @@ fn run(shared: &Shared, mut history: UsageHistory) {
                     jobs.extend(shared.write_queue.abandon());
                     return complete(jobs, &Err(closed()));
                 }
-                if let Err(error) = commit(shared, &jobs, bytes) {
+                if let Err(error) = commit(shared, &mut preallocation, &jobs, bytes) {
                     return complete(jobs, &Err(error));
                 }
                 if jobs.iter().flat_map(|job| &job.batch.changes).any(limits_replays) {
@@ -76,9 +90,14 @@ fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
 }
 
 /// Writes the jobs' changes as one record of the write-ahead log and fsyncs it. An error fails the database.
-fn commit(shared: &Shared, jobs: &[WriteJob], bytes: u64) -> Result<(), StorageError> {
+fn commit(
+    shared: &Shared,
+    preallocation: &mut Preallocation,
+    jobs: &[WriteJob],
+    bytes: u64,
+) -> Result<(), StorageError> {
     let began = Instant::now();
-    shared.write(|database| write(shared, database, jobs))?;
+    shared.write(|database| write(shared, database, preallocation, jobs, bytes))?;
     shared.metrics.commit.observe(began.elapsed().as_secs_f64());
     shared.metrics.group.observe(count(jobs.len()));
     shared.metrics.batches.inc_by(u64::try_from(jobs.len()).unwrap_or(u64::MAX));
@@ -86,7 +105,13 @@ fn commit(shared: &Shared, jobs: &[WriteJob], bytes: u64) -> Result<(), StorageE
     Ok(())
 }
 
-fn write(shared: &Shared, database: &DB, jobs: &[WriteJob]) -> Result<(), WriteError> {
+fn write(
+    shared: &Shared,
+    database: &DB,
+    preallocation: &mut Preallocation,
+    jobs: &[WriteJob],
+    bytes: u64,
+) -> Result<(), WriteError> {
     let (mut rows, mut payload_changes) = (WriteBatch::new(), Vec::new());
     for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| family(a) == family(b))) {
         if family(&changes[0]).has_payloads {
@@ -99,16 +124,23 @@ fn write(shared: &Shared, database: &DB, jobs: &[WriteJob]) -> Result<(), WriteE
         // All earlier batches are already durable, which is all that an empty batch guarantees.
         return Ok(());
     }
+    // The reserve is not for zeros.
+    let may_preallocate = preallocation.commits.record(bytes) && shared.disk_space.is_enough();
     let mut log = shared.log();
     if let Some(log) = log.as_mut() {
         log.seal_if_full(database, &shared.segments, shared.segment_bytes())?;
+        if may_preallocate {
+            log.preallocate(bytes);
+        }
         let now_ms = shared.now_ms();
         log.commit(database, &shared.segments, rows, &payload_changes, now_ms)?;
+        shared.preallocated_bytes.store(log.preallocated_bytes(), Ordering::Relaxed);
         // The cleaner may be waiting for disk space, and would then not report these deletions.
         if payload_changes.iter().any(|change| !matches!(change, Change::Put(..))) {
             shared.erasure.add(now_ms);
         }
     } else {
+        preallocation.wal.before_write(rows.size_in_bytes(), may_preallocate);
         let mut durable = WriteOptions::default();
         durable.set_sync(true);
         database.write_opt(rows, &durable)?;

@@ -71,6 +71,11 @@ pub(crate) fn length(file: &Path) -> u64 {
     file.metadata().unwrap().len()
 }
 
+/// Returns the length of a file without the zeros at its end.
+pub(crate) fn data_length(file: &Path) -> u64 {
+    fs::read(file).unwrap().iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
+}
+
 /// Truncates a file, or extends it with zeros.
 pub(crate) fn set_length(file: &Path, length: u64) {
     File::options().write(true).open(file).unwrap().set_len(length).unwrap();

@@ -11,6 +11,7 @@ mod files;
 mod integrity;
 mod memory;
 mod model;
+mod preallocation;
 mod reads;
 mod rocks;
 mod segments;
