@@ -1,7 +1,7 @@
 //! `sequence.json`: a lower bound of the database's last fsynced sequence number, kept outside the database.
 //!
 //! RocksDB cannot tell a truncated write-ahead log from a write that a crash interrupted, nor a deleted database from a
-//! new one. This file can. It is overwritten after each fsync of the database but is not fsynced itself, so a power cut
+//! new one. This file can. It is overwritten shortly after an fsync of the database and is not fsynced itself, so a crash
 //! can only make it too low, which never rejects an intact database.
 //!
 //! It also has a lower bound of the size of RocksDB's MANIFEST. RocksDB opens a truncated one without an error, forgets

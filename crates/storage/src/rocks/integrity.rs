@@ -3,7 +3,9 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_ports::ColumnFamily;
 use trunkline_rpc::Process;
 use trunkline_types::MutexExt as _;
@@ -14,12 +16,24 @@ use crate::error::OpenError;
 use crate::memory::SharedMemory;
 use crate::options::Options;
 
+/// Commits update `sequence.json` at most this often. Damage to a later commit looks like a torn write if the process is
+/// killed before the next update, and no other commit follows it.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The fsynced state of a database, and the state of its record in `sequence.json`.
+#[derive(Debug)]
+struct Progress {
+    synced: Synced,
+    is_recorded: bool,
+    next_update_at: Instant,
+}
+
 /// Records the progress and the corruption of a database in its node's data directory.
 pub(super) struct Integrity {
     directory: PathBuf,
     store: PathBuf,
     sequence: SequenceFile,
-    synced: Mutex<Synced>,
+    progress: Mutex<Progress>,
     reported: Once,
 }
 
@@ -57,10 +71,8 @@ impl Integrity {
         let sequence = open::last_write(&recovered.database, recovered.log.as_ref());
         let synced = Synced { sequence, ..Synced::default() };
         let sequence = SequenceFile::create(&directory, synced).map_err(io_error)?;
-        Ok((
-            Self { directory, store, sequence, synced: Mutex::new(synced), reported: Once::new() },
-            recovered,
-        ))
+        let progress = Mutex::new(Progress { synced, is_recorded: true, next_update_at: Instant::now() });
+        Ok((Self { directory, store, sequence, progress, reported: Once::new() }, recovered))
     }
 
     /// Returns the node's data directory.
@@ -70,14 +82,32 @@ impl Integrity {
 
     /// Call after each fsync, before its writes are acknowledged.
     pub(super) fn synced(&self, last_write: u64) {
-        let mut synced = self.synced.locked();
-        synced.sequence = last_write;
-        self.sequence.update(*synced);
+        {
+            let mut progress = self.progress.locked();
+            (progress.synced.sequence, progress.is_recorded) = (last_write, false);
+        }
+        self.record_if_due();
+    }
+
+    /// Records the latest fsync if that is due. Returns the time after which the next call is needed, if any.
+    pub(super) fn record_if_due(&self) -> Option<Duration> {
+        let (mut progress, now) = (self.progress.locked(), Instant::now());
+        if !progress.is_recorded && now >= progress.next_update_at {
+            self.sequence.update(progress.synced);
+            (progress.is_recorded, progress.next_update_at) = (true, now + UPDATE_INTERVAL);
+        }
+        (!progress.is_recorded).then(|| progress.next_update_at - now)
+    }
+
+    /// Records the latest fsync at once. Call before the database is closed.
+    pub(super) fn record(&self) {
+        self.sequence.update(self.progress.locked().synced);
     }
 
     /// Records the size of the MANIFEST if it has changed. Call periodically.
     pub(super) fn record_manifest(&self) {
-        let mut synced = self.synced.locked();
+        let mut progress = self.progress.locked();
+        let synced = &mut progress.synced;
         // RocksDB may be between a write and its fsync, or between switching to this file and syncing the folder.
         if let Some((file, manifest)) = current_manifest(&self.store)
             && manifest != synced.manifest

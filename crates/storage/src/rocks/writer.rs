@@ -15,6 +15,7 @@ use trunkline_ports::storage::Change;
 use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
+use super::integrity::Integrity;
 use super::log::WriteError;
 use super::open::last_write;
 use super::segments::handle;
@@ -46,7 +47,9 @@ fn run(shared: &Shared, mut preallocation: Preallocation, mut history: UsageHist
     let mut checked_at = started;
     check_disk(shared, &mut history, Duration::ZERO);
     loop {
-        match shared.write_queue.take(GROUP_COMMIT_BYTES_MAX, disk_space::CHECK_INTERVAL) {
+        let record_in = shared.integrity.as_ref().and_then(Integrity::record_if_due);
+        match shared.write_queue.take(GROUP_COMMIT_BYTES_MAX, record_in.unwrap_or(disk_space::CHECK_INTERVAL))
+        {
             Dequeued::Group(mut jobs) => {
                 let bytes: u64 = jobs.iter().map(|job| job.bytes as u64).sum();
                 let on_wait = || check_disk(shared, &mut history, started.elapsed());
@@ -63,7 +66,7 @@ fn run(shared: &Shared, mut preallocation: Preallocation, mut history: UsageHist
                 complete(jobs, &Ok(()));
             }
             Dequeued::Idle => {}
-            Dequeued::End => return,
+            Dequeued::End => return shared.integrity.iter().for_each(Integrity::record),
         }
         if checked_at.elapsed() >= disk_space::CHECK_INTERVAL {
             check_disk(shared, &mut history, started.elapsed());

@@ -12,7 +12,7 @@ use trunkline_types::Role;
 
 use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, get, noise, put, wait_until};
 use crate::files::{crash_copy, damage_payload, flip_bit, length, locate, newest_with, set_length};
-use crate::rocks::{FailureRecorder, numbered, wait_for_first_checkpoint};
+use crate::rocks::{FailureRecorder, numbered, wait_for_first_checkpoint, write_numbered};
 
 fn open_with(
     path: &Path,
@@ -62,6 +62,21 @@ async fn lost_writes_are_rejected_at_every_start() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn last_write_of_a_burst_is_recorded_when_idle_and_at_close() {
+    let directory = tempfile::tempdir().unwrap();
+    let recorded = || {
+        let file = fs::read(directory.path().join("sequence.json")).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&file).ok()?["sequence"].as_u64()
+    };
+    let store = open(directory.path(), VOTER).unwrap();
+    write_numbered(&store, 5).await;
+    wait_until("the record", async || recorded() == Some(6)).await;
+    write_numbered(&store, 5).await;
+    store.close();
+    assert_eq!(recorded(), Some(11));
 }
 
 #[tokio::test]

@@ -158,6 +158,8 @@ def test_damaged_file_is_reported_once(processes, node, files, damage):
     processes.stop(node)
     processes.restart(node)
     client.subscribe()
+    # A node records its last write in sequence.json within 0.1 s.
+    stays(lambda: processes.exit_code(node) is None, 0.5)
     processes.kill(node)
     paths = list(processes.data(node).glob(files))
     assert paths
