@@ -61,14 +61,23 @@ impl OpenError {
     pub(crate) fn from_rocksdb(path: &Path, error: &rocksdb::Error) -> Self {
         let (path, why) = (path.to_owned(), one_line(error.as_ref()));
         match error.kind() {
-            ErrorKind::Corruption => Self::Corrupt { path, why },
             ErrorKind::IOError if why.contains("/LOCK:") && !why.contains("While open") => {
                 Self::InUse { path }
             }
-            // A file that the database refers to is missing.
-            ErrorKind::IOError if why.contains("No such file") => Self::Corrupt { path, why },
+            kind if is_corruption(&kind, &why) => Self::Corrupt { path, why },
             _ => Self::Disk { path, why },
         }
+    }
+}
+
+/// Returns whether an error of RocksDB proves that a file is damaged or missing.
+pub(crate) fn is_corruption(kind: &ErrorKind, message: &str) -> bool {
+    let is_missing = message.contains("No such file");
+    match kind {
+        // RocksDB wraps some errors of the operating system, such as a lack of file descriptors.
+        ErrorKind::Corruption => is_missing || !message.contains("IO error"),
+        ErrorKind::IOError => is_missing,
+        _ => false,
     }
 }
 
@@ -76,14 +85,28 @@ impl OpenError {
 /// unknown.
 pub(crate) fn from_read_error(error: &rocksdb::Error) -> StorageError {
     let why = one_line(error.as_ref());
-    match error.kind() {
-        ErrorKind::Corruption => StorageError::Corrupt(why),
-        ErrorKind::IOError if why.contains("No such file") => StorageError::Corrupt(why),
-        _ => StorageError::Failed(why),
-    }
+    if is_corruption(&error.kind(), &why) { StorageError::Corrupt(why) } else { StorageError::Failed(why) }
 }
 
 /// Returns RocksDB's `text` in a form that fits into a sentence.
 fn one_line(text: &str) -> String {
     text.trim_end_matches(['.', '\n']).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_of_the_operating_system_is_no_corruption() {
+        for (kind, message, expected) in [
+            (ErrorKind::Corruption, "Corruption: block checksum mismatch", true),
+            (ErrorKind::Corruption, "Corruption: IO error: No such file or directory: 000009.sst", true),
+            (ErrorKind::IOError, "IO error: No such file or directory: 000009.sst", true),
+            (ErrorKind::Corruption, "Corruption: IO error: 000009.sst: Too many open files", false),
+            (ErrorKind::IOError, "IO error: While pread: 000009.sst: Input/output error", false),
+        ] {
+            assert_eq!(is_corruption(&kind, message), expected, "{message}");
+        }
+    }
 }

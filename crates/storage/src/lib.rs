@@ -21,6 +21,7 @@ pub mod error;
 mod forecast;
 pub mod memory;
 pub mod options;
+mod page_cache;
 mod preallocation;
 pub mod rocks;
 mod segment;

@@ -15,6 +15,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
+use std::num::NonZero;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use trunkline_types::hash64;
 
 use crate::directory::create_durably;
-use crate::preallocation;
+use crate::{page_cache, preallocation};
 
 const HEADER_SIZE: u32 = 32;
 const HEADER_BYTES: usize = HEADER_SIZE as usize;
@@ -110,11 +111,15 @@ pub(crate) struct Values {
     pub(crate) seeks: u64,
 }
 
-/// Returns whether `error` means that stored bytes are damaged or gone, as opposed to a lack of file
-/// descriptors, for example.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
+/// Returns whether `error` proves that stored bytes are wrong or gone.
+pub(crate) fn is_loss(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound)
-        || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+}
+
+/// Returns whether `error` is a reason to fetch a payload from a replica, unlike a lack of file descriptors, for example.
+/// That includes an error of the device, which may be temporary.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    is_loss(error) || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
 
 /// The folder of a database's segments.
@@ -126,8 +131,8 @@ impl SegmentFolder {
         Self(database.join("segments"))
     }
 
-    pub(crate) fn exists(&self) -> bool {
-        self.0.exists()
+    pub(crate) fn exists(&self) -> io::Result<bool> {
+        self.0.try_exists()
     }
 
     pub(crate) fn create_folder(&self) -> io::Result<()> {
@@ -182,10 +187,10 @@ impl SegmentFolder {
         })
     }
 
-    /// Fsyncs a segment, and returns its size.
-    pub(crate) fn sync(&self, segment: u32) -> io::Result<u64> {
+    /// Ensures that reads of a segment return only bytes that are on the disk, and returns its size.
+    pub(crate) fn sync_and_evict(&self, segment: u32) -> io::Result<u64> {
         let file = File::open(self.path(segment))?;
-        file.sync_data()?;
+        page_cache::sync_and_evict(&file)?;
         Ok(file.metadata()?.len())
     }
 
@@ -202,10 +207,8 @@ impl SegmentFolder {
 
     /// Drops a part of a segment from the page cache, so that the next read comes from the disk.
     pub(crate) fn evict(&self, segment: u32, offset: u32, bytes: u64) {
-        #[cfg(target_os = "linux")]
-        if let (Ok(file), bytes @ Some(_)) = (File::open(self.path(segment)), std::num::NonZero::new(bytes)) {
-            // This is only a hint.
-            let _ = rustix::fs::fadvise(file, offset.into(), bytes, rustix::fs::Advice::DontNeed);
+        if let (Ok(file), bytes @ Some(_)) = (File::open(self.path(segment)), NonZero::new(bytes)) {
+            page_cache::evict(&file, offset.into(), bytes);
         }
     }
 

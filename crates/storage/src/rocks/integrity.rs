@@ -11,6 +11,7 @@ use trunkline_rpc::Process;
 use trunkline_types::MutexExt as _;
 
 use super::open::{self, Recovered};
+use super::wal;
 use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};
 use crate::error::OpenError;
 use crate::memory::SharedMemory;
@@ -54,13 +55,15 @@ impl Integrity {
             return Err(OpenError::LostWrites { path: store, found: 0, expected });
         }
         // Also checked first, because opening would delete the table files that the MANIFEST no longer lists.
-        if let Some((_, (number, bytes))) = current_manifest(&store)
-            && number == manifest.0
-            && bytes < manifest.1
-        {
-            let why = format!("its MANIFEST has {bytes} bytes, but had {}", manifest.1);
-            mark_corrupt(&directory, &why);
-            return Err(OpenError::Corrupt { path: store, why });
+        if let Some((file, (number, bytes))) = current_manifest(&store) {
+            let synced_bytes = if number == manifest.0 { manifest.1 } else { 0 };
+            if bytes < synced_bytes {
+                let why = format!("its MANIFEST has {bytes} bytes, but had {synced_bytes}");
+                mark_corrupt(&directory, &why);
+                return Err(OpenError::Corrupt { path: store, why });
+            }
+            wal::drop_torn_manifest_record(&file, synced_bytes)
+                .map_err(|error| OpenError::Disk { path: store.clone(), why: error.to_string() })?;
         }
         let recovered = open::recover(&store, families, options, memory, expected).inspect_err(|error| {
             if let OpenError::Corrupt { why, .. } = error {
@@ -111,7 +114,7 @@ impl Integrity {
         // RocksDB may be between a write and its fsync, or between switching to this file and syncing the folder.
         if let Some((file, manifest)) = current_manifest(&self.store)
             && manifest != synced.manifest
-            && file.sync_data().is_ok()
+            && File::open(file).and_then(|file| file.sync_data()).is_ok()
             && (manifest.0 == synced.manifest.0
                 || File::open(&self.store).and_then(|folder| folder.sync_all()).is_ok())
         {
@@ -130,10 +133,10 @@ impl Integrity {
 }
 
 /// Returns the MANIFEST file that the database uses, with its number and size in bytes.
-fn current_manifest(store: &Path) -> Option<(File, (u64, u64))> {
+fn current_manifest(store: &Path) -> Option<(PathBuf, (u64, u64))> {
     let name = fs::read_to_string(store.join("CURRENT")).ok()?;
     let number = name.trim_end().strip_prefix("MANIFEST-")?.parse().ok()?;
-    let file = File::open(store.join(name.trim_end())).ok()?;
+    let file = store.join(name.trim_end());
     let bytes = file.metadata().ok()?.len();
     Some((file, (number, bytes)))
 }

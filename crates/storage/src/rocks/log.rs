@@ -16,7 +16,7 @@ use trunkline_types::hash64;
 
 use super::segments::{self, DELETIONS, Deletion, Deletions, SegmentTable, Written, handle, is_log, tag};
 use crate::error::OpenError;
-use crate::segment::{Entry, GAP_BYTES_MAX, Payload, SegmentFolder, SegmentWriter, is_damage};
+use crate::segment::{Entry, GAP_BYTES_MAX, Payload, SegmentFolder, SegmentWriter, is_loss};
 
 /// The maximum number of payloads per segment, which bounds the cleaner's memory.
 pub(super) const PAYLOADS_MAX: u64 = 512 << 10;
@@ -66,7 +66,7 @@ impl Log {
                     Ok(()) if tail.segment >= last => break,
                     Ok(()) => tail.start_next(),
                     Err(WriteError::Database(error)) => return Err(rocksdb_error(error)),
-                    Err(WriteError::Segment(error)) if !is_damage(&error) => return Err(io_error(error)),
+                    Err(WriteError::Segment(error)) if !is_loss(&error) => return Err(io_error(error)),
                     Err(error) => return Err(corrupt(format!("log segment {}: {error}", tail.segment))),
                 }
             }
@@ -215,11 +215,11 @@ impl Tail {
         is_last: bool,
     ) -> Result<(), WriteError> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why).into();
-        let mut frames = folder.frames(self.segment, self.written.bytes)?;
-        // A killed process may have left its last frame in the page cache, and a checkpoint must not get ahead of it.
-        if folder.sync(self.segment)? < self.written.bytes.into() {
+        // A checkpoint must not get ahead of the frames that are on the disk.
+        if folder.sync_and_evict(self.segment)? < self.written.bytes.into() {
             return Err(invalid(format!("it is shorter than the {} bytes that it had", self.written.bytes)));
         }
+        let mut frames = folder.frames(self.segment, self.written.bytes)?;
         while !frames.is_at_end() {
             let index = self.written.last_frame + 1;
             let frame = frames.next();

@@ -7,7 +7,7 @@ use trunkline_ports::ColumnFamily;
 
 use super::log::Log;
 use super::segments::{DELETIONS, SEGMENTS, SegmentTable, tag};
-use super::tuning;
+use super::{tuning, wal};
 use crate::directory::create_durably;
 use crate::error::OpenError;
 use crate::memory::SharedMemory;
@@ -60,6 +60,7 @@ pub(super) fn recover(
     memory: &SharedMemory,
     synced: u64,
 ) -> Result<Recovered, OpenError> {
+    wal::drop_torn_record(path)?;
     let (database, tuning) = open(path, families, options, memory)?;
     if has_payloads(families) {
         let (log, segments) = Log::recover(path, &database, families, synced)?;
@@ -88,7 +89,7 @@ pub(super) fn open(
     let has_payloads = has_payloads(families);
     let db_options = tuning::database_options(has_payloads, options, memory);
     // RocksDB requires opening every existing column family, so unknown ones are opened and left untouched.
-    let present = if path.join("CURRENT").exists() {
+    let present = if path.join("CURRENT").try_exists().map_err(disk_error)? {
         DB::list_cf(&db_options, path).map_err(|error| OpenError::from_rocksdb(path, &error))?
     } else {
         Vec::new()
@@ -97,7 +98,7 @@ pub(super) fn open(
         // The folder is checked before RocksDB changes any file. It is created before the database, so that an
         // interrupted first start is not mistaken for damage.
         let folder = SegmentFolder::new(path);
-        if !present.is_empty() && !folder.exists() {
+        if !present.is_empty() && !folder.exists().map_err(disk_error)? {
             let why = "its folder `segments` is missing".into();
             return Err(OpenError::Corrupt { path: path.to_owned(), why });
         }

@@ -22,6 +22,7 @@ use super::replay_limiter::ReplayLimiter;
 use super::segments::{SegmentTable, handle, tag};
 use super::write_queue::WriteQueue;
 use crate::ballast::Ballast;
+use crate::error::is_corruption;
 use crate::options::Options;
 use crate::segment::SegmentFolder;
 
@@ -297,6 +298,7 @@ impl Shared {
             // RocksDB rejects all writes after a compaction has read a corrupt table file.
             if let (WriteError::Database(error), Some(integrity)) = (&error, &self.integrity)
                 && error.kind() == ErrorKind::Corruption
+                && is_corruption(&error.kind(), error.as_ref())
             {
                 integrity.report_corruption(error.as_ref(), &self.process);
             }

@@ -52,7 +52,7 @@ pub(super) fn database_options(
     database.create_if_missing(true);
     database.create_missing_column_families(true);
 
-    // A crash leaves a torn tail, which is dropped. Any other corruption is an error. The default mode, point
+    // `wal` has dropped a torn last record before. Any other corruption is an error. The default mode, point
     // in time, would treat the first bad byte anywhere as the end. Recycled log files would hide the tail.
     database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     database.set_recycle_log_file_num(0);

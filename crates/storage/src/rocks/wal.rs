@@ -1,13 +1,24 @@
 //! Works on the files of RocksDB's own write-ahead log, where RocksDB has no suitable option.
+//!
+//! Such a file, like the MANIFEST, consists of blocks of 32 KiB. A record is split into one fragment per block.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use crate::error::OpenError;
+use crate::page_cache;
 use crate::preallocation::{self, COMMIT_BYTES_MAX};
 
 /// The size of a fragment's header: checksum (4), length (2) and type (1). The numbers are little-endian.
 const HEADER_BYTES: usize = 7;
+const BLOCK_BYTES: usize = 32 << 10;
+/// The types of fragments. Any other type is a whole record too.
+const WHOLE: u8 = 1;
+const FIRST: u8 = 2;
+const MIDDLE: u8 = 3;
+/// RocksDB rotates a CRC and adds this number before it stores it.
+const CRC_MASK: u32 = 0xa282_ead8;
 
 /// Keeps zeros after the end of RocksDB's newest log file.
 ///
@@ -53,6 +64,101 @@ impl Preallocator {
         self.extended = (new_size > size).then_some((path, new_size));
         Ok(())
     }
+}
+
+/// Cuts off a torn last record of the log of the closed database in `folder`.
+///
+/// RocksDB tolerates only a record that ends early, but a power cut can leave any of its pages unwritten. If the record
+/// was acknowledged after all, the caller finds that the database ends before its recorded sequence number.
+///
+/// # Errors
+/// [`OpenError::Corrupt`] if an intact record follows a damaged one. Each record is fsynced before the next is written, so
+/// no crash leaves that.
+pub(super) fn drop_torn_record(folder: &Path) -> Result<(), OpenError> {
+    let disk_error = |error: io::Error| OpenError::Disk { path: folder.to_owned(), why: error.to_string() };
+    if !folder.try_exists().map_err(disk_error)? {
+        return Ok(());
+    }
+    for file in log_files(folder).map_err(disk_error)?.into_iter().rev() {
+        let content = read_from_disk(&file).map_err(disk_error)?;
+        match examine(&content) {
+            // RocksDB may have created the next file, without writing to it.
+            Ending::Intact if content.is_empty() => {}
+            Ending::Intact => break,
+            Ending::Torn { at } => return truncate(&file, at).map_err(disk_error),
+            Ending::Damaged { at } => {
+                let why = format!("the record at offset {at} of {} is damaged", file.display());
+                return Err(OpenError::Corrupt { path: folder.to_owned(), why });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Cuts off a torn last record of a MANIFEST, unless it begins within the `synced_bytes` that are known to have been
+/// fsynced. RocksDB reports any other damage.
+pub(super) fn drop_torn_manifest_record(file: &Path, synced_bytes: u64) -> io::Result<()> {
+    match examine(&read_from_disk(file)?) {
+        // RocksDB fsyncs the first records before it uses the file.
+        Ending::Torn { at } if at > 0 && at as u64 >= synced_bytes => truncate(file, at),
+        _ => Ok(()),
+    }
+}
+
+fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
+    let (mut file, mut content) = (File::open(path)?, Vec::new());
+    page_cache::sync_and_evict(&file)?;
+    file.read_to_end(&mut content)?;
+    Ok(content)
+}
+
+fn truncate(path: &Path, bytes: usize) -> io::Result<()> {
+    tracing::info!(path = %path.display(), offset = bytes, "dropping an incomplete write");
+    let file = File::options().write(true).open(path)?;
+    file.set_len(bytes as u64)?;
+    file.sync_all()
+}
+
+/// The bytes after the leading intact records of a file, which end at the offset `at`.
+#[derive(Debug, PartialEq, Eq)]
+enum Ending {
+    /// Nothing, or only zeros.
+    Intact,
+    /// A part of one record.
+    Torn { at: usize },
+    /// A damaged record, and a later one.
+    Damaged { at: usize },
+}
+
+fn examine(content: &[u8]) -> Ending {
+    let (mut at, mut offset) = (0, 0);
+    while let Some((kind, end)) = fragment(content, offset) {
+        if kind != FIRST && kind != MIDDLE {
+            at = end;
+        }
+        let has_room = BLOCK_BYTES - end % BLOCK_BYTES >= HEADER_BYTES;
+        offset = if has_room { end } else { end.next_multiple_of(BLOCK_BYTES) };
+    }
+    if content[at..].iter().all(|&byte| byte == 0) {
+        return Ending::Intact;
+    }
+    let starts_record = |start: usize| {
+        matches!(content.get(start + HEADER_BYTES - 1), Some(&(WHOLE | FIRST)))
+            && fragment(content, start).is_some()
+    };
+    if (offset..content.len()).any(starts_record) { Ending::Damaged { at } } else { Ending::Torn { at } }
+}
+
+/// Returns the type and the end of the fragment at `start`, if it is intact.
+fn fragment(content: &[u8], start: usize) -> Option<(u8, usize)> {
+    let [a, b, c, d, low, high, kind] = *content.get(start..)?.first_chunk::<HEADER_BYTES>()?;
+    let end = start + HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
+    if end > (start + 1).next_multiple_of(BLOCK_BYTES) {
+        return None;
+    }
+    // The checksum covers the type and the data.
+    let crc = crc_fast::crc32_iscsi(content.get(start + HEADER_BYTES - 1..end)?);
+    (crc.rotate_right(15).wrapping_add(CRC_MASK) == u32::from_le_bytes([a, b, c, d])).then_some((kind, end))
 }
 
 /// Returns RocksDB's log files, from the oldest to the newest.

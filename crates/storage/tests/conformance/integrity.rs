@@ -11,7 +11,9 @@ use trunkline_storage::{Directory, DirectoryError, OpenError, Options, RocksStor
 use trunkline_types::Role;
 
 use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, get, noise, put, wait_until};
-use crate::files::{crash_copy, damage_payload, flip_bit, length, locate, newest_with, set_length};
+use crate::files::{
+    crash_copy, damage_payload, flip_bit, length, locate, newest_with, overwrite, set_length,
+};
 use crate::rocks::{FailureRecorder, numbered, wait_for_first_checkpoint, write_numbered};
 
 fn open_with(
@@ -102,6 +104,28 @@ async fn acknowledged_last_frame_survives_damaged_payload() {
     assert_eq!(get(&*store, INDEX, "key").await.unwrap(), "value");
     assert!(matches!(store.get(PAYLOADS, "key".into()).await, Err(StorageError::Corrupt(_))));
     assert!(recorder.failures.lock().unwrap().is_empty(), "a replica can supply the payload");
+}
+
+#[tokio::test]
+async fn only_an_unsynced_last_record_of_the_manifest_is_dropped() {
+    for families in [STORE, VOTER] {
+        for is_synced in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            open(directory.path(), families).unwrap().write(put(INDEX, "key", "value")).await.unwrap();
+            let store = directory.path().join("store");
+            let manifest = store.join(fs::read_to_string(store.join("CURRENT")).unwrap().trim_end());
+            if is_synced {
+                flip_bit(&manifest, 8);
+            } else {
+                // The header of a record of 100 bytes, whose data has not reached the disk.
+                overwrite(&manifest, length(&manifest), &[&[1, 2, 3, 4, 100, 0, 1][..], &[0; 100]].concat());
+            }
+            match open(directory.path(), families) {
+                Ok(store) => assert!(!is_synced && get(&*store, INDEX, "key").await.is_some()),
+                Err(error) => assert!(is_synced && matches!(error, OpenError::Corrupt { .. }), "{error}"),
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,9 @@ use trunkline_storage::{OpenError, Options};
 use trunkline_types::ByteSize;
 
 use crate::contract::{INDEX, OTHER, VOTER, put};
-use crate::files::{crash_copy, files_with, flip_bit, length, newest_with, set_length};
+use crate::files::{
+    crash_copy, data_length, files_with, flip_bit, length, newest_with, overwrite, set_length,
+};
 use crate::rocks::{count, numbered, open, open_with, write_numbered};
 
 #[tokio::test]
@@ -49,8 +51,9 @@ async fn corrupt_wal_fails_to_open() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path(), VOTER).unwrap();
     write_numbered(&store, 500).await;
-    for (location, at) in
-        [("the first record", 60), ("the middle", 50_000), ("a record near the end", 115_000)]
+    // A record has 230 bytes. Only `sequence.json` can tell a damaged last one from a torn one.
+    let end = data_length(&newest_with(directory.path(), "log"));
+    for (location, at) in [("the first record", 60), ("the middle", 50_000), ("the last but one", end - 300)]
     {
         let copy = crash_copy(directory.path());
         flip_bit(&newest_with(copy.path(), "log"), at);
@@ -60,18 +63,45 @@ async fn corrupt_wal_fails_to_open() {
     }
 }
 
+/// A power cut may persist any subset of the pages of a record that was not fsynced.
 #[tokio::test]
-async fn padded_partial_record_is_corrupt() {
+async fn last_record_with_unwritten_pages_is_dropped() {
+    // The larger record has fragments in four blocks.
+    for bytes in [6_000, 100_000] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path(), VOTER).unwrap();
+        write_numbered(&store, 100).await;
+        let start = length(&newest_with(directory.path(), "log"));
+        store.write(put(INDEX, "torn", vec![b'v'; bytes])).await.unwrap();
+        let end = length(&newest_with(directory.path(), "log"));
+        for (hole, filler) in [
+            (start..start + 4_096, 0),
+            (start + 100..end - 100, 0),
+            (end - 100..end + 4_096, 0),
+            (end - 1..end, 1),
+        ] {
+            let copy = crash_copy(directory.path());
+            let filler = vec![filler; usize::try_from(hole.end - hole.start).unwrap()];
+            overwrite(&newest_with(copy.path(), "log"), hole.start, &filler);
+            let after = open(copy.path(), VOTER).unwrap_or_else(|error| panic!("{hole:?}: {error}"));
+            assert_eq!(count(&after).await, 100, "{hole:?}");
+        }
+    }
+}
+
+/// RocksDB takes zeros for preallocated space, and would skip the rest of their block.
+#[tokio::test]
+async fn zeros_in_place_of_an_earlier_record_are_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path(), VOTER).unwrap();
-    write_numbered(&store, 100).await;
+    let start = length(&newest_with(directory.path(), "log"));
+    write_numbered(&store, 10).await;
     let copy = crash_copy(directory.path());
-    let log = newest_with(copy.path(), "log");
-    let kept = length(&log) - 100;
-    set_length(&log, kept);
-    set_length(&log, kept + 4_096);
-    let error = open(copy.path(), VOTER).unwrap_err();
-    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    overwrite(&newest_with(copy.path(), "log"), start, &[0; 512]);
+    for _ in 0..2 {
+        let error = open(copy.path(), VOTER).unwrap_err();
+        assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    }
 }
 
 #[tokio::test]
