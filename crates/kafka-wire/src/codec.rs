@@ -218,14 +218,16 @@ impl Field for bool {
     }
 }
 
+/// As in Kafka, invalid UTF-8 is read as U+FFFD.
 impl Field for Option<String> {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let Some(length) = reader.length::<i16>()? else { return Ok(None) };
         if length > STRING_BYTES_MAX {
             return Err(DecodeError::Malformed("string"));
         }
-        let text = String::from_utf8(reader.take(length)?.to_vec());
-        text.map(Some).map_err(|_| DecodeError::Malformed("string"))
+        let mut text = String::from_utf8_lossy(&reader.take(length)?).into_owned();
+        text.truncate(text.floor_char_boundary(STRING_BYTES_MAX));
+        Ok(Some(text))
     }
 
     fn write(&self, writer: &mut Writer) {

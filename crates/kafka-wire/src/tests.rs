@@ -60,3 +60,9 @@ fn flexible_string_has_the_same_limit() {
         Err(DecodeError::Malformed("string"))
     );
 }
+
+#[test]
+fn invalid_utf8_is_replaced() {
+    let decoded = decode_request::<ListGroupsRequest>(0, Bytes::from_static(b"\0\x04caf\xe9"), 0);
+    assert_eq!(decoded.unwrap().client_id, "caf\u{fffd}");
+}

@@ -19,6 +19,7 @@ const LEVEL_MAX: i32 = 9;
 const ZSTD_WINDOW_LOG_MAX: u32 = DECOMPRESSED_BYTES_MAX.ilog2();
 /// The start of snappy-java's framing: its magic number and two versions. Each block then follows its length.
 const SNAPPY_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 /// The default of snappy-java.
 const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
 /// The flag of an LZ4 frame whose blocks do not refer to each other. Kafka's Java client reads no other frames.
@@ -144,6 +145,25 @@ fn read_snappy(data: &[u8]) -> Result<Bytes, BatchError> {
     }
     records.shrink_to_fit();
     Ok(records.into())
+}
+
+/// Joins streams of snappy-java with any versions into one with [`SNAPPY_HEADER`]. Returns `None` for other data.
+pub(super) fn join_snappy_streams(data: &[u8]) -> Option<Vec<u8>> {
+    if !data.starts_with(SNAPPY_MAGIC) {
+        return None;
+    }
+    let (mut joined, mut rest) = (SNAPPY_HEADER.to_vec(), data);
+    while !rest.is_empty() {
+        if rest.starts_with(SNAPPY_MAGIC) {
+            rest = rest.get(SNAPPY_HEADER.len()..)?;
+        } else {
+            let length = u32::from_be_bytes(*rest.first_chunk()?) as usize;
+            let (block, after) = rest.split_at_checked(4 + length)?;
+            joined.extend_from_slice(block);
+            rest = after;
+        }
+    }
+    Some(joined)
 }
 
 fn read_bounded(decoder: impl Read) -> Result<Bytes, BatchError> {

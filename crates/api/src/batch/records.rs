@@ -369,6 +369,24 @@ pub(super) fn write(message: &Message, offset: i64, base_timestamp: i64, buffer:
     headers.flatten().for_each(|field| put_field(field, buffer));
 }
 
+/// Returns the records in `data` with U+FFFD in place of the invalid UTF-8 in their header names, or `None` if their
+/// structure is wrong.
+pub(super) fn with_valid_header_names(data: &[u8]) -> Option<Vec<u8>> {
+    let (mut reader, mut records, mut fields) = (Reader(data), Vec::new(), Vec::new());
+    while !reader.0.is_empty() {
+        let original = Reader(reader.0).bytes()??;
+        let mut headers = Reader(reader.record(None)?.headers);
+        fields.clear();
+        fields.extend_from_slice(&original[..original.len() - headers.0.len()]);
+        while !headers.0.is_empty() {
+            put_field(Some(String::from_utf8_lossy(headers.bytes()??).as_bytes()), &mut fields);
+            put_field(headers.bytes()?, &mut fields);
+        }
+        put_field(Some(fields.as_slice()), &mut records);
+    }
+    Some(records)
+}
+
 fn put_field(field: Option<&[u8]>, buffer: &mut Vec<u8>) {
     put_number(field.map_or(NULL, |bytes| signed(bytes.len())), buffer);
     buffer.extend_from_slice(field.unwrap_or_default());

@@ -1,6 +1,8 @@
 //! The changes that a push server makes to a producer's batch. `opened` is always the result of [`RecordBatch::open`].
 
-use super::records::NO_TIMESTAMP;
+use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
+
+use super::records::{NO_TIMESTAMP, with_valid_header_names};
 use super::{
     ATTRIBUTES_AT, COMPRESSION_BITS, HEADER_BYTES, HIGHEST_TIMESTAMP_AT, LAST_OFFSET_AT, LOG_APPEND_TIME,
     RecordBatch, Records, attributes, compression, field,
@@ -56,6 +58,24 @@ impl RecordBatch {
         let others = attributes(&bytes) & !COMPRESSION_BITS;
         bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&others.to_be_bytes());
         Self::seal(bytes, algorithm)
+    }
+
+    /// Rewrites a batch that Kafka accepts although [`Self::open`] and several of Kafka's clients do not: one with header
+    /// names that are not UTF-8, or with unusual framing of Snappy. Returns the new batch and its records, or `None` if the
+    /// batch has another fault.
+    pub fn normalized(&self) -> Option<(Self, Records)> {
+        let mut data = self.bytes.slice(HEADER_BYTES..);
+        if self.compression == Compression::Snappy
+            && let Some(joined) = compression::join_snappy_streams(&data)
+        {
+            data = joined.into();
+        }
+        let data = compression::decompress(self.compression, data).ok()?;
+        let data = with_valid_header_names(&data).filter(|data| data.len() <= DECOMPRESSED_BYTES_MAX)?;
+        let data = compression::compress(self.compression, None, &data);
+        let batch = Self::seal([&self.bytes[..HEADER_BYTES], &data[..]].concat(), self.compression);
+        let opened = batch.open().ok()?;
+        Some((batch, opened))
     }
 
     pub(super) fn with_header(&self, attributes: u16, highest_timestamp: i64) -> Self {

@@ -173,6 +173,36 @@ fn snappy_needs_no_framing_and_its_declared_size_is_limited() {
     assert_eq!(decode(with_data(Compression::Snappy, b"\xff\xff\xff\xff\x07")), Err(BatchError::TooLarge));
 }
 
+/// Returns the messages that are stored for a batch of the Kafka gateway.
+fn stored_from_kafka(records: Bytes) -> Option<Vec<Message>> {
+    let batch = crate::v1::EncodedBatch { records, ..Default::default() };
+    let (stored, _) = crate::check::kafka_batch(&batch, false, u64::MAX).ok()?;
+    Some(decode(stored.into_bytes()).unwrap())
+}
+
+#[test]
+fn kafka_batch_may_have_several_snappy_streams_of_any_version() {
+    let stream = |data: &[u8]| compression::compress(Compression::Snappy, None, data);
+    let records = sample_records();
+    let mut data = [stream(&records[..5]), stream(&records[5..])].concat();
+    data[8..16].copy_from_slice(&[1, 0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(stored_from_kafka(with_data(Compression::Snappy, &data)).unwrap(), sample());
+    assert_eq!(stored_from_kafka(with_data(Compression::Snappy, &data[..data.len() - 1])), None);
+}
+
+#[test]
+fn kafka_batch_gets_valid_header_names() {
+    let mut records = sample_records().to_vec();
+    let name = records.iter().position(|byte| *byte == b'h').unwrap();
+    records[name] = 0xe9;
+    let mut expected = sample();
+    expected[0].headers = vec![header("\u{fffd}", None)];
+    for algorithm in [Compression::Unspecified, Compression::Lz4] {
+        let batch = with_data(algorithm, &compression::compress(algorithm, None, &records));
+        assert_eq!(stored_from_kafka(batch).unwrap(), expected);
+    }
+}
+
 #[test]
 fn zstd_window_is_limited() {
     let records = sample_records();

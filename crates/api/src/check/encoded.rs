@@ -19,13 +19,14 @@ use crate::v1::{EncodedBatch, Message};
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
 pub fn encoded_batch(batch: &EncodedBatch, payload_bytes_max: u64) -> Result<(RecordBatch, Records), Status> {
-    let (parsed, records) = open(batch, ENCODED_BATCH_BYTES_MAX, false)?;
+    let parsed = parse(batch, ENCODED_BATCH_BYTES_MAX, false)?;
+    let records = parsed.open().map_err(malformed)?;
     record_sizes(&records, usize::try_from(payload_bytes_max).unwrap_or(usize::MAX))?;
-    Ok((parsed, records))
+    Ok((parsed.with_correct_timestamp(&records), records))
 }
 
-/// Like [`encoded_batch`], for a batch of the Kafka gateway. It also accepts a [`large_record`], and a batch that
-/// `is_transactional`.
+/// Like [`encoded_batch`], for a batch of the Kafka gateway. It also accepts a [`large_record`], a batch that
+/// `is_transactional`, and one that can be [normalized](RecordBatch::normalized).
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -34,14 +35,19 @@ pub fn kafka_batch(
     is_transactional: bool,
     inline_max: u64,
 ) -> Result<(RecordBatch, Records), Status> {
-    let (parsed, records) = open(batch, DECOMPRESSED_BYTES_MAX, is_transactional)?;
+    let parsed = parse(batch, DECOMPRESSED_BYTES_MAX, is_transactional)?;
+    let (parsed, records) = match parsed.open() {
+        Ok(records) => (parsed, records),
+        Err(error @ BatchError::Malformed(_)) => parsed.normalized().ok_or_else(|| malformed(error))?,
+        Err(error) => return Err(malformed(error)),
+    };
     if let Some(message) = large_record(&records, inline_max) {
         fields(&message, "batch.records[0]")?;
     } else {
-        batch_size(batch, ENCODED_BATCH_BYTES_MAX)?;
+        batch_size(parsed.as_bytes(), ENCODED_BATCH_BYTES_MAX)?;
         record_sizes(&records, usize::MAX)?;
     }
-    Ok((parsed, records))
+    Ok((parsed.with_correct_timestamp(&records), records))
 }
 
 /// Returns the record of a batch that has exactly one, with a value of more than `inline_max` bytes. Returns `None` for
@@ -52,12 +58,8 @@ pub fn large_record(records: &Records, inline_max: u64) -> Option<Message> {
     (is_large && record.headers().count() <= RECORD_HEADERS_MAX).then(|| records.message(0))
 }
 
-fn open(
-    batch: &EncodedBatch,
-    bytes_max: usize,
-    is_transactional: bool,
-) -> Result<(RecordBatch, Records), Status> {
-    batch_size(batch, bytes_max)?;
+fn parse(batch: &EncodedBatch, bytes_max: usize, is_transactional: bool) -> Result<RecordBatch, Status> {
+    batch_size(&batch.records, bytes_max)?;
     let parsed = RecordBatch::parse(batch.records.clone()).map_err(malformed)?;
     // The batches of a transaction have a reserved producer ID.
     if !is_transactional {
@@ -72,12 +74,11 @@ fn open(
             producer(&shared, "batch")?;
         }
     }
-    let records = parsed.open().map_err(malformed)?;
-    Ok((parsed.with_correct_timestamp(&records), records))
+    Ok(parsed)
 }
 
-fn batch_size(batch: &EncodedBatch, max: usize) -> Result<(), Status> {
-    let bytes = batch.records.len();
+fn batch_size(encoded: &[u8], max: usize) -> Result<(), Status> {
+    let bytes = encoded.len();
     if bytes > max {
         let problem = format!("is {bytes} bytes long, at most {max} are allowed");
         return Err(too_large(&invalid("batch.records", problem)));
