@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::frame::{Decoded, decode_request, encode_response};
+use crate::frame::{Decoded, decode_request, encode_response, with_correlation_id};
 use crate::{DecodeError, Field, messages};
 
 /// The request of an API.
@@ -87,6 +87,8 @@ macro_rules! apis {
         #[allow(missing_docs, reason = "each variant has the name of its API")]
         pub enum AnyResponse {
             $($name(messages::$response),)*
+            /// The result of [`Self::into_encoded`].
+            Encoded(Bytes),
         }
 
         impl AnyResponse {
@@ -96,7 +98,13 @@ macro_rules! apis {
                     $(Self::$name(response) => {
                         encode_response::<messages::$request>(version, correlation_id, response)
                     })*
+                    Self::Encoded(bytes) => with_correlation_id(correlation_id, bytes.clone()),
                 }
+            }
+
+            /// Returns the part of the frame that follows the correlation ID, which several responses can share.
+            pub fn into_encoded(self, version: i16) -> Bytes {
+                Bytes::from(self.encode(version, 0)[1..].concat()).slice(size_of::<i32>()..)
             }
         }
 

@@ -99,6 +99,12 @@ pub fn encode_response<Q: Request>(version: i16, correlation_id: i32, response: 
     writer.finish()
 }
 
+/// Returns the frame of a response whose `rest` follows `correlation_id`.
+pub(crate) fn with_correlation_id(correlation_id: i32, rest: Bytes) -> Vec<Bytes> {
+    let size = i32::try_from(size_of::<i32>() + rest.len()).expect("a message is smaller than 2 GiB");
+    vec![Bytes::copy_from_slice([size, correlation_id].map(i32::to_be_bytes).as_flattened()), rest]
+}
+
 /// Decodes the response to a request of the type `Q`, and returns it with its correlation ID.
 ///
 /// # Errors

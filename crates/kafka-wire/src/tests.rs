@@ -5,7 +5,7 @@ use crate::messages::{
     ApiVersionsRequest, ApiVersionsResponse, FetchRequest, FetchResponse, FetchResult, ListGroupsRequest,
     MetadataRequest,
 };
-use crate::{DecodeError, Records, Topic};
+use crate::{AnyResponse, DecodeError, Records, Topic};
 
 #[test]
 fn flexible_versions_have_varints_and_tags() {
@@ -65,4 +65,13 @@ fn flexible_string_has_the_same_limit() {
 fn invalid_utf8_is_replaced() {
     let decoded = decode_request::<ListGroupsRequest>(0, Bytes::from_static(b"\0\x04caf\xe9"), 0);
     assert_eq!(decoded.unwrap().client_id, "caf\u{fffd}");
+}
+
+#[test]
+fn encoded_response_gets_its_correlation_id() {
+    let response = || AnyResponse::Metadata(Default::default());
+    for version in [1, 12] {
+        let encoded = AnyResponse::Encoded(response().into_encoded(version));
+        assert_eq!(encoded.encode(version, 7).concat(), response().encode(version, 7).concat());
+    }
 }
