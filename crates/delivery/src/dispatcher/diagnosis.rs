@@ -14,7 +14,7 @@ use trunkline_types::MessageId;
 
 pub use clients::{ClientOrigin, ClientReport, Pause, StreamCredit};
 
-use super::client::{Client, KeyShard};
+use super::client::{Client, Key, KeyShard};
 use super::effect::Event;
 use super::ledger::{DeliveryHistory, Ledger, Outstanding};
 use super::merge::Merge;
@@ -164,6 +164,7 @@ pub(super) fn diagnose<M: Payload>(
         next,
         id,
         history,
+        key: outstanding.key(id).or(history.key),
         is_held,
         clients: &clients,
     };
@@ -219,6 +220,7 @@ struct OldestMessage<'a> {
     next: MessageId,
     id: MessageId,
     history: &'a DeliveryHistory,
+    key: Option<Key>,
     is_held: bool,
     clients: &'a [ClientStatus],
 }
@@ -254,9 +256,7 @@ impl OldestMessage<'_> {
 
     /// Returns the connected clients whose key shard contains the message.
     fn eligible_clients(&self) -> impl Iterator<Item = &ClientStatus> {
-        self.clients
-            .iter()
-            .filter(|status| status.report.shard.is_none_or(|shard| shard.contains(self.history.key)))
+        self.clients.iter().filter(|status| status.report.shard.is_none_or(|shard| shard.contains(self.key)))
     }
 
     fn since_attempt_ms(&self) -> u64 {
@@ -293,7 +293,7 @@ impl OldestMessage<'_> {
 
     fn missing_client(&self) -> Stall {
         let shard = self.clients.first().and_then(|status| status.report.shard);
-        match shard.zip(self.history.key) {
+        match shard.zip(self.key) {
             Some((KeyShard { count, .. }, key)) => {
                 Stall::MissingShard(KeyShard { index: KeyShard::index_of(key, count), count })
             }

@@ -10,7 +10,7 @@
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
 //! | `copies` | Redriven copies that wait for the message that they replace. |
 //! | `decisions` | The decisions that bind later dispatchers. |
-//! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
+//! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys`, `unindexed` and `ready` for their order. |
 //! | `errors` | The error texts of nacks. |
 //! | `receipts` | Detects the streams that do not read. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
@@ -28,6 +28,7 @@ mod outstanding;
 mod ready;
 mod receipts;
 mod redelivery;
+mod unindexed;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -490,7 +491,7 @@ impl Ledger {
     /// Acknowledges the message of `first`, and those after it and below `limit` that its client holds in the same run.
     /// Returns the ID after them.
     ///
-    /// Returns `None` and changes nothing unless `first` is the only delivery of a message without a key, and still lasts.
+    /// Returns `None` and changes nothing unless `first` is the only delivery of a message in no key queue, and still lasts.
     pub(super) fn acknowledge_held_run(
         &mut self,
         first: Delivery,
@@ -498,7 +499,7 @@ impl Ledger {
         now_ms: u64,
     ) -> Option<MessageId> {
         let is_first_attempt = first.fencing_token == self.signer.fencing_token && first.attempt == 1;
-        if !is_first_attempt || !self.outstanding.is_first_unkeyed_delivery(first.id) {
+        if !is_first_attempt || !self.outstanding.is_first_plain_delivery(first.id) {
             return None;
         }
         self.record_progress(first.id);

@@ -335,6 +335,34 @@ impl Merge {
     }
 }
 
+/// Translates a series of IDs in one direction, with one lookup per segment. No sweep may happen in between.
+#[derive(Debug, Default)]
+pub(crate) struct Translator {
+    /// The first ID of the last lookup, and the other form of it and of the rest of its segment.
+    last: (MessageId, Range<MessageId>),
+}
+
+impl Translator {
+    /// See [`Merge::packed`].
+    pub(crate) fn packed(&mut self, merge: &Merge, merged: MessageId) -> Option<MessageId> {
+        if merge.is_identity() { Some(merged) } else { self.translate(&merge.by_merged, merged) }
+    }
+
+    /// See [`Merge::merged`].
+    pub(crate) fn merged(&mut self, merge: &Merge, packed: MessageId) -> MessageId {
+        self.translate(&merge.by_packed, packed).unwrap_or_else(|| merge.merged(packed))
+    }
+
+    fn translate(&mut self, segments: &Segments, id: MessageId) -> Option<MessageId> {
+        let (start, other) = &self.last;
+        if *start <= id && id - *start < other.end - other.start {
+            return Some(other.start + (id - *start));
+        }
+        self.last = (id, translate_start(segments, id)?);
+        Some(self.last.1.start)
+    }
+}
+
 /// Returns the other form of `id` and of the rest of its segment, or `None` if it has no segment.
 fn translate_start(segments: &Segments, id: MessageId) -> Option<Range<MessageId>> {
     let (&start, other) = segments.range(..=id).next_back()?;

@@ -14,6 +14,7 @@ pub(super) use reads::{ReadNeed, ReadScheduler};
 
 use super::effect::{Effect, NewMessages, StoreRead};
 use super::ledger::Ledger;
+use super::merge::Translator;
 use super::packed::{pack, unpack};
 use super::payload::{Payload, id_count, with_ids};
 use super::skips::{Skips, skip_removed};
@@ -165,7 +166,7 @@ impl<M: Payload> Prefetcher<M> {
             return self.on_refetch(now_ms, request.from, messages, ledger);
         }
         let (mut count, mut gap_count, mut skipped) = (0_u64, 0_u64, IntervalSet::new());
-        let mut window_end = ledger.window_end();
+        let (mut window_end, mut translator) = (ledger.window_end(), Translator::default());
         for (packed, message) in messages {
             count += 1;
             if message.removed() > 0 {
@@ -175,7 +176,7 @@ impl<M: Payload> Prefetcher<M> {
                 window_end = ledger.window_end();
                 continue;
             }
-            let id = ledger.merge().merged(packed);
+            let id = translator.merged(ledger.merge(), packed);
             // A read can exceed its request, because it ends with a whole batch.
             if id >= window_end {
                 has_more = true;

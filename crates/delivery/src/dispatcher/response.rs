@@ -10,7 +10,7 @@ use trunkline_types::{MessageId, Partition};
 use super::dead_letters::POSTPONE_MS;
 use super::effect::{DeliveredMessage, Effect, Pop};
 use super::ledger::{Attempt, KeyOwner, Ledger};
-use super::merge::Merge;
+use super::merge::{Merge, Translator};
 use super::messages::MessageState;
 use super::payload::{BatchSize, Payload};
 use super::policy::{AckMode, KeyDelivery};
@@ -89,9 +89,10 @@ impl<'a, M: Payload> Response<'a, M> {
     /// Returns the deliveries, with one signature for each run of consecutive IDs that have the same attempt number.
     fn sign(mut self, key: TokenKey, merge: &Merge) -> Vec<DeliveredMessage<M>> {
         if !merge.is_identity() {
+            let mut translator = Translator::default();
             for DeliveredMessage { token, order, .. } in &mut self.deliveries {
                 *order = token.id.0;
-                token.id = merge.packed(token.id).expect("an unfinished message has a segment");
+                token.id = translator.packed(merge, token.id).expect("an unfinished message has a segment");
             }
         }
         let runs = self.deliveries.chunk_by_mut(|one, next| {
@@ -235,15 +236,14 @@ impl<'a, M: Payload> Response<'a, M> {
             let key = ledger.policy().key_of(prefetcher.buffer().get(id).ok_or(Blocked::Evicted(id))?);
             let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
             let outstanding = ledger.outstanding();
-            if is_other_shard
+            let must_wait = is_other_shard
                 || self.excluded_partition(id, state).is_some()
                 || ledger.is_waiting_copy(id)
                 || outstanding.inherited_delay(id, self.now_ms).is_some()
                 || outstanding
                     .inherited(id)
-                    .is_some_and(|counts| ledger.policy().is_failing(counts.deliveries))
-                || !outstanding.is_free(key, &self.owner)
-            {
+                    .is_some_and(|counts| ledger.policy().is_failing(counts.deliveries));
+            if must_wait || !state.ledger.outstanding_mut().is_free(key, &self.owner) {
                 defer_next(self.now_ms, state);
             } else {
                 self.offer(id, state)?;
@@ -254,8 +254,8 @@ impl<'a, M: Payload> Response<'a, M> {
         }
     }
 
-    /// Adds the new messages from `first` on and below `limit` as one run, as long as they have no key and no failed
-    /// attempts. Returns the first ID after them.
+    /// Adds the new messages from `first` on and below `limit` as one run, as long as they need no key queue and have no
+    /// failed attempts. Returns the first ID after them.
     ///
     /// The response must end with the new message before `first`. That shows that its batch has no suspect.
     fn add_run(&mut self, first: MessageId, limit: MessageId, state: &mut MessageState<M>) -> MessageId {
@@ -266,9 +266,16 @@ impl<'a, M: Payload> Response<'a, M> {
             && self.excluded_partition(end, state).is_none()
             && state.ledger.outstanding().inherited(end).is_none()
             && let Ok(message) = self.check(end, state)
-            && state.ledger.policy().key_of(message).is_none()
         {
-            self.push(end, message.clone(), Attempt::FIRST, state);
+            let (key, message) = (state.ledger.policy().key_of(message), message.clone());
+            let is_plain = key.is_none_or(|key| {
+                self.pop.shard.is_none_or(|shard| shard.contains(Some(key)))
+                    && state.ledger.outstanding_mut().add_unindexed(end, key, self.pop, &self.owner)
+            });
+            if !is_plain {
+                break;
+            }
+            self.push(end, message, Attempt::FIRST, state);
             end += 1;
         }
         let due_ms = self.now_ms + state.ledger.ack_deadline_ms(&self.pop.options);

@@ -1,7 +1,7 @@
 //! The messages that clients hold, indexed by ID, by client and by ack deadline.
 //!
 //! Consecutive messages with the same state form a *run*, which has one entry in each index. A response of new
-//! messages without keys is a single run, and acknowledging them in order only shortens it. Consecutive messages
+//! messages that are in no key queue is a single run, and acknowledging them in order only shortens it. Consecutive messages
 //! that get the same new ack deadline stay together. Any other change to a message first splits it off into a run of its
 //! own.
 
@@ -12,7 +12,7 @@ use trunkline_types::MessageId;
 
 use super::history::DeliveryHistory;
 use super::keys::KeyOwner;
-use crate::dispatcher::client::Client;
+use crate::dispatcher::client::{Client, Key};
 
 /// The client that holds a message, and its ack deadline.
 #[derive(Clone, Debug)]
@@ -89,6 +89,13 @@ impl HeldMessages {
     pub(super) fn history_mut(&mut self, id: MessageId) -> Option<&mut DeliveryHistory> {
         self.isolate(id);
         Some(&mut self.runs.get_mut(&id)?.state.history)
+    }
+
+    /// Gives the held message `id` a run of its own, which has `key`.
+    pub(super) fn set_key(&mut self, id: MessageId, key: Key) {
+        self.isolate(id);
+        let state = &mut self.runs.get_mut(&id).expect("a client holds the message").state;
+        (state.history.key, state.earlier.0.key) = (Some(key), Some(key));
     }
 
     /// Returns the held IDs in `range`, in ascending order.

@@ -15,6 +15,7 @@ const RATE_LIMITED_MAX: u8 = 10;
 /// dead-letter it.
 #[derive(Clone, Debug)]
 pub(crate) struct DeliveryHistory {
+    /// `None` also while the key is unindexed. See [`Outstanding::key`](super::Outstanding::key).
     pub(crate) key: Option<Key>,
     /// The failed attempts under earlier dispatchers.
     inherited: AttemptCounts,

@@ -12,8 +12,9 @@ use trunkline_types::MessageId;
 
 use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
-use super::keys::{Head, KeyOwner, KeyQueues};
+use super::keys::{Head, KeyOwner, KeyQueue, KeyQueues};
 use super::ready::{Rank, Ready};
+use super::unindexed::UnindexedKeys;
 use crate::dispatcher::client::{Client, Key, KeyShard};
 use crate::dispatcher::effect::Pop;
 use crate::dispatcher::policy::{KeyDelivery, Policy};
@@ -68,6 +69,8 @@ pub(crate) struct Outstanding {
     /// The messages that are being pushed to the dead-letter topic.
     dead_lettering: BTreeMap<MessageId, DeliveryHistory>,
     keys: KeyQueues,
+    /// The keys of the delivered messages that are not in `keys`.
+    unindexed: UnindexedKeys,
     ready: Ready,
     /// The failed attempts of unacknowledged messages under earlier dispatchers.
     inherited: BTreeMap<MessageId, AttemptCounts>,
@@ -87,6 +90,7 @@ impl Outstanding {
 
     /// Adopts `policy`. A message that is now out of attempts no longer waits for its retry delay.
     pub(super) fn set_policy(&mut self, policy: Policy) {
+        self.index_keys();
         if std::mem::replace(&mut self.policy, policy).attempts_max == policy.attempts_max {
             return;
         }
@@ -198,6 +202,7 @@ impl Outstanding {
     /// Returns the history of a message that a client holds, and whether it is the lowest unacknowledged message
     /// of its key.
     pub(super) fn held_mut(&mut self, id: MessageId) -> Option<(&mut DeliveryHistory, bool)> {
+        self.index_key_of(id);
         let history = self.delivered.history_mut(id)?;
         let is_first_of_key = self.keys.is_first(history.key, id);
         Some((history, is_first_of_key))
@@ -219,8 +224,58 @@ impl Outstanding {
     }
 
     /// Returns whether a new message with this key can be delivered to `owner` now.
-    pub(crate) fn is_free(&self, key: Option<Key>, owner: &KeyOwner) -> bool {
+    pub(crate) fn is_free(&mut self, key: Option<Key>, owner: &KeyOwner) -> bool {
+        if key.is_some() && !self.unindexed.is_open_to(owner) {
+            self.index_keys();
+        }
         self.keys.is_free(key, owner)
+    }
+
+    /// Returns the key of a delivered or pending message.
+    pub(crate) fn key(&self, id: MessageId) -> Option<Key> {
+        self.history(id)?.key.or_else(|| self.unindexed.get(id))
+    }
+
+    /// Records the key of the new message `id` without a key queue, if that is possible. If so, the caller must deliver the
+    /// message to `owner`, the recipient of `pop`, as one without a key.
+    pub(crate) fn add_unindexed(&mut self, id: MessageId, key: Key, pop: &Pop, owner: &KeyOwner) -> bool {
+        let needs_queue =
+            self.policy.key_delivery == KeyDelivery::OneAtATime || pop.options.acks_in_key_order;
+        let is_added =
+            !needs_queue && self.unindexed.is_open_to(owner) && self.keys.is_free(Some(key), owner);
+        if is_added {
+            self.unindexed.push(id, key, owner);
+        }
+        is_added
+    }
+
+    /// Moves all unindexed keys to their queues. No message waits in those, so `ready` does not change.
+    fn index_keys(&mut self) {
+        let Some((owner, keys)) = self.unindexed.take() else { return };
+        for (id, key) in keys {
+            self.delivered.set_key(id, key);
+            self.keys.update(key, |queue| {
+                queue.delivered.insert(id);
+                queue.owner = Some(owner.clone());
+            });
+        }
+    }
+
+    /// Runs before the state of the held message `id` changes, except for its ack or its ack deadline.
+    fn index_key_of(&mut self, id: MessageId) {
+        if self.unindexed.get(id).is_some() {
+            self.index_keys();
+        }
+    }
+
+    /// Changes the queue of `key` with `add`, which adds a message to it.
+    fn add_to_queue<T>(&mut self, key: Key, add: impl FnOnce(&mut KeyQueue) -> T) {
+        // A key that is already blocked has no unindexed message, so it does not slow down the other keys.
+        if self.keys.get(key).is_none_or(|queue| queue.waiting.is_empty()) {
+            self.index_keys();
+        }
+        self.keys.update(key, add);
+        self.refresh(key);
     }
 
     /// Returns the pending IDs in ascending order.
@@ -341,6 +396,9 @@ impl Outstanding {
         pop: &Pop,
         held_ms: Range<u64>,
     ) -> Attempt {
+        if key.is_some_and(|key| !self.contains(id) && self.add_unindexed(id, key, pop, &pop.into())) {
+            return self.assign(id..id + 1, (self.initial_history(id, None), None), pop, held_ms);
+        }
         let earlier = match self.take_delivered(id) {
             Some(Delivered { history, assignment, .. }) => (history, Some(assignment)),
             None => (self.take_history(id, key), None),
@@ -348,7 +406,7 @@ impl Outstanding {
         self.assign(id..id + 1, earlier, pop, held_ms)
     }
 
-    /// Records the first delivery of `ids`, which have no keys and no earlier attempts, to the client of `pop`.
+    /// Records the first delivery of `ids`, which have no earlier attempts and at most unindexed keys, to the client of `pop`.
     pub(crate) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
         if !ids.is_empty() {
             self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, held_ms);
@@ -380,12 +438,11 @@ impl Outstanding {
     fn insert_delivered(&mut self, ids: Range<MessageId>, delivered: Delivered) {
         if let Some(key) = delivered.history.key {
             assert_eq!(ids.end - ids.start, 1, "a message with a key has a run of its own");
-            self.keys.update(key, |queue| {
+            let may_continue = self.policy.key_delivery != KeyDelivery::OneAtATime;
+            self.add_to_queue(key, |queue| {
                 queue.delivered.insert(ids.start);
-                queue.owner = (self.policy.key_delivery != KeyDelivery::OneAtATime)
-                    .then(|| delivered.assignment.owner.clone());
+                queue.owner = may_continue.then(|| delivered.assignment.owner.clone());
             });
-            self.refresh(key);
         }
         self.delivered.insert(ids, delivered);
     }
@@ -394,6 +451,7 @@ impl Outstanding {
     /// consecutive attempts that went to its last client.
     pub(super) fn remove(&mut self, id: MessageId) -> u32 {
         self.inherited.remove(&id);
+        self.unindexed.remove(id..id + 1);
         if let Some(history) = self.delivered.shorten_run(id..id + 1) {
             return history.since;
         }
@@ -403,15 +461,16 @@ impl Outstanding {
         delivered.or(pending).or(dead_lettered).map_or(1, |history| history.since)
     }
 
-    /// Returns whether a client holds message `id`, which has no key and which this dispatcher has delivered only once.
-    pub(super) fn is_first_unkeyed_delivery(&self, id: MessageId) -> bool {
+    /// Returns whether a client holds message `id`, which is in no key queue and which this dispatcher has delivered only once.
+    pub(super) fn is_first_plain_delivery(&self, id: MessageId) -> bool {
         self.delivered.get(id).is_some_and(|held| held.history.attempt == 1 && held.history.key.is_none())
     }
 
-    /// Removes the first of `ids`, which a client must hold and which must have no key, and the others of the same run.
+    /// Removes the first of `ids`, which a client must hold and which must be in no key queue, and the others of the same run.
     /// Returns the ID after them.
     pub(super) fn remove_run(&mut self, ids: Range<MessageId>) -> MessageId {
         let end = self.delivered.remove_run(ids.clone());
+        self.unindexed.remove(ids.start..end);
         self.inherited.extract_if(ids.start..end, |_, _| true).for_each(drop);
         end
     }
@@ -568,8 +627,7 @@ impl Outstanding {
         let (key, counts) = (history.key, history.counts());
         self.dead_lettering.insert(id, history);
         if let Some(key) = key {
-            self.keys.update(key, |queue| queue.dead_lettering.insert(id));
-            self.refresh(key);
+            self.add_to_queue(key, |queue| queue.dead_lettering.insert(id));
         }
         counts
     }
@@ -638,10 +696,7 @@ impl Outstanding {
             self.delayed.insert((not_before_ms, id));
         }
         match key {
-            Some(key) => {
-                self.keys.update(key, |queue| queue.waiting.insert(id));
-                self.refresh(key);
-            }
+            Some(key) => self.add_to_queue(key, |queue| queue.waiting.insert(id)),
             None if !is_delayed => {
                 let rank = self.classify(id);
                 self.ready.add(id, None, rank);
@@ -681,6 +736,7 @@ impl Outstanding {
     }
 
     fn take_delivered(&mut self, id: MessageId) -> Option<Delivered> {
+        self.index_key_of(id);
         let delivered = self.delivered.take(id)?;
         if let Some(key) = delivered.history.key {
             self.keys.update(key, |queue| queue.delivered.remove(&id));

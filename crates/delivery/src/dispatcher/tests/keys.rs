@@ -60,6 +60,29 @@ fn stream_keeps_receiving_its_key() {
 }
 
 #[test]
+fn keys_of_a_single_client_are_held_in_runs() {
+    let mut harness = keyed(&[1, 2, 0, 1, 2, 3, 1, 3], AckMode::Explicit);
+    let runs = |harness: &Harness| harness.dispatcher.messages.ledger.outstanding().holders().count();
+    let held = tokens(&harness.pop(stream("s"), &[], 6));
+    assert_eq!(runs(&harness), 2, "the first message, and the others");
+    harness.ack(&held[..2]);
+    harness.ack(&held[5..]);
+    assert_eq!(runs(&harness), 1);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(8, 1)], "the stream still has key 1, but not key 3");
+    harness.ack(&held[3..4]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(7, 1)]);
+}
+
+#[test]
+fn blocked_key_leaves_the_other_keys_in_runs() {
+    let mut harness = keyed(&[1, 2, 3, 2, 3, 1, 2], AckMode::Explicit);
+    let first = tokens(&harness.pop(stream("s"), &[], 1));
+    harness.nack(&[(first[0], Some(5_000))]).unwrap();
+    assert_eq!(ids(&harness.pop(stream("s"), &[], 9)), [(2, 1), (3, 1), (4, 1), (5, 1), (7, 1)]);
+    assert_eq!(harness.dispatcher.messages.ledger.outstanding().holders().count(), 3);
+}
+
+#[test]
 fn client_keeps_later_messages_after_nack() {
     let mut harness = keyed(&[1, 2, 1, 2, 1], AckMode::Explicit);
     let a = tokens(&harness.pop(named("a"), &[], 3));
