@@ -1,6 +1,7 @@
 //! The on-disk format and all access to it.
 //!
 //! - [`keys`] defines the format, and [`recover`] loads it at startup.
+//! - [`journal`] lies between all other modules and the database, and stores the rows of the index in bulk.
 //! - [`write_batcher`] collects the worker's writes, and [`loader`] runs its reads in the background.
 //! - [`rows`], [`tails`] and [`payloads`] read and edit rows for any task.
 //! - [`chunks`] writes large payloads, and [`index_cursors`] finds how much of the index is on disk.
@@ -9,6 +10,7 @@
 
 pub(crate) mod chunks;
 pub(crate) mod index_cursors;
+pub(crate) mod journal;
 pub(crate) mod keys;
 pub(crate) mod loader;
 pub(crate) mod log_batch;

@@ -66,6 +66,7 @@ use trunkline_api::admin_v1::NodeReport;
 use trunkline_cluster::{Service, Shutdown, replaced};
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_rpc::Router;
+use trunkline_types::ByteSizeExt as _;
 
 use disk::chunks::ChunkDisk;
 use disk::recover::SavedRoles;
@@ -86,6 +87,7 @@ use rpc_context::diverged::DivergedGroups;
 use worker::status::StoreStats;
 use worker::{Worker, WorkerInit};
 
+pub use disk::journal::JournaledStorage;
 pub use disk::keys::COLUMN_FAMILIES;
 pub use error::StartError;
 pub use options::Options;
@@ -112,6 +114,8 @@ pub fn start(
         options.validate().map_err(StartError::Options)?;
         let me = ctx.identity.node;
         ctx.map().member(me).ok_or(StartError::NotInMap(me))?;
+        let journal = disk::recover::open(storage, options.journal_bytes.as_usize()).await?;
+        let storage: Arc<dyn Storage> = Arc::new(journal.clone());
         let (map, drained_in) = SavedRoles::load(&*storage, ctx.map()).await?;
         let layout = Layout::new(map, me).ok_or(StartError::NotInMap(me))?;
         let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
@@ -141,6 +145,7 @@ pub fn start(
             metrics,
         };
         let compaction = compaction::Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
+        rpc.ctx.process.spawn("store-pack", pack_journal(journal, rpc.ctx.clone(), shutdown.clone()));
         let init = WorkerInit {
             schedulers: Schedulers::new(rpc.clone(), registry),
             options,
@@ -165,6 +170,15 @@ pub fn start(
             drained: Box::pin(drained(stats)),
         })
     })
+}
+
+/// Packs the journal until the shutdown. A failure stops the process, because writes would soon wait forever.
+async fn pack_journal(journal: JournaledStorage, ctx: NodeContext, shutdown: Shutdown) {
+    tokio::select! {
+        biased;
+        () = shutdown.stopped() => {}
+        error = journal.keep_packing() => ctx.process.fail(&format!("the store cannot write its index: {error}")),
+    }
 }
 
 /// Completes when no push is waiting for a result, or after [`DRAIN_MAX`].

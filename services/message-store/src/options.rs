@@ -18,6 +18,10 @@ pub struct Options {
     /// datacenter serves. Default: 1,152 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub record_cache_bytes: ByteSize,
+    /// The size at which the journal of index changes is written to the index in bulk. A larger journal saves CPU time with many
+    /// topics. It takes about three times its size in memory, and is read at every start. Default: 16 MiB. From 1 KiB to 1 GiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
+    pub journal_bytes: ByteSize,
     /// The maximum bytes of old records in flight to one replica that is catching up. The limit keeps old
     /// records from delaying the replication of new ones. Default: 4 MiB. Minimum: 64 KiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
@@ -43,6 +47,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             record_cache_bytes: ByteSize(RECENT_RECORDS_BYTES_DEFAULT as u64),
+            journal_bytes: ByteSize::mib(16),
             catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
             scrub_interval: Duration::from_secs(14 * 24 * 3_600),
@@ -58,6 +63,9 @@ impl Options {
     /// # Errors
     /// Returns a message that names the invalid configuration key and its limit.
     pub fn validate(&self) -> Result<(), String> {
+        if !(ByteSize::kib(1)..=ByteSize::gib(1)).contains(&self.journal_bytes) {
+            return Err("journal-bytes must be from 1 KiB to 1 GiB".to_owned());
+        }
         if self.catch_up_bytes < ByteSize::kib(64) {
             return Err("catch-up-bytes must be at least 64 KiB".to_owned());
         }

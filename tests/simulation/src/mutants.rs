@@ -69,7 +69,7 @@ use destroyed_disks::BelievesDestroyedDisks;
 use duplicates::Dedupe;
 use entries::{BrokenConsensus, OrderingBug};
 use lying_disk::LyingDisk;
-use storage_bug::{DropsCursor, KeepsChunks, with_bug};
+use storage_bug::{DeletesWholeJournal, DropsCursor, KeepsChunks, SkipsJournal, with_bug};
 
 /// How long a [`LyingDisk`] delays its writes.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
@@ -199,6 +199,10 @@ crate::named_enum! {
         ScrubEndsEarly = "end a scrubbing pass after its first page",
         /// A store deletes the record of a large message, but not its chunks.
         ChunksKept = "keep the chunks of a deleted large payload",
+        /// A store keeps its latest index rows only in memory.
+        JournalSkipped = "keep new index rows only in memory",
+        /// A store deletes the commits that it wrote while it was packing earlier ones.
+        WholeJournalDeleted = "delete commits of the journal that are not packed",
         /// Stores report only logs with durable records, so a log whose first payload is lost is never closed.
         EmptyLogsUnreported = "report only logs that have durable records",
         /// Stores do not report the dependencies of batches, so a batch overtakes the earlier pushes in other logs.
@@ -538,6 +542,8 @@ impl PortHooks for MutantHooks {
                 self.full.storage(identity.node, storage)
             }
             Mutant::ScrubEndsEarly => with_bug(storage, DropsCursor),
+            Mutant::JournalSkipped => with_bug(storage, SkipsJournal),
+            Mutant::WholeJournalDeleted => with_bug(storage, DeletesWholeJournal),
             Mutant::ChunksKept => with_bug(storage, KeepsChunks),
             Mutant::DroppedIndexKept | Mutant::SpaceNotReclaimed if identity.role == Role::MessageStore => {
                 let ctx = lock(&self.contexts)[&identity.node].clone();

@@ -370,6 +370,8 @@ impl Plan {
     /// Returns the service options for the run.
     pub fn options(&self) -> Options {
         let mut options = Options { load_percent: if self.is_busy { 100 } else { 0 }, ..Options::default() };
+        // Stores then pack their journals many times in a run, so that crashes interrupt it.
+        options.message_store.journal_bytes = ByteSize::kib(32);
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
         options.push.chunk_bytes = ByteSize(CHUNK_BYTES);
         if self.moves_leader {

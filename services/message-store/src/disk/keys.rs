@@ -2,6 +2,8 @@
 //!
 //! Numbers in keys are big-endian so that they sort numerically. Decoders return `None` for malformed input.
 //! Golden tests pin the encodings, and the row `meta/format` stores the format version.
+//!
+//! The column families that change with every batch have these rows only above the [journal](super::journal).
 
 mod fields;
 mod meta;
@@ -60,8 +62,7 @@ pub(crate) const MERGES: ColumnFamily = ColumnFamily::new("merges");
 /// [`TailMarker`] → nothing. The batches that end with discarded records, and wait for the trim of their messages.
 pub(crate) const TAILS: ColumnFamily = ColumnFamily::new("tails");
 /// (topic, producer) → the ranges of its sequence numbers that have IDs.
-pub(crate) const PRODUCERS: ColumnFamily =
-    ColumnFamily::new("producers").with_access(AccessPattern::ReadAtStart);
+pub(crate) const PRODUCERS: ColumnFamily = ColumnFamily::new("producers");
 /// (log number, sequence) → (payload number, payload description), for records with large payloads.
 pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::new("payloads");
 /// (payload number, chunk index) → the chunk's bytes.
@@ -71,7 +72,7 @@ pub(crate) const CHUNKS: ColumnFamily =
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
 /// The topic's [`TransactionBounds`] follow, unless they are the default. The last one is omitted if it is 0.
-pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
+pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks");
 /// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
 pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
 /// (topic, last ID) → (first ID, the highest timestamp of these messages plus 1, or 0 if they have none).
@@ -95,6 +96,8 @@ pub(crate) const KEY_INDEXES: ColumnFamily = ColumnFamily::new("key-indexes");
 pub(crate) const KEY_BLOCKS: ColumnFamily = ColumnFamily::for_payloads("key-blocks")
     .in_background()
     .with_access(AccessPattern::Appended { prefix: 16 });
+/// Commit number → the changes of one write that the [journal](super::journal) has not packed yet.
+pub(crate) const JOURNAL: ColumnFamily = ColumnFamily::new("journal");
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 
@@ -128,7 +131,16 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     TIMESTAMPS,
     KEY_INDEXES,
     KEY_BLOCKS,
+    JOURNAL,
 ];
+
+pub(crate) fn journal_key(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+pub(crate) fn decode_journal_key(key: &[u8]) -> Option<u64> {
+    FieldReader(key).number()
+}
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.
 pub(crate) fn record_key(log: LogNo, seq: Sequence) -> Bytes {

@@ -12,6 +12,7 @@ use trunkline_replication::IncarnationTracker;
 use trunkline_types::{Bucket, ClusterMap, Incarnation, Lane, MessageId, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
+use crate::disk::journal::JournaledStorage;
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
 use crate::disk::payloads;
 use crate::disk::rows::RowScanner;
@@ -48,7 +49,6 @@ pub(crate) async fn recover(
     me: NodeId,
     incarnation: Incarnation,
 ) -> Result<Recovered, StartError> {
-    check_format(storage).await?;
     let (mut copying, mut incarnations, mut orphans) =
         (BTreeMap::new(), IncarnationTracker::default(), Batch::new());
     let (mut checkpoints, mut diverged) = (BTreeMap::new(), Vec::new());
@@ -182,21 +182,27 @@ async fn recover_unsequenced(
     Ok(unsequenced)
 }
 
-/// Checks the format version, or writes it if the storage is new.
-async fn check_format(storage: &dyn Storage) -> Result<(), StartError> {
+/// Checks the format version of `disk`, and reads its journal, which is full at `journal_bytes`.
+///
+/// A disk that is new or has the previous format gets the current version first. The previous release then refuses to
+/// start on it, because it would overlook the journal.
+pub(crate) async fn open(
+    disk: Arc<dyn Storage>,
+    journal_bytes: usize,
+) -> Result<JournaledStorage, StartError> {
     let key = Bytes::from_static(keys::FORMAT_KEY);
-    match storage.get(keys::META, key.clone()).await? {
-        Some(value) => {
-            let format =
-                value[..].try_into().map(u32::from_be_bytes).map_err(|_| StartError::Corrupt("meta"))?;
-            if format == keys::FORMAT { Ok(()) } else { Err(StartError::Format(format, keys::FORMAT)) }
-        }
-        None => {
+    let stored = disk.get(keys::META, key.clone()).await?;
+    let format = stored.map(|value| value[..].try_into().map(u32::from_be_bytes)).transpose();
+    match format.map_err(|_| StartError::Corrupt("meta"))? {
+        Some(keys::FORMAT) => {}
+        None | Some(keys::PREVIOUS_FORMAT) => {
             let mut batch = Batch::new();
             batch.put(keys::META, key, keys::FORMAT.to_be_bytes().to_vec());
-            Ok(storage.write(batch).await?)
+            disk.write(batch).await?;
         }
+        Some(other) => return Err(StartError::Format(other, keys::FORMAT)),
     }
+    Ok(JournaledStorage::open(disk, journal_bytes).await?)
 }
 
 async fn recover_logs(
@@ -310,6 +316,20 @@ mod tests {
         batch.put(family, key, value);
         storage.write(batch).await.unwrap();
         recover(&storage, &Layout::new(map, me).unwrap(), me, Incarnation::default()).await.err()
+    }
+
+    #[tokio::test]
+    async fn only_the_previous_format_is_upgraded() {
+        for (found, opens, after) in
+            [(10_u32, false, 10_u32), (11, true, 12), (12, true, 12), (13, false, 13)]
+        {
+            let (disk, mut batch) = (MemoryStorage::new(), Batch::new());
+            batch.put(keys::META, keys::FORMAT_KEY, found.to_be_bytes().to_vec());
+            disk.write(batch).await.unwrap();
+            assert_eq!(open(Arc::new(disk.clone()), 1 << 20).await.is_ok(), opens, "{found}");
+            let stored = disk.get(keys::META, keys::FORMAT_KEY.into()).await.unwrap().unwrap();
+            assert_eq!(stored[..], after.to_be_bytes(), "{found}");
+        }
     }
 
     #[tokio::test]

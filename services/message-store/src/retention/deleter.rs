@@ -16,7 +16,7 @@ use trunkline_types::Bucket;
 
 use crate::disk::keys::{self, LogRow};
 use crate::disk::payloads;
-use crate::disk::rows::{self, PAGE_LIMIT, ROWS_MAX, RowScanner};
+use crate::disk::rows::{self, ROWS_MAX, RowScanner};
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::ChangeInput;
 use crate::state::StoreState;
@@ -146,12 +146,7 @@ impl Deletion<'_> {
     /// Deletes the buckets' rows in a column family that is keyed by topic. The topics are taken from the keys, because an
     /// interrupted index copy leaves rows of topics that are listed nowhere. Reads at most one page per topic.
     async fn delete_topics(&mut self, family: ColumnFamily) -> Result<(), StorageError> {
-        // Every iterator over a family that is read only at startup is expensive.
-        let limit = if [keys::MARKS, keys::PRODUCERS].contains(&family) {
-            PAGE_LIMIT
-        } else {
-            ScanLimit::rows(ROWS_MAX)
-        };
+        let limit = ScanLimit::rows(ROWS_MAX);
         let topic_of = |key: &Bytes| keys::decode_topic_key(key).ok_or_else(|| rows::corrupt(family.name));
         let mut from = keys::topic_end_key(TRIMMED_TOPIC);
         loop {

@@ -113,3 +113,29 @@ impl StorageBug for KeepsChunks {
         inner.write(batch)
     }
 }
+
+/// Leaves a store's row of the journal out of each write, so a restart loses the index rows that are not packed yet.
+pub(super) struct SkipsJournal;
+
+impl StorageBug for SkipsJournal {
+    fn write(&self, inner: &dyn Storage, mut batch: Batch) -> StorageFuture<()> {
+        batch.changes.retain(|change| !matches!(change, Change::Put(family, ..) if family.name == "journal"));
+        inner.write(batch)
+    }
+}
+
+/// Deletes a store's whole journal after packing, including the commits that were written meanwhile.
+pub(super) struct DeletesWholeJournal;
+
+impl StorageBug for DeletesWholeJournal {
+    fn write(&self, inner: &dyn Storage, mut batch: Batch) -> StorageFuture<()> {
+        for change in &mut batch.changes {
+            if let Change::DeleteRange(family, _, to) = change
+                && family.name == "journal"
+            {
+                *to = Bytes::from_static(&[u8::MAX; 8]);
+            }
+        }
+        inner.write(batch)
+    }
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use trunkline_api::Message as _;
 use trunkline_ports::storage::Change;
-use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
+use trunkline_ports::{ColumnFamily, ScanLimit, Storage};
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::MutexExt as _;
 use trunkline_wire::internal::{ChunkedPayload, SelectedBatch, StoredBatch};
@@ -202,7 +202,7 @@ impl Disks {
     }
 }
 
-async fn all_rows(disk: &MemoryStorage, family: &'static str) -> Vec<(Bytes, Bytes)> {
+async fn all_rows(disk: &dyn Storage, family: &'static str) -> Vec<(Bytes, Bytes)> {
     let (from, to) = (Bytes::new(), Bytes::from_static(&[u8::MAX; 16]));
     disk.scan(ColumnFamily::new(family), from, to, ScanLimit::rows(usize::MAX))
         .await

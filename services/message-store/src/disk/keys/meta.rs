@@ -8,7 +8,9 @@ use trunkline_wire::internal::AppliedHash;
 use super::fields::{FieldReader, PayloadNo};
 
 /// The version of the on-disk format.
-pub(crate) const FORMAT: u32 = 11;
+pub(crate) const FORMAT: u32 = 12;
+/// The format without a journal and without pages. Its rows are valid in [`FORMAT`] too.
+pub(crate) const PREVIOUS_FORMAT: u32 = 11;
 
 /// The key of the format version.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
@@ -254,6 +256,6 @@ mod tests {
     fn format_names_the_kinds_of_rows() {
         let is_known = |kind: &u8| decode_meta(&[*kind; 32], &[0; 32]).is_some();
         let kinds: String = (0..=u8::MAX).filter(is_known).map(char::from).collect();
-        assert_eq!((FORMAT, kinds.as_str()), (11, "bcdefhimnpstv"));
+        assert_eq!((FORMAT, kinds.as_str()), (12, "bcdefhimnpstv"));
     }
 }

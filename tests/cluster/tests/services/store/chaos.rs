@@ -39,6 +39,7 @@ async fn run_scenario(seed: u64) -> u64 {
     let random = Random::new(seed);
     let options = Options {
         record_cache_bytes: ByteSize(30_000),
+        journal_bytes: ByteSize::kib(2),
         catch_up_bytes: ByteSize::kib(64),
         ..Options::default()
     };

@@ -11,6 +11,7 @@ use trunkline_wire::internal::{
     CopiedLog, CopiedTopic, CopyIndexRequest, CopyIndexResponse, OrderedRun, RecordsOrdered,
 };
 
+use super::retention::rows;
 use super::*;
 
 /// Returns the names of a topic's replicas.
@@ -56,7 +57,7 @@ async fn index_is_copied_from_several_sources() {
 
 /// Returns the number of ordered runs on a store's disk.
 fn indexed(cluster: &Cluster, store: &str) -> usize {
-    cluster.disk(store).reopen().len(ColumnFamily::new("orders"))
+    rows(cluster, store, "orders")
 }
 
 /// Returns whether the disk has the marker of an incomplete index copy for group 0.

@@ -132,7 +132,7 @@ async fn index_copy_replaces_producer_state() {
     nyc.push_ordered(topic, key(1, 1), "one").await;
     nyc.push_ordered(topic, key(2, 1), "two").await;
     cluster.read_all(SEA, topic, 2).await;
-    let sequences = |cluster: &Cluster| cluster.disk(SEA).reopen().len(ColumnFamily::new("sequences"));
+    let sequences = |cluster: &Cluster| rows(cluster, SEA, "sequences");
     eventually(LONG, "the rows of both", async || (sequences(&cluster) == 2).then_some(())).await;
     cluster.crash(SEA);
     cluster.groups.forget_producer(topic, key(1, 1).producer);
@@ -171,7 +171,7 @@ async fn index_copy_replaces_a_producer_that_has_returned() {
     let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push_ordered(topic, key(1, 1), "one").await;
-    let sequences = |cluster: &Cluster| cluster.disk(SEA).reopen().len(ColumnFamily::new("sequences"));
+    let sequences = |cluster: &Cluster| rows(cluster, SEA, "sequences");
     eventually(LONG, "its row", async || (sequences(&cluster) == 1).then_some(())).await;
     cluster.crash(SEA);
     cluster.groups.forget_producer(topic, key(1, 1).producer);

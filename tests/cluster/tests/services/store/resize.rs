@@ -69,7 +69,8 @@ async fn assert_has_history(cluster: &Cluster, store: &str, topic: TopicId) {
 
 /// Asserts that a store whose remaining buckets are empty has no rows besides its metadata and the logs' tombstones.
 fn assert_no_rows(cluster: &Cluster, store: &str) {
-    for family in COLUMN_FAMILIES.iter().filter(|family| !["meta", "logs"].contains(&family.name)) {
+    for family in COLUMN_FAMILIES.iter().filter(|family| !["meta", "logs", "journal"].contains(&family.name))
+    {
         assert_eq!(rows(cluster, store, family.name), 0, "{}", family.name);
     }
 }

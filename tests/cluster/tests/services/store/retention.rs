@@ -4,16 +4,33 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::FutureExt as _;
+use trunkline_message_store::JournaledStorage;
 use trunkline_ports::storage::Change;
+use trunkline_ports::{ScanLimit, Storage as _};
 
 use super::*;
 
+/// Returns the number of rows that a store would find in a column family if it started now.
 pub(crate) fn rows(cluster: &Cluster, store: &str, name: &str) -> usize {
-    cluster.disk(store).reopen().len(family(name))
+    let read = async {
+        let storage = JournaledStorage::open(Arc::new(cluster.disk(store).reopen()), usize::MAX).await?;
+        storage
+            .scan(family(name), Vec::new().into(), vec![0xff; 64].into(), ScanLimit::rows(usize::MAX))
+            .await
+    };
+    // Payloads are not in the journal, and a scan of them can wait or meet damage.
+    if family(name).has_payloads {
+        return cluster.disk(store).reopen().len(family(name));
+    }
+    read.now_or_never().expect("no write is in flight").expect("the rows are intact").len()
 }
 
 pub(crate) async fn three_stores() -> Cluster {
-    Cluster::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
+    // The index is then partly in pages, and partly in the journal.
+    let options = Options { journal_bytes: ByteSize::kib(1), ..Options::default() };
+    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1);
+    Cluster::with_options(builder, options, Duration::ZERO).await
 }
 
 /// Pushes messages, and waits until every running store can read up to the ID `upto`.
@@ -305,7 +322,7 @@ async fn small_trims_need_no_range_tombstones_in_the_index() {
     let tombstones = Arc::new(AtomicUsize::new(0));
     let counted = tombstones.clone();
     cluster.disk(NYC).watch_disk(move |change| {
-        let is_tombstone = matches!(change, Change::DeleteRange(family, ..) if !family.has_payloads);
+        let is_tombstone = matches!(change, Change::DeleteRange(family, ..) if !family.has_payloads && family.name != "journal");
         counted.fetch_add(is_tombstone.into(), Ordering::Relaxed);
     });
     topics.iter().for_each(|&topic| cluster.groups.trim(topic, 3));

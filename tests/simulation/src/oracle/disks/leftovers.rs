@@ -2,8 +2,10 @@
 //! `services/message-store/src/disk/keys.rs`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use trunkline_api::Message as _;
+use trunkline_message_store::JournaledStorage;
 use trunkline_placement::is_replica;
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
@@ -61,9 +63,11 @@ pub async fn leftovers(
     must_reclaim: bool,
 ) -> Vec<String> {
     let is_foreign = |topic: u64| !is_replica(map, store.id, TopicId(topic).bucket());
+    let journaled =
+        JournaledStorage::open(Arc::new(disk.clone()), usize::MAX).await.expect("a disk in memory");
     let mut counts = Vec::new();
     for family in BY_TOPIC {
-        let rows = all_rows(disk, family).await;
+        let rows = all_rows(&journaled, family).await;
         let topics = rows.iter().filter_map(|(key, _)| key.first_chunk().copied().map(u64::from_be_bytes));
         counts.push((family, topics.filter(|topic| is_foreign(*topic)).count()));
     }
@@ -75,7 +79,7 @@ pub async fn leftovers(
     let dropped: BTreeSet<&[u8]> =
         logs.iter().filter(|(_, row)| row.is_empty()).map(|(key, _)| &key[..]).collect();
     for family in BY_LOG {
-        let rows = all_rows(disk, family).await;
+        let rows = all_rows(&journaled, family).await;
         counts.push((
             family,
             rows.iter().filter(|(key, _)| key.get(..4).is_some_and(|log| dropped.contains(log))).count(),
