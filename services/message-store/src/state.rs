@@ -1,5 +1,6 @@
 //! The state that all components of the worker share, and the effects through which they notify each other.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,10 +212,10 @@ impl StoreState {
     }
 
     /// Selects the readable messages from the ID `from` to the end of its batch, if they are in memory.
-    pub(crate) fn select_cached(&self, topic: &TopicIndex, from: MessageId) -> Option<Selection> {
+    pub(crate) fn select_cached(&self, topic: &TopicIndex, from: MessageId) -> Option<Selection<'_>> {
         let run = topic.find(from)?;
         let batch = self.recent.get(run.log, run.seq_of(from))?;
-        Selection::new(run.log, batch, from..topic.watermark() + 1, |id| topic.find(id))
+        Selection::new(run.log, Cow::Borrowed(batch), from..topic.watermark() + 1, |id| topic.find(id))
     }
 
     /// Removes the ordered and durable records of `topic` from [`Self::uncounted`]. Call it when the topic's size

@@ -19,19 +19,12 @@ const FRESH_FOR: Duration = Duration::from_secs(5);
 /// The memory overhead of a cached batch: its slot in the log's cache, and the reference count of its buffer.
 const BATCH_OVERHEAD_BYTES: usize = size_of::<CachedBatch>() + 32;
 
-/// A batch in its on-disk encoding.
+/// A decoded batch, whose records point into its on-disk encoding.
 #[derive(Debug)]
 struct CachedBatch {
-    first: Sequence,
-    end: Sequence,
-    topic: TopicId,
-    value: Bytes,
-}
-
-impl CachedBatch {
-    fn bytes(&self) -> usize {
-        self.value.len() + BATCH_OVERHEAD_BYTES
-    }
+    batch: LogBatch,
+    /// The memory that the batch takes.
+    bytes: usize,
 }
 
 /// The place of a batch in the order of eviction. The batch itself may be gone already.
@@ -86,8 +79,13 @@ impl RecentBatches {
     pub(crate) fn push(&mut self, log: LogNo, batch: &LogBatch, now: Duration) -> Bytes {
         let (topic, end, value) =
             (TopicId(batch.stored.topic_id), batch.end(), keys::batch_value(&batch.stored));
-        let cached = CachedBatch { first: batch.first, end, topic, value: value.clone() };
-        self.batch_bytes += cached.bytes();
+        let mut stored = keys::decode_batch(value.clone()).expect("it was just encoded");
+        stored.producers.shrink_to_fit();
+        stored.dependencies.shrink_to_fit();
+        let lists = size_of_val(&stored.producers[..]) + size_of_val(&stored.dependencies[..]);
+        let bytes = value.len() + lists + BATCH_OVERHEAD_BYTES;
+        let cached = CachedBatch { batch: LogBatch { first: batch.first, stored }, bytes };
+        self.batch_bytes += bytes;
         self.logs.entry(log).or_default().push_back(cached);
         self.fresh.push_back(Arrival {
             log,
@@ -99,11 +97,9 @@ impl RecentBatches {
         value
     }
 
-    /// Returns the batch that contains the record `seq`. It shares the cache's buffer.
-    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<LogBatch> {
-        let (batches, at) = self.find(log, seq)?;
-        let stored = keys::decode_batch(batches[at].value.clone()).expect("encoded by `push`");
-        Some(LogBatch { first: batches[at].first, stored })
+    /// Returns the batch that contains the record `seq`. A clone of it shares the cache's buffer.
+    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<&LogBatch> {
+        self.find(log, seq).map(|(batches, at)| &batches[at].batch)
     }
 
     pub(crate) fn contains(&self, log: LogNo, seq: Sequence) -> bool {
@@ -118,19 +114,19 @@ impl RecentBatches {
     fn find(&self, log: LogNo, seq: Sequence) -> Option<(&VecDeque<CachedBatch>, usize)> {
         let batches = self.logs.get(&log)?;
         // With many topics, most batches have one record. The guess then saves the cache misses of a search.
-        let guess = usize::try_from(seq.0.checked_sub(batches.front()?.first.0)?).unwrap_or(usize::MAX);
-        if batches.get(guess).is_some_and(|batch| (batch.first..batch.end).contains(&seq)) {
+        let guess = usize::try_from(seq.0.checked_sub(batches.front()?.batch.first.0)?).unwrap_or(usize::MAX);
+        if batches.get(guess).is_some_and(|cached| cached.batch.sequences().contains(&seq)) {
             return Some((batches, guess));
         }
-        let at = batches.partition_point(|batch| batch.end <= seq);
-        (batches.get(at)?.first <= seq).then_some((batches, at))
+        let at = batches.partition_point(|cached| cached.batch.end() <= seq);
+        (batches.get(at)?.batch.first <= seq).then_some((batches, at))
     }
 
     /// Removes a log's batches that have records from the sequence `end` on.
     pub(crate) fn drop_from(&mut self, log: LogNo, end: Sequence) {
         let Entry::Occupied(mut batches) = self.logs.entry(log) else { return };
-        while let Some(batch) = batches.get_mut().pop_back_if(|batch| batch.end > end) {
-            self.batch_bytes -= batch.bytes();
+        while let Some(cached) = batches.get_mut().pop_back_if(|cached| cached.batch.end() > end) {
+            self.batch_bytes -= cached.bytes;
         }
         if batches.get().is_empty() {
             batches.remove();
@@ -178,9 +174,9 @@ impl RecentBatches {
     /// Removes the batch of `arrival` and the earlier ones of its log, and appends their topics to `topics`.
     fn remove_through(&mut self, arrival: Arrival, topics: &mut Vec<TopicId>) {
         let Entry::Occupied(mut batches) = self.logs.entry(arrival.log) else { return };
-        while let Some(batch) = batches.get_mut().pop_front_if(|batch| batch.end <= arrival.end) {
-            self.batch_bytes -= batch.bytes();
-            topics.push(batch.topic);
+        while let Some(cached) = batches.get_mut().pop_front_if(|cached| cached.batch.end() <= arrival.end) {
+            self.batch_bytes -= cached.bytes;
+            topics.push(TopicId(cached.batch.stored.topic_id));
         }
         if batches.get().is_empty() {
             batches.remove();

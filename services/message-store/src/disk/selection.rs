@@ -1,5 +1,6 @@
 //! Finds a topic's messages in a batch. Its other records have no entry in the index, because they were discarded.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use trunkline_api::Message as _;
@@ -11,22 +12,22 @@ use trunkline_wire::internal::{ChunkedPayload, SelectedBatch};
 use crate::disk::log_batch::LogBatch;
 use crate::disk::rows::{self, ROWS_MAX};
 
-/// The records of one batch that have consecutive IDs.
+/// The records of one batch that have consecutive IDs. A cached batch is borrowed, so measuring it touches only its header.
 #[derive(Debug)]
-pub(crate) struct Selection {
+pub(crate) struct Selection<'a> {
     log: LogNo,
-    batch: LogBatch,
+    batch: Cow<'a, LogBatch>,
     ids: Range<MessageId>,
     /// As in [`SelectedBatch::ranges`].
     ranges: Vec<u32>,
 }
 
-impl Selection {
+impl<'a> Selection<'a> {
     /// Selects the longest prefix of `ids` that lies in `batch`, which belongs to `log`. `find` returns the index
     /// run of an ID. Returns `None` if the prefix is empty.
     pub(crate) fn new(
         log: LogNo,
-        batch: LogBatch,
+        batch: Cow<'a, LogBatch>,
         ids: Range<MessageId>,
         find: impl Fn(MessageId) -> Option<IndexRun>,
     ) -> Option<Self> {
@@ -90,9 +91,9 @@ impl Selection {
     }
 }
 
-impl From<Selection> for SelectedBatch {
-    fn from(selection: Selection) -> Self {
-        Self { batch: Some(selection.batch.stored), ranges: selection.ranges }
+impl From<Selection<'_>> for SelectedBatch {
+    fn from(selection: Selection<'_>) -> Self {
+        Self { batch: Some(selection.batch.into_owned().stored), ranges: selection.ranges }
     }
 }
 
@@ -122,8 +123,9 @@ impl<'a> IndexPage<'a> {
         log: LogNo,
         batch: LogBatch,
         from: MessageId,
-    ) -> Result<Option<Selection>, StorageError> {
-        let Some(mut selection) = Selection::new(log, batch, from..self.end, |id| self.find(id)) else {
+    ) -> Result<Option<Selection<'static>>, StorageError> {
+        let Some(mut selection) = Selection::new(log, Cow::Owned(batch), from..self.end, |id| self.find(id))
+        else {
             return Ok(None);
         };
         while selection.may_continue(self.end) && self.find(selection.end()).is_none() {

@@ -108,7 +108,7 @@ impl BatchCache<LogNo> for MemoryBatches<'_> {
     type Batch = LogBatch;
 
     fn get(&self, log: LogNo, seq: Sequence) -> Option<LogBatch> {
-        self.recent.get(log, seq).or_else(|| self.payloads.pending_record(log, seq).cloned())
+        self.recent.get(log, seq).or_else(|| self.payloads.pending_record(log, seq)).cloned()
     }
 
     fn sequences(batch: &LogBatch) -> Range<Sequence> {
