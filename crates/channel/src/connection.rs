@@ -1,4 +1,4 @@
-//! One HTTP/2 connection to a peer, as a service for tonic's client.
+//! One HTTP/2 connection to a peer.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::uri::Scheme;
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::{Sleep, Timer};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,8 +16,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
-use tonic::body::Body;
-use tonic::client::GrpcService;
 use trunkline_api::status;
 use trunkline_rpc::peer_timer::PeerTimer;
 use trunkline_rpc::{Process, TrafficClass};
@@ -32,6 +28,7 @@ use trunkline_types::limits::{
 use crate::coalescer::coalesce_writes;
 use crate::error::{tls_failure, unreachable};
 use crate::executor::ClientExecutor;
+use crate::framing::{RequestBody, ResponseReader};
 use crate::security::ServerNode;
 use crate::socket::Socket;
 
@@ -54,7 +51,7 @@ pub const FRAME_SIZE: u32 = 64 * 1024;
 /// dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
-    requests: SendRequest<Body>,
+    requests: SendRequest<RequestBody>,
     address: Arc<str>,
     /// The time of the last read from the socket. Receivers are woken only by the first read.
     last_read: watch::Receiver<Option<Instant>>,
@@ -152,49 +149,41 @@ impl Connection {
     pub(crate) fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
-}
 
-impl GrpcService<Body> for Connection {
-    type ResponseBody = Body;
-    type Error = Status;
-    type Future = BoxFuture<'static, Result<http::Response<Body>, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    /// Sends `request`. The returned future waits for the headers of the response.
+    pub(crate) fn send(
+        mut self,
+        request: http::Request<RequestBody>,
+    ) -> BoxFuture<'static, Result<ResponseReader, Status>> {
         let is_plaintext = request.uri().scheme() != Some(&Scheme::HTTPS);
         let response = self.requests.try_send_request(request);
-        let (address, first_read) = (self.address.clone(), self.first_read.clone());
         Box::pin(async move {
-            let response = response.await.map_err(|mut error| {
-                let unsent = error.take_message().is_some();
-                let error = error.into_error();
-                let cause = match first_read.get() {
-                    Some(FirstRead::TlsFailure(explanation)) if is_plaintext => {
-                        tls_failure(&address, explanation)
-                    }
-                    // The handshake had succeeded, so the server may have received the request.
-                    Some(FirstRead::TlsFailure(explanation)) => unreachable(&address, explanation),
-                    // Some proxies close a plaintext connection to a TLS port without an alert.
-                    Some(FirstRead::Closed) if is_plaintext => unreachable(
-                        &address,
-                        "it closed the connection without a response; if it requires TLS, pass --ca",
-                    ),
-                    _ => unreachable(&address, error),
-                };
-                // The connection ended before the request was sent, because the peer is draining or down.
-                if unsent { status::not_stored(&cause) } else { cause }
-            })?;
-            Ok(response.map(|body| with_peer_errors(body, address)))
+            match response.await {
+                Ok(response) => ResponseReader::new(response, self.address.clone()),
+                Err(mut error) => {
+                    // The connection ended before the request was sent, because the peer is draining or down.
+                    let is_unsent = error.take_message().is_some();
+                    let cause = self.explain_failure(&error.into_error(), is_plaintext);
+                    Err(if is_unsent { status::not_stored(&cause) } else { cause })
+                }
+            }
         })
     }
-}
 
-/// Wraps a body so that its errors name the peer's address.
-fn with_peer_errors(body: Incoming, address: Arc<str>) -> Body {
-    Body::new(body.map_err(move |error| unreachable(&address, error)))
+    fn explain_failure(&self, error: &hyper::Error, is_plaintext: bool) -> Status {
+        let address = &self.address;
+        match self.first_read.get() {
+            Some(FirstRead::TlsFailure(explanation)) if is_plaintext => tls_failure(address, explanation),
+            // The handshake had succeeded, so the server may have received the request.
+            Some(FirstRead::TlsFailure(explanation)) => unreachable(address, explanation),
+            // Some proxies close a plaintext connection to a TLS port without an alert.
+            Some(FirstRead::Closed) if is_plaintext => unreachable(
+                address,
+                "it closed the connection without a response; if it requires TLS, pass --ca",
+            ),
+            _ => unreachable(address, error),
+        }
+    }
 }
 
 // Observes the reads of a connection, to detect a silent server, a rejection, and a certificate that is no longer valid.
@@ -350,12 +339,11 @@ impl Sleep for PingTimeout {}
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
-    use http_body_util::{Empty, StreamBody};
-    use hyper::body::Frame;
+    use http_body_util::{BodyExt as _, Empty};
+    use hyper::body::Incoming;
     use hyper::server::conn::http2;
     use hyper::service::service_fn;
     use tokio::io::duplex;
@@ -370,10 +358,8 @@ mod tests {
         request.into_body().collect().await.map(|_| http::Response::default())
     }
 
-    /// Returns a request whose end, as with tonic, is known only after its last bytes.
-    fn request() -> http::Request<Body> {
-        let frames = futures::stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(vec![7; 5_000])))]);
-        http::Request::post("http://peer/").body(Body::new(StreamBody::new(frames))).unwrap()
+    fn request() -> http::Request<RequestBody> {
+        http::Request::post("http://peer/").body(RequestBody::Unary(vec![7; 5_000].into())).unwrap()
     }
 
     #[tokio::test(start_paused = true)]
@@ -385,15 +371,14 @@ mod tests {
         let writes = Arc::new(AtomicUsize::new(0));
         let counted = writes.clone();
         let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
-        let mut connection =
-            Connection::over(Box::new(near), "peer".into(), None, &process, TrafficClass::Calls)
-                .await
-                .unwrap();
+        let connection = Connection::over(Box::new(near), "peer".into(), None, &process, TrafficClass::Calls)
+            .await
+            .unwrap();
         // The first call also exchanges settings, so it is not counted.
-        connection.call(request()).await.unwrap();
+        connection.clone().send(request()).await.unwrap();
         writes.store(0, Ordering::Relaxed);
         for _ in 0..10 {
-            connection.call(request()).await.unwrap();
+            connection.clone().send(request()).await.unwrap();
         }
         assert_eq!(writes.load(Ordering::Relaxed), 10);
     }

@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use http::HeaderValue;
 use thiserror::Error;
-use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 use trunkline_api::status::{metadata_of, with_metadata};
 use trunkline_tls::{ClientTls, FileError, KeyPairFiles, Reloading};
@@ -166,7 +166,7 @@ fn has_bearer_prefix(token: &[u8]) -> bool {
 
 /// Returns the `authorization` header for `token`. It is marked as sensitive, which keeps it out of `Debug` output and
 /// of HPACK tables.
-fn header(token: &[u8]) -> Result<AsciiMetadataValue, CredentialsError> {
+fn header(token: &[u8]) -> Result<HeaderValue, CredentialsError> {
     if has_bearer_prefix(token) {
         return Err(CredentialsError::BearerPrefix);
     }
@@ -175,7 +175,7 @@ fn header(token: &[u8]) -> Result<AsciiMetadataValue, CredentialsError> {
     if token.is_empty() || header.len() > HEADER_BYTES_MAX || !token.iter().all(u8::is_ascii_graphic) {
         return Err(CredentialsError::InvalidToken);
     }
-    let mut header = AsciiMetadataValue::try_from(header).map_err(|_| CredentialsError::InvalidToken)?;
+    let mut header = HeaderValue::try_from(header).map_err(|_| CredentialsError::InvalidToken)?;
     header.set_sensitive(true);
     Ok(header)
 }
@@ -183,8 +183,8 @@ fn header(token: &[u8]) -> Result<AsciiMetadataValue, CredentialsError> {
 /// The source of the `authorization` header.
 #[derive(Clone, Debug)]
 pub(crate) enum Token {
-    Fixed(AsciiMetadataValue),
-    File(Arc<Reloading<AsciiMetadataValue>>),
+    Fixed(HeaderValue),
+    File(Arc<Reloading<HeaderValue>>),
 }
 
 impl Token {
@@ -200,14 +200,14 @@ impl Token {
 /// The token with which one call was made.
 #[derive(Debug)]
 pub(crate) struct CallToken {
-    pub(crate) header: AsciiMetadataValue,
-    file: Option<Arc<Reloading<AsciiMetadataValue>>>,
+    pub(crate) header: HeaderValue,
+    file: Option<Arc<Reloading<HeaderValue>>>,
 }
 
 impl CallToken {
     /// Returns the token without the scheme.
     pub(crate) fn bare(&self) -> &[u8] {
-        &self.header.as_encoded_bytes()[SCHEME.len()..]
+        &self.header.as_bytes()[SCHEME.len()..]
     }
 
     /// Marks the call's error for [`is_token_replaced`] if that applies.

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures::FutureExt as _;
 use hyper::rt::Executor;
 use trunkline_rpc::Process;
 use trunkline_types::MutexExt as _;
@@ -23,9 +24,8 @@ where
     F: Future + Send + 'static,
 {
     fn execute(&self, task: F) {
-        self.0.spawn("http2", async move {
-            task.await;
-        });
+        // An async block would hold a second copy of the future.
+        self.0.spawn("http2", task.map(drop));
     }
 }
 

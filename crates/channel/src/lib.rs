@@ -7,8 +7,8 @@
 //! - [`Dial`] provides the sockets: TCP, unless a simulation supplies its own.
 //! - [`http2`] has the parts of an HTTP/2 connection that the server side uses too.
 //!
-//! A call passes through `transport.rs`, `link.rs` (provides a live connection), `dial.rs` (opens one) and
-//! `connection.rs`. This crate never retries a call, because only the caller knows whether that is safe.
+//! A call passes through `transport.rs`, `link.rs` (provides a live connection), `dial.rs` (opens one),
+//! `connection.rs` and `framing.rs`. This crate never retries a call, because only the caller knows whether that is safe.
 
 mod coalescer;
 mod connection;
@@ -16,6 +16,7 @@ mod credentials;
 mod dial;
 mod error;
 mod executor;
+mod framing;
 mod link;
 mod security;
 mod socket;
@@ -34,4 +35,5 @@ pub mod http2 {
     pub use crate::coalescer::{CoalescingSocket, WriteCoalescer, coalesce_writes};
     pub use crate::connection::FRAME_SIZE;
     pub use crate::executor::ProcessExecutor;
+    pub use crate::framing::{BATCH_BYTES, PREFIX_BYTES, put_message};
 }

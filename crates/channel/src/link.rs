@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Uri;
-use http::uri::{Authority, Scheme};
+use http::uri::{Authority, PathAndQuery, Scheme};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -81,9 +81,11 @@ impl Link {
         Self { address, origin, dialer, state: Mutex::new(state), slots }
     }
 
-    /// Returns `http://HOST:PORT/` or `https://HOST:PORT/`, the origin of requests to the peer.
-    pub(crate) fn origin(&self) -> Uri {
-        self.origin.clone()
+    /// Returns the URI of the peer's method at `path`.
+    pub(crate) fn uri(&self, path: &'static str) -> Uri {
+        let mut parts = self.origin.clone().into_parts();
+        parts.path_and_query = Some(PathAndQuery::from_static(path));
+        Uri::from_parts(parts).expect("a valid URI with a path stays valid with another")
     }
 
     /// Takes one of the connection's stream slots, or fails with `OVERLOADED`.
@@ -218,6 +220,7 @@ mod tests {
     use trunkline_types::limits::{CONNECT_TIMEOUT, DEFAULT_FAILURE_TIMEOUT};
 
     use super::*;
+    use crate::framing::RequestBody;
     use crate::socket::{Dial, Socket};
 
     const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -292,12 +295,12 @@ mod tests {
     async fn connection_for_calls_pings_only_during_a_call() {
         let mut dialer = Dialer::new(OsProcess::new(|_| ()).process(), Arc::new(Paused::default()));
         dialer.class = TrafficClass::Calls;
-        let mut connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
+        let connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
         sleep(10 * DEFAULT_FAILURE_TIMEOUT).await;
         assert!(!connection.is_closed(), "a ping has timed out");
 
-        let request = http::Request::post("http://peer/").body(tonic::body::Body::empty()).unwrap();
-        let call = tonic::client::GrpcService::call(&mut connection, request);
+        let request = http::Request::post("http://peer/").body(RequestBody::Ended).unwrap();
+        let call = connection.send(request);
         assert!(matches!(tokio::time::timeout(DEFAULT_FAILURE_TIMEOUT, call).await, Ok(Err(_))));
     }
 

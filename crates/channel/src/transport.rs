@@ -5,27 +5,25 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
-use http::uri::PathAndQuery;
+use http::{HeaderValue, Method, Uri, Version, header};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::client::Grpc;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
 use trunkline_api::status::{deadline_exceeded, not_stored};
-use trunkline_rpc::{CallOptions, Peer, Process, RawStream, Transport};
+use trunkline_rpc::{CallOptions, Peer, Process, RawMessage, RawStream, Transport};
 use trunkline_tls::NodeTls;
-use trunkline_types::limits::{DEADLINE_DEFAULT, FRAME_BYTES_MAX, STREAM_QUEUE_MAX};
+use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX};
 
-use crate::connection::Connection;
 use crate::credentials::{CallToken, Credentials, CredentialsError, Token};
 use crate::dial::Dialer;
+use crate::framing::{RequestBody, ResponseReader};
 use crate::link::Link;
 use crate::security::{MayServe, Security};
 use crate::socket::{Dial, Socket, Tcp};
@@ -117,9 +115,9 @@ impl Transport for GrpcTransport {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         let (link, token) = (self.link(to), self.token.as_ref().map(Token::current));
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
         let options = CallOptions { deadline: Some(deadline), ..options };
@@ -132,9 +130,9 @@ impl Transport for GrpcTransport {
             let response = async {
                 connection.check_method(path)?;
                 let _slot = link.slot()?;
-                let request = with_options(Request::new(request), &options, token.as_ref())?;
-                let path = PathAndQuery::from_static(path);
-                client(connection, &link).unary(request, path, RawCodec).await.map(Response::into_inner)
+                let body = RequestBody::Unary(request);
+                let response = connection.send(grpc_request(link.uri(path), body, &options, token.as_ref())?);
+                response.await?.unary().await
             };
             let response = timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded()));
             response.map_err(|error| annotate(token.as_ref(), error))
@@ -160,8 +158,6 @@ impl Transport for GrpcTransport {
     }
 }
 
-type ResponseFuture = BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>>;
-
 /// Opens a stream. Does not wait for the response headers, which may arrive only with the first message.
 async fn open(
     link: Arc<Link>,
@@ -176,13 +172,11 @@ async fn open(
     let (ended, end) = oneshot::channel();
     // Stop reading the queue once the peer has ended the stream, so that the sender sees it as closed.
     let frames = ReceiverStream::new(frames).take_until(ended_explicitly(end));
-    let request = with_options(Request::new(frames), options, token.as_ref())?;
-    let mut grpc = client(connection, &link);
-    let mut response: ResponseFuture =
-        Box::pin(async move { grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await });
+    let body = RequestBody::Stream(frames.boxed());
+    let mut response = connection.send(grpc_request(link.uri(path), body, options, token.as_ref())?);
     let frames = match response.as_mut().now_or_never() {
-        Some(response) => response.map_err(|error| annotate(token.as_ref(), error))?.into_inner().boxed(),
-        None => response.map_ok(Response::into_inner).try_flatten_stream().boxed(),
+        Some(response) => response.map_err(|error| annotate(token.as_ref(), error))?.stream(),
+        None => response.map_ok(ResponseReader::stream).try_flatten_stream().boxed(),
     };
     let frames = ResponseFrames {
         frames,
@@ -203,7 +197,7 @@ async fn ended_explicitly(end: oneshot::Receiver<()>) {
 
 /// The messages that a peer sends, up to the end of the stream, its first error or the deadline.
 struct ResponseFrames {
-    frames: BoxStream<'static, Result<Bytes, Status>>,
+    frames: BoxStream<'static, Result<RawMessage, Status>>,
     deadline: Option<Pin<Box<Sleep>>>,
     ended: Option<oneshot::Sender<()>>,
     slot: Option<OwnedSemaphorePermit>,
@@ -222,7 +216,7 @@ impl ResponseFrames {
 }
 
 impl futures::Stream for ResponseFrames {
-    type Item = Result<Bytes, Status>;
+    type Item = Result<RawMessage, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let polled = match self.frames.poll_next_unpin(context) {
@@ -239,11 +233,6 @@ impl futures::Stream for ResponseFrames {
     }
 }
 
-fn client(connection: Connection, link: &Link) -> Grpc<Connection> {
-    let grpc = Grpc::with_origin(connection, link.origin());
-    grpc.max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX)
-}
-
 fn annotate(token: Option<&CallToken>, error: Status) -> Status {
     match token {
         Some(token) => token.annotate(error),
@@ -251,77 +240,45 @@ fn annotate(token: Option<&CallToken>, error: Status) -> Status {
     }
 }
 
-fn with_options<T>(
-    mut request: Request<T>,
+/// Returns a gRPC request to the method at `uri`. Fails if its deadline has passed.
+fn grpc_request(
+    uri: Uri,
+    body: RequestBody,
     options: &CallOptions,
     token: Option<&CallToken>,
-) -> Result<Request<T>, Status> {
+) -> Result<http::Request<RequestBody>, Status> {
+    let mut request = http::Request::new(body);
+    *request.method_mut() = Method::POST;
+    *request.version_mut() = Version::HTTP_2;
+    *request.uri_mut() = uri;
+    let headers = request.headers_mut();
+    headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     if let Some(deadline) = options.deadline {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Err(deadline_exceeded());
         }
-        request.set_timeout(remaining);
+        headers.insert("grpc-timeout", timeout_header(remaining));
     }
-    if let Some(trace) = options.trace.as_deref().and_then(|trace| MetadataValue::try_from(trace).ok()) {
-        request.metadata_mut().insert("traceparent", trace);
+    if let Some(trace) = options.trace.as_deref().and_then(|trace| HeaderValue::from_str(trace).ok()) {
+        headers.insert("traceparent", trace);
     }
     if let Some(token) = token {
-        request.metadata_mut().insert("authorization", token.header.clone());
+        headers.insert(header::AUTHORIZATION, token.header.clone());
     }
     Ok(request)
 }
 
-// A tonic codec that passes raw bytes through. The layer above encodes and decodes the messages.
-
-/// Queued messages are sent together up to this size.
-const BATCH_BYTES: usize = 64 * 1024;
-/// Initial size of a call's buffer, which is enough for most messages.
-const BUFFER_BYTES: usize = 1024;
-
-/// The pass-through codec. A received frame is a slice of the receive buffer, not a copy.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, frame: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(frame.len());
-        buffer.put(frame);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
-    }
+/// Returns the value of `grpc-timeout`, which has at most eight digits and a unit.
+fn timeout_header(timeout: Duration) -> HeaderValue {
+    const NUMBER_MAX: u128 = 99_999_999;
+    let text = if timeout.as_micros() <= NUMBER_MAX {
+        format!("{}u", timeout.as_micros())
+    } else if timeout.as_millis() <= NUMBER_MAX {
+        format!("{}m", timeout.as_millis())
+    } else {
+        format!("{}S", u128::from(timeout.as_secs()).min(NUMBER_MAX))
+    };
+    HeaderValue::try_from(text).expect("digits and a letter are a valid header")
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -10,8 +9,8 @@ use trunkline_api::v1::{self, push_service};
 use trunkline_api::{Code, Message as _, Status};
 use trunkline_ports::services::PushService;
 use trunkline_rpc::{
-    Audit, CallContext, Caller, Declaration, Guard, Handler, Limits, Needs, Receiver, Responder, Router,
-    trace,
+    Audit, CallContext, Caller, Declaration, Guard, Handler, Limits, Needs, RawMessage, Receiver, Responder,
+    Router, trace,
 };
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -102,7 +101,7 @@ fn context() -> CallContext {
     }
 }
 
-async fn call(path: &str, request: Vec<u8>) -> Result<Bytes, Status> {
+async fn call(path: &str, request: Vec<u8>) -> Result<RawMessage, Status> {
     let router = router(false);
     let Some(Handler::Unary(handler)) = router.handler(path) else { panic!("{path} is not unary") };
     handler(context(), request.into()).await
@@ -127,7 +126,7 @@ async fn streaming_handler_has_trace_context_and_typed_error() {
     let Some(Handler::Streaming(handler)) = router.handler(push_service::PUSH_STREAM.path()) else {
         panic!("PushStream is not streaming");
     };
-    let requests = futures::stream::iter([Ok(Bytes::new()), Ok(Bytes::new())]).boxed();
+    let requests = futures::stream::iter([Ok(RawMessage::default()), Ok(RawMessage::default())]).boxed();
     let (responder, responses) = mpsc::channel(4);
     let error = handler(context(), requests, responder).await.unwrap_err();
     assert_eq!((error.code(), error.message(), responses.len()), (Code::Aborted, "parent", 2));
@@ -137,7 +136,7 @@ async fn streaming_handler_has_trace_context_and_typed_error() {
 async fn declared_permissions_apply_to_transports_and_gateways() {
     let (router, context) = (router(true), context());
     let Some(Handler::Unary(push)) = router.handler(push_service::PUSH.path()) else { panic!("not unary") };
-    assert_eq!(push(context.clone(), Bytes::new()).await.unwrap_err().message(), "push t");
+    assert_eq!(push(context.clone(), RawMessage::default()).await.unwrap_err().message(), "push t");
     let typed = router.call(push_service::PUSH, &context, Default::default()).await;
     assert_eq!(typed.unwrap_err().message(), "push t");
     let Some(Handler::Streaming(stream)) = router.handler(push_service::PUSH_STREAM.path()) else {

@@ -10,6 +10,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_types::MutexExt as _;
 
+use crate::raw_message::RawMessage;
+pub use crate::raw_message::counted;
+
 /// An owner may hold at most this multiple of what stays free.
 const SHARE_FACTOR: usize = 3;
 /// A holder counts as stalled after it has held memory for this long without a break.
@@ -214,21 +217,27 @@ pub trait ResponseMeter: fmt::Debug + Send + Sync + 'static {
         }
     }
 
-    /// Returns how many more bytes the caller should hold at most. See [`Budget::headroom`].
-    fn headroom(&self) -> usize;
-}
+    /// Counts `count` buffers of unknown size that a response refers to. Returns `None` if it must be copied instead, which
+    /// is the default.
+    fn reserve_buffers(&self, _count: usize) -> Option<Reservation> {
+        None
+    }
 
-/// Returns `bytes` with `reservation` attached, which is dropped with the last slice of them.
-pub fn counted(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
-    struct Counted<R>(Bytes, R);
-
-    impl<R> AsRef<[u8]> for Counted<R> {
-        fn as_ref(&self) -> &[u8] {
-            &self.0
+    /// Like [`Self::count`], for a message. Each payload that it references keeps a whole batch allocated, so only a few
+    /// unread responses may reference payloads. The others are copied.
+    fn count_message(&self, response: RawMessage) -> RawMessage {
+        let Some(reservation) = self.reserve(response.len()) else { return response };
+        if response.shared_buffers() == 0 {
+            return response.holding(reservation);
+        }
+        match self.reserve_buffers(response.shared_buffers()) {
+            Some(buffers) => response.holding((reservation, buffers)),
+            None => RawMessage::from(response.into_bytes()).holding(reservation),
         }
     }
 
-    Bytes::from_owner(Counted(bytes, reservation))
+    /// Returns how many more bytes the caller should hold at most. See [`Budget::headroom`].
+    fn headroom(&self) -> usize;
 }
 
 #[cfg(test)]
@@ -239,6 +248,40 @@ mod tests {
 
     fn fill(budget: &Budget, owner: u64) -> Vec<Reservation> {
         std::iter::from_fn(|| budget.try_reserve(owner, 1)).collect()
+    }
+
+    #[derive(Debug)]
+    struct Meter {
+        bytes: Budget,
+        buffers: Budget,
+    }
+
+    impl ResponseMeter for Meter {
+        fn reserve(&self, bytes: usize) -> Option<Reservation> {
+            self.bytes.try_reserve(1, bytes)
+        }
+
+        fn reserve_buffers(&self, count: usize) -> Option<Reservation> {
+            self.buffers.try_reserve(1, count)
+        }
+
+        fn headroom(&self) -> usize {
+            usize::MAX
+        }
+    }
+
+    #[test]
+    fn unread_responses_keep_a_limited_number_of_batches() {
+        let meter = Meter { bytes: Budget::new(1 << 20), buffers: Budget::new(1) };
+        let batches = [1, 2].map(|byte| Bytes::from(vec![byte; 1 << 20]));
+        let responses = batches.each_ref().map(|batch| {
+            let message = trunkline_api::v1::Message { payload: batch.slice(..5_000), ..Default::default() };
+            meter.count_message(RawMessage::encode(&message))
+        });
+        assert_eq!(batches.each_ref().map(Bytes::is_unique), [false, true]);
+        assert_eq!(meter.bytes.used(), 2 * responses[0].len());
+        drop(responses);
+        assert_eq!((meter.bytes.used(), meter.buffers.used()), (0, 0));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! crate. It performs no I/O itself, so the code above it runs both over gRPC and in the simulator.
 //!
 //! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
+//! - [`raw_message`]: encoded messages, which reference their payloads.
 //! - [`router`]: the handlers for incoming calls.
 //! - [`declaration`]: the limits, the permission and the audit record of a method.
 //! - [`http_api`]: the interface between a listener and an HTTP API.
@@ -23,6 +24,7 @@ pub mod network;
 mod pauses;
 pub mod peer_timer;
 pub mod process;
+pub mod raw_message;
 mod responder;
 pub mod router;
 mod seen_set;
@@ -39,6 +41,7 @@ pub use network::{
 };
 pub use pauses::PauseDetector;
 pub use process::{Process, ProcessPort, Task};
+pub use raw_message::RawMessage;
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};
 pub use seen_set::SeenSet;

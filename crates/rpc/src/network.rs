@@ -5,7 +5,6 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -15,6 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, upgrade};
+
+use crate::raw_message::RawMessage;
 
 /// The kind of traffic that a call belongs to. Each class has its own connection to a peer, so that bulk
 /// transfers do not delay latency-sensitive calls.
@@ -76,9 +77,9 @@ impl CallOptions {
 /// still arrive. Dropping both fields cancels the stream.
 pub struct RawStream {
     /// Requests to the peer.
-    pub sender: mpsc::Sender<Bytes>,
+    pub sender: mpsc::Sender<RawMessage>,
     /// Responses from the peer. An error is the stream's final status.
-    pub receiver: BoxStream<'static, Result<Bytes, Status>>,
+    pub receiver: BoxStream<'static, Result<RawMessage, Status>>,
 }
 
 impl fmt::Debug for RawStream {
@@ -99,9 +100,9 @@ pub trait Transport: Send + Sync + 'static {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>>;
+    ) -> BoxFuture<'static, Result<RawMessage, Status>>;
 
     /// Opens a stream to the method at `path`.
     fn open(
@@ -144,7 +145,7 @@ impl Network {
         request: &Q,
         options: CallOptions,
     ) -> Result<A, Status> {
-        let response = self.0.call(to, method.path(), encode(request), options).await?;
+        let response = self.0.call(to, method.path(), RawMessage::encode(request), options).await?;
         decode(response)
     }
 
@@ -185,12 +186,8 @@ impl Network {
     }
 }
 
-fn encode(message: &impl Message) -> Bytes {
-    Bytes::from(message.encode_to_vec())
-}
-
-fn decode<A: Message + Default>(bytes: Bytes) -> Result<A, Status> {
-    A::decode(bytes).map_err(|error| Status::internal(format!("malformed message: {error}")))
+fn decode<A: Message + Default>(message: RawMessage) -> Result<A, Status> {
+    message.decode().map_err(|error| Status::internal(format!("malformed message: {error}")))
 }
 
 /// The error of sending on a stream that the other side has closed, or whose connection is lost.
@@ -201,7 +198,7 @@ pub struct StreamClosed;
 /// The sending half of an outgoing stream. Its buffer is bounded, so a peer that does not read causes
 /// backpressure.
 pub struct Sender<Q> {
-    raw: mpsc::Sender<Bytes>,
+    raw: mpsc::Sender<RawMessage>,
     message: PhantomData<fn(Q)>,
 }
 
@@ -219,7 +216,7 @@ impl<Q> Clone for Sender<Q> {
 
 impl<Q> Sender<Q> {
     /// Wraps a channel of encoded messages.
-    pub fn new(raw: mpsc::Sender<Bytes>) -> Self {
+    pub fn new(raw: mpsc::Sender<RawMessage>) -> Self {
         Self { raw, message: PhantomData }
     }
 
@@ -258,7 +255,7 @@ impl<Q: Message> Sender<Q> {
     /// # Errors
     /// [`StreamClosed`] if the stream has ended.
     pub async fn send(&self, message: &Q) -> Result<(), StreamClosed> {
-        self.raw.send(encode(message)).await.map_err(|_| StreamClosed)
+        self.raw.send(RawMessage::encode(message)).await.map_err(|_| StreamClosed)
     }
 }
 
@@ -266,7 +263,7 @@ impl<Q: Message> Sender<Q> {
 pub struct Receiver<A>(Source<A>);
 
 enum Source<A> {
-    Encoded(BoxStream<'static, Result<Bytes, Status>>),
+    Encoded(BoxStream<'static, Result<RawMessage, Status>>),
     Typed(BoxStream<'static, Result<A, Status>>),
 }
 
@@ -278,7 +275,7 @@ impl<A> fmt::Debug for Receiver<A> {
 
 impl<A> Receiver<A> {
     /// Wraps a stream of encoded messages.
-    pub fn new(raw: BoxStream<'static, Result<Bytes, Status>>) -> Self {
+    pub fn new(raw: BoxStream<'static, Result<RawMessage, Status>>) -> Self {
         Self(Source::Encoded(raw))
     }
 

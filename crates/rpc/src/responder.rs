@@ -3,12 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
 
 use crate::budget::{Reservation, ResponseMeter};
 use crate::network::{Sender, StreamClosed};
+use crate::raw_message::RawMessage;
 
 /// Sends a server's responses on a streaming call. Its buffer is bounded, so a caller that does not read causes
 /// backpressure.
@@ -20,7 +20,7 @@ pub struct Responder<A> {
 /// The queue of a stream's responses.
 pub(crate) enum Sink<A> {
     /// A transport takes the encoded responses.
-    Transport(mpsc::Sender<Bytes>),
+    Transport(mpsc::Sender<RawMessage>),
     /// A gateway in the same node takes the responses as they are.
     Gateway(mpsc::Sender<(A, Option<Reservation>)>),
 }
@@ -34,7 +34,7 @@ pub struct Prepared<A> {
 
 #[derive(Debug)]
 enum Form<A> {
-    Encoded(Bytes),
+    Encoded(RawMessage),
     Typed(A, Option<Reservation>),
 }
 
@@ -95,9 +95,9 @@ impl<A: Message> Responder<A> {
     }
 
     fn encode(&self, message: &A) -> Prepared<A> {
-        let mut encoded = Bytes::from(message.encode_to_vec());
+        let mut encoded = RawMessage::encode(message);
         if let Some(meter) = &self.meter {
-            encoded = meter.count(encoded);
+            encoded = meter.count_message(encoded);
         }
         Prepared { bytes: encoded.len(), form: Form::Encoded(encoded) }
     }

@@ -7,7 +7,6 @@ use std::fmt::{self, Debug};
 use std::future::ready;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, once, poll_fn};
@@ -25,6 +24,7 @@ use crate::declaration::{Audit, Backpressure, Cost, Declaration, Guard, Limits, 
 use crate::network::{CallOptions, Receiver};
 use crate::pauses::PauseDetector;
 use crate::process::Process;
+use crate::raw_message::RawMessage;
 use crate::responder::{Responder, Sink};
 use crate::trace;
 
@@ -55,10 +55,10 @@ impl CallContext {
 }
 
 /// The channel through which a server sends the encoded responses of a streaming call.
-pub type RawResponder = mpsc::Sender<Bytes>;
+pub type RawResponder = mpsc::Sender<RawMessage>;
 type UnaryHandler =
-    Arc<dyn Fn(CallContext, Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
-type RawRequests = BoxStream<'static, Result<Bytes, Status>>;
+    Arc<dyn Fn(CallContext, RawMessage) -> BoxFuture<'static, Result<RawMessage, Status>> + Send + Sync>;
+type RawRequests = BoxStream<'static, Result<RawMessage, Status>>;
 type StreamingHandler = Arc<
     dyn Fn(CallContext, RawRequests, RawResponder) -> BoxFuture<'static, Result<(), Status>> + Send + Sync,
 >;
@@ -88,7 +88,7 @@ type TypedUnary<Q, A> = Arc<dyn Fn(CallContext, Q) -> BoxFuture<'static, Result<
 type TypedStreaming<Q, A> = Arc<
     dyn Fn(CallContext, Receiver<Q>, Responder<A>) -> BoxFuture<'static, Result<(), Status>> + Send + Sync,
 >;
-type Describe = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
+type Describe = Arc<dyn Fn(&RawMessage) -> Option<String> + Send + Sync>;
 
 /// A registered method.
 #[derive(Clone)]
@@ -114,7 +114,7 @@ impl Route {
     }
 
     /// Returns the target of an encoded request for its audit record, or an empty string if there is none.
-    pub fn target(&self, request: &[u8]) -> String {
+    pub fn target(&self, request: &RawMessage) -> String {
         self.describe.as_ref().and_then(|describe| describe(request)).unwrap_or_default()
     }
 }
@@ -177,7 +177,7 @@ impl Router {
                 context.caller.add_to_record(|| target(&request));
             }
             match check(&context, Some(&request)) {
-                Ok(()) => Box::pin(trace::scope(context.trace.clone(), handler(context, request))),
+                Ok(()) => in_trace(context.trace.clone(), || handler(context, request)),
                 Err(error) => Box::pin(ready(Err(error))),
             }
         });
@@ -194,17 +194,17 @@ impl Router {
             let handler = handler.clone();
             Box::pin(async move {
                 let meter = context.meter.clone();
-                let response = Bytes::from(handler(context, decode(bytes)?).await?.encode_to_vec());
+                let response = RawMessage::encode(&handler(context, decode(bytes)?).await?);
                 // Count the response before this task yields. Otherwise, all the calls that one message wakes would
                 // see the same headroom. Without headroom, the listener may still replace the response by an error.
                 Ok(match meter {
-                    Some(meter) if meter.headroom() > 0 => meter.count(response),
+                    Some(meter) if meter.headroom() > 0 => meter.count_message(response),
                     _ => response,
                 })
             })
         }));
         let describe = target.map(|target| -> Describe {
-            Arc::new(move |request: &[u8]| Some(target(&Q::decode(request).ok()?)))
+            Arc::new(move |request: &RawMessage| Some(target(&request.clone().decode::<Q>().ok()?)))
         });
         self.with(
             method.path(),
@@ -236,9 +236,7 @@ impl Router {
         let check = self.checker(method.path(), needs);
         let typed: TypedStreaming<Q, A> =
             Arc::new(move |context, requests, responses| match check(&context, None) {
-                Ok(()) => {
-                    Box::pin(trace::scope(context.trace.clone(), handler(context, requests, responses)))
-                }
+                Ok(()) => in_trace(context.trace.clone(), || handler(context, requests, responses)),
                 Err(error) => Box::pin(ready(Err(error))),
             });
         let handler = typed.clone();
@@ -429,6 +427,18 @@ impl Router {
     }
 }
 
+/// Returns the future of `handler`, with `traceparent` as its trace context.
+///
+/// A handler's future can have many kilobytes, and each wrapper would copy it. It is therefore boxed first, and created only
+/// after its box, so that the compiler can build it in place.
+fn in_trace<R: Future + Send + 'static>(
+    traceparent: Option<String>,
+    handler: impl FnOnce() -> R,
+) -> BoxFuture<'static, R::Output> {
+    let handled = Box::into_pin(Box::write(Box::<R>::new_uninit(), handler()));
+    Box::pin(trace::scope(traceparent, handled))
+}
+
 /// Returns a method that counts each call toward its caller's quota, with the size of its request or of its response,
 /// whichever is larger. `method` checks the permission afterward, so a revocation also applies to a call that waits.
 fn counted<Q: Message + 'static, A: Message + 'static>(
@@ -463,6 +473,6 @@ fn unless_abandoned<Q: 'static, A: Send + 'static>(
     })
 }
 
-fn decode<Q: Message + Default>(bytes: Bytes) -> Result<Q, Status> {
-    Q::decode(bytes).map_err(|error| Status::invalid_argument(format!("malformed message: {error}")))
+fn decode<Q: Message + Default>(bytes: RawMessage) -> Result<Q, Status> {
+    bytes.decode().map_err(|error| Status::invalid_argument(format!("malformed message: {error}")))
 }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::v1::{Compression, SubscriptionOptions};
 use trunkline_api::{Message, Status};
-use trunkline_rpc::{Handler, Router};
+use trunkline_rpc::{Handler, RawMessage, Router};
 use trunkline_types::TopicId;
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::{
@@ -27,7 +27,7 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-type Frames = BoxStream<'static, Result<Bytes, Status>>;
+type Frames = BoxStream<'static, Result<RawMessage, Status>>;
 
 /// An interceptor for a node's incoming calls and streams. The default methods change nothing.
 pub trait Tamper: Send + Sync + 'static {
@@ -178,7 +178,7 @@ struct InterceptedFrames {
     tamper: Shared,
     direction: Direction,
     delay: Duration,
-    waiting: VecDeque<(Instant, Result<Bytes, Status>)>,
+    waiting: VecDeque<(Instant, Result<RawMessage, Status>)>,
     ended: bool,
 }
 
@@ -197,7 +197,7 @@ fn intercept_frames(frames: Frames, tamper: &Shared, direction: Direction) -> Fr
 }
 
 impl InterceptedFrames {
-    async fn next(&mut self) -> Option<Result<Bytes, Status>> {
+    async fn next(&mut self) -> Option<Result<RawMessage, Status>> {
         loop {
             let due = self.waiting.front().map(|(due, _)| *due);
             if due.is_none() && self.ended {
@@ -216,7 +216,7 @@ impl InterceptedFrames {
                 biased;
                 frame = self.frames.next(), if !self.ended => match frame {
                     Some(frame) => {
-                        let frame = frame.map(|frame| self.modify(frame));
+                        let frame = frame.map(|frame| RawMessage::from(self.modify(frame.into_bytes())));
                         self.waiting.push_back((Instant::now() + self.delay, frame));
                     }
                     None => self.ended = true,
@@ -236,7 +236,7 @@ impl InterceptedFrames {
 }
 
 /// Returns the frames that arrive at `receiver`, as a stream.
-pub fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
+pub fn received(receiver: mpsc::Receiver<RawMessage>) -> Frames {
     stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|frame| (Ok(frame), receiver))
     })
@@ -248,10 +248,13 @@ pub fn intercept(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
     router.map(|path, handler| match handler {
         Handler::Unary(handler) => {
             let tamper = tamper.clone();
-            Handler::Unary(Arc::new(move |context, request| {
-                let (tamper, request) = (tamper.clone(), tamper.request(path, request));
-                let response = handler(context, request.clone());
-                async move { tamper.response(path, &request, response.await) }.boxed()
+            Handler::Unary(Arc::new(move |context, request: RawMessage| {
+                let (tamper, request) = (tamper.clone(), tamper.request(path, request.into_bytes()));
+                let response = handler(context, request.clone().into());
+                Box::pin(async move {
+                    let response = response.await.map(RawMessage::into_bytes);
+                    tamper.response(path, &request, response).map(RawMessage::from)
+                })
             }))
         }
         Handler::Streaming(handler) => {

@@ -1,11 +1,10 @@
 //! Converts the denials of calls between nodes into errors that can be retried.
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
-use trunkline_rpc::{CallOptions, Peer, RawStream, Transport};
+use trunkline_rpc::{CallOptions, Peer, RawMessage, RawStream, Transport};
 
 /// A node's transport, on which `UNAUTHENTICATED` and `PERMISSION_DENIED` from internal methods become `UNAVAILABLE`.
 ///
@@ -19,9 +18,9 @@ impl<T: Transport> Transport for RetryableDenials<T> {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         let address = to.address.clone();
         Box::pin(self.0.call(to, path, request, options).map_err(move |error| convert(&address, path, error)))
     }

@@ -74,7 +74,7 @@ mod tests {
     use tokio::time::Instant;
     use trunkline_api::v1::{GetTopicRequest, GetTopicResponse, topic_service};
     use trunkline_cluster::OsProcess;
-    use trunkline_rpc::Router;
+    use trunkline_rpc::{RawMessage, Router};
 
     use super::*;
 
@@ -85,7 +85,7 @@ mod tests {
         })
     }
 
-    async fn call(handler: &Handler) -> Result<bytes::Bytes, Status> {
+    async fn call(handler: &Handler) -> Result<RawMessage, Status> {
         let context = trunkline_rpc::CallContext {
             deadline: Instant::now(),
             trace: None,
@@ -93,7 +93,7 @@ mod tests {
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
         match handler {
-            Handler::Unary(handler) => handler(context, bytes::Bytes::new()).await,
+            Handler::Unary(handler) => handler(context, RawMessage::default()).await,
             Handler::Streaming(_) => panic!("registered as unary"),
         }
     }

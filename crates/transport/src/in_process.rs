@@ -1,13 +1,14 @@
 //! In-memory calls between nodes of one datacenter that share an OS process, bypassing HTTP/2 and the
 //! loopback interface.
 //!
+//! A message is encoded, but its payloads are [shared](trunkline_rpc::raw_message) and not copied.
+//!
 //! Callers see the same behavior as over gRPC. A handler runs in its own node's process and ends when its
 //! caller or its node does. A node that has stopped is `UNAVAILABLE`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -15,7 +16,9 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use trunkline_api::Status;
 use trunkline_api::status::{self, deadline_exceeded};
-use trunkline_rpc::{CallContext, CallOptions, Caller, Handler, Peer, Process, RawStream, Transport};
+use trunkline_rpc::{
+    CallContext, CallOptions, Caller, Handler, Peer, Process, RawMessage, RawStream, Transport,
+};
 use trunkline_types::DatacenterName;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, DEADLINE_MAX, FRAME_BYTES_MAX, OVERLOAD_RETRY, STREAM_QUEUE_MAX,
@@ -116,9 +119,9 @@ impl<T: Transport> Transport for LocalFirstTransport<T> {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         match self.local.find(&self.datacenter, &to.address) {
             Some(node) => Box::pin(node.call(path, request, options)),
             None => self.fallback.call(to, path, request, options),
@@ -144,7 +147,12 @@ impl LocalNode {
         slot.map_err(|_| status::overloaded("too many calls to this node are in flight", OVERLOAD_RETRY))
     }
 
-    async fn call(self, path: &'static str, request: Bytes, options: CallOptions) -> Result<Bytes, Status> {
+    async fn call(
+        self,
+        path: &'static str,
+        request: RawMessage,
+        options: CallOptions,
+    ) -> Result<RawMessage, Status> {
         let now = Instant::now();
         let deadline = options.deadline.unwrap_or(now + DEADLINE_DEFAULT).min(now + DEADLINE_MAX);
         if deadline <= now {
@@ -183,7 +191,7 @@ impl LocalNode {
 }
 
 /// Enforces the same size limit as gRPC.
-fn check_size(frame: Bytes) -> Result<Bytes, Status> {
+fn check_size(frame: RawMessage) -> Result<RawMessage, Status> {
     if frame.len() <= FRAME_BYTES_MAX {
         Ok(frame)
     } else {

@@ -3,20 +3,19 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
 use trunkline_api::status::{self, deadline_exceeded, reason};
-use trunkline_rpc::Process;
 use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{Process, RawMessage};
 
 /// The output of a streaming handler: its messages, then its error if it returns one. Dropping it aborts the
 /// handler.
 pub(crate) struct ResponseStream {
-    frames: mpsc::Receiver<Bytes>,
+    frames: mpsc::Receiver<RawMessage>,
     end: Option<oneshot::Receiver<Result<(), Status>>>,
     outcome: Option<Status>,
     _task: TaskGuard,
@@ -26,7 +25,7 @@ impl ResponseStream {
     /// Spawns the handler as its own task, so that it keeps reading requests while its responses are not
     /// consumed.
     pub(crate) fn spawn(
-        handled: impl FnOnce(mpsc::Sender<Bytes>) -> BoxFuture<'static, Result<(), Status>>,
+        handled: impl FnOnce(mpsc::Sender<RawMessage>) -> BoxFuture<'static, Result<(), Status>>,
         deadline: Option<Instant>,
         queue_max: usize,
         process: &Process,
@@ -62,7 +61,7 @@ impl ResponseStream {
 }
 
 impl Stream for ResponseStream {
-    type Item = Result<Bytes, Status>;
+    type Item = Result<RawMessage, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if let Poll::Ready(Some(frame)) = self.frames.poll_recv(context) {

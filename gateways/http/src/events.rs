@@ -20,8 +20,8 @@ use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, ExpiredRange, pop_service};
 use trunkline_api::{Code, Status, check};
 use trunkline_json::{http_status, parse_number, to_json};
-use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{HttpResponse, Outcome, ResponseBody};
+use trunkline_rpc::{RawMessage, Receiver};
 use trunkline_types::FeatureVersion;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
@@ -78,7 +78,8 @@ pub(crate) async fn serve(request: Request, native: Native) -> Outcome {
     let topic = request.text("topic").to_owned();
     let start = ConsumeStart { topic, topic_id, partition, from, from_ids, ..ConsumeStart::default() };
     let (sender, mut receiver) = native.open(pop_service::CONSUME).await?;
-    let _ = sender.send(encode(ConsumeRequest { start: Some(start), ..ConsumeRequest::default() })).await;
+    let _ =
+        sender.send(encode(ConsumeRequest { start: Some(start), ..ConsumeRequest::default() }).into()).await;
     let _ = sender.send(credit(0, CREDIT_BYTES)).await;
     // The third request is accepted only after the server has taken the second, and has thus admitted the stream.
     if sender.send(credit(CREDIT_MESSAGES, 0)).await.is_err() {
@@ -268,7 +269,7 @@ impl Position {
 
 /// A `Consume` stream without a subscription. It pauses while the client does not read, because it gets no credit.
 struct Events {
-    sender: mpsc::Sender<Bytes>,
+    sender: mpsc::Sender<RawMessage>,
     receiver: Receiver<ConsumeResponse>,
     position: Position,
 }
@@ -289,7 +290,7 @@ async fn next_part(events: Option<Events>) -> Option<(Bytes, Option<Events>)> {
 }
 
 /// Returns the events for `response`, and the request that replaces the credit that it has used.
-fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Bytes, Bytes), Status> {
+fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Bytes, RawMessage), Status> {
     let (mut text, mut messages, mut bytes) = (String::new(), 0, 0);
     // The events of a partition must be in the order of their IDs, or a client that reconnects would miss some.
     let mut expired = response.expired;
@@ -317,8 +318,8 @@ fn write_expired(text: &mut String, range: &ExpiredRange, position: &mut Positio
     Ok(())
 }
 
-fn credit(credit_messages: u32, credit_bytes: u64) -> Bytes {
-    encode(ConsumeRequest { credit_messages, credit_bytes, ..ConsumeRequest::default() })
+fn credit(credit_messages: u32, credit_bytes: u64) -> RawMessage {
+    RawMessage::encode(&ConsumeRequest { credit_messages, credit_bytes, ..ConsumeRequest::default() })
 }
 
 fn error_event(error: &Status) -> Bytes {

@@ -10,7 +10,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{ReadRequest, ReadResponse, pop_service};
 use trunkline_api::{Message, Status};
 use trunkline_rpc::http_api::HttpBackend;
-use trunkline_rpc::{RawStream, Receiver};
+use trunkline_rpc::{RawMessage, RawStream, Receiver};
 use trunkline_types::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, PEER_NUMBER_MAX};
 
 /// The public methods, as the caller of one request.
@@ -63,7 +63,7 @@ impl Native {
     pub(crate) async fn open<Q, A>(
         &self,
         method: Streaming<Q, A>,
-    ) -> Result<(mpsc::Sender<Bytes>, Receiver<A>), Status> {
+    ) -> Result<(mpsc::Sender<RawMessage>, Receiver<A>), Status> {
         let RawStream { sender, receiver } = self.0.open(method.path()).await?;
         Ok((sender, Receiver::new(receiver)))
     }

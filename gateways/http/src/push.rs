@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 use trunkline_api::Status;
@@ -14,9 +13,9 @@ use trunkline_api::v1::{
     LargeMessage, PayloadChunk, PushRequest, PushResult, PushStreamRequest, PushStreamResponse, push_service,
 };
 use trunkline_json::{decode, json_name, to_json};
-use trunkline_rpc::Receiver;
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::http_api::{HttpRequestBody, Outcome};
+use trunkline_rpc::{RawMessage, Receiver};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::reflection::descriptor;
@@ -86,7 +85,7 @@ async fn upload(
     let large = Some(LargeMessage { message: messages.pop(), payload_bytes: bytes });
     let header = PushStreamRequest { topic, ack_level, require_topic, large, ..PushStreamRequest::default() };
     let (sender, receiver) = native.open(push_service::PUSH_STREAM).await?;
-    let _ = sender.send(encode(header)).await;
+    let _ = sender.send(encode(header).into()).await;
     tokio::select! {
         biased;
         // A rejection can come before the last chunk.
@@ -96,7 +95,7 @@ async fn upload(
 }
 
 async fn send_chunks(
-    sender: &mpsc::Sender<Bytes>,
+    sender: &mpsc::Sender<RawMessage>,
     mut body: Box<dyn HttpRequestBody>,
     mut bytes: u64,
 ) -> Result<(), Status> {
@@ -107,7 +106,7 @@ async fn send_chunks(
         let chunk = Some(PayloadChunk { data: data.clone(), ..PayloadChunk::default() });
         // The request keeps `data`, so that it counts toward the caller's share of memory.
         let request = counted(encode(PushStreamRequest { chunk, ..PushStreamRequest::default() }), data);
-        if sender.send(request).await.is_err() {
+        if sender.send(request.into()).await.is_err() {
             break;
         }
     }

@@ -66,7 +66,7 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
     let (sender, mut receiver) = native.open(pop_service::FETCH).await?;
     let partition = Some(received.partition);
     let fetch = FetchRequest { topic: topic.clone(), partition, message_id: id, ..FetchRequest::default() };
-    let _ = sender.send(encode(fetch)).await;
+    let _ = sender.send(encode(fetch).into()).await;
     if expect_next(&mut receiver).await?.payload != Some(large) {
         return Err(status::not_found(format!("topic {topic} was deleted and created again")));
     }

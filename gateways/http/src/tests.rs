@@ -14,8 +14,8 @@ use trunkline_api::convert::timestamp;
 use trunkline_api::status::reason;
 use trunkline_api::{Message, partitions, v1};
 use trunkline_json::{parse_duration, to_json};
-use trunkline_rpc::RawStream;
 use trunkline_rpc::http_api::ResponseBody;
+use trunkline_rpc::{RawMessage, RawStream};
 use trunkline_types::PartitionCount;
 use trunkline_types::access::TicketScope;
 use trunkline_types::limits::PEER_NUMBER_MAX;
@@ -30,7 +30,7 @@ struct Script {
     /// The responses of the only stream, which then stays silent.
     streamed: Vec<Result<Bytes, Status>>,
     requests: Mutex<Vec<Bytes>>,
-    stream_requests: Mutex<Option<mpsc::Receiver<Bytes>>>,
+    stream_requests: Mutex<Option<mpsc::Receiver<RawMessage>>>,
     scope: Option<TicketScope>,
     features: Option<trunkline_types::FeatureVersion>,
 }
@@ -71,7 +71,10 @@ impl HttpBackend for Script {
     fn open(&self, _: &'static str) -> BoxFuture<'_, Result<RawStream, Status>> {
         let (sender, requests) = mpsc::channel(100);
         *self.stream_requests.lock().unwrap() = Some(requests);
-        let receiver = futures::stream::iter(self.streamed.clone()).chain(pending()).boxed();
+        let receiver = futures::stream::iter(self.streamed.clone())
+            .map(|response| response.map(RawMessage::from))
+            .chain(pending())
+            .boxed();
         Box::pin(std::future::ready(Ok(RawStream { sender, receiver })))
     }
 

@@ -154,12 +154,9 @@ impl HttpBackend for Servers {
         _: Duration,
         _: bool,
     ) -> BoxFuture<'_, Result<Bytes, Status>> {
-        self.0.transport().call(
-            &server_of(path),
-            path,
-            request,
-            CallOptions::until(Instant::now() + DEADLINE),
-        )
+        let options = CallOptions::until(Instant::now() + DEADLINE);
+        let response = self.0.transport().call(&server_of(path), path, request.into(), options);
+        Box::pin(async move { Ok(response.await?.into_bytes()) })
     }
 
     fn open(&self, path: &'static str) -> BoxFuture<'_, Result<RawStream, Status>> {

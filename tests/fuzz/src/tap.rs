@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 use trunkline_ports::{Identity, NodeContext};
-use trunkline_rpc::{CallContext, Caller, Handler, Router};
+use trunkline_rpc::{CallContext, Caller, Handler, RawMessage, Router};
 use trunkline_testkit::PortHooks;
 use trunkline_types::{ClusterMap, MutexExt as _};
 use trunkline_wire::internal::node_service;
@@ -123,15 +123,15 @@ fn unrestricted(context: CallContext) -> CallContext {
 }
 
 impl Tapped {
-    fn pass(&self, direction: Direction, message: Bytes) -> Bytes {
-        let mut state = self.tap.state();
+    fn pass(&self, direction: Direction, message: RawMessage) -> RawMessage {
+        let (message, mut state) = (message.into_bytes(), self.tap.state());
         if let Some(calls) = &mut state.recorded {
             let Call { requests, responses, .. } = &mut calls[self.index];
             if direction == Direction::Request { requests } else { responses }.push(message.clone());
         }
         match state.edits.remove(&(self.path, direction)) {
-            Some(edit) => edit(message),
-            None => message,
+            Some(edit) => edit(message).into(),
+            None => message.into(),
         }
     }
 }

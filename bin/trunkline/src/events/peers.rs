@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use prometheus_client::metrics::family::Family;
@@ -18,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use trunkline_admin::check_identity;
 use trunkline_api::{Code, Status};
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{CallOptions, Peer, RawStream, TrafficClass, Transport};
+use trunkline_rpc::{CallOptions, Peer, RawMessage, RawStream, TrafficClass, Transport};
 use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _, Node};
 use trunkline_wire::internal::{GetStatusRequest, node_service};
 
@@ -185,9 +184,9 @@ impl<T: Transport> Transport for ObservedTransport<T> {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         let (monitor, address) = (self.monitor.clone(), to.address.clone());
         Box::pin(self.transport.call(to, path, request, options).inspect_err(move |error| {
             if is_network_failure(error) {

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use trunkline_api::Status;
-use trunkline_rpc::{CallContext, Handler, Router, Traces};
+use trunkline_rpc::{CallContext, Handler, RawMessage, Router, Traces};
 
-type Response = BoxFuture<'static, Result<Bytes, Status>>;
+type Response = BoxFuture<'static, Result<RawMessage, Status>>;
 
 /// Runs each unary call from another node in a child of its caller's span. No listener can do this, because calls within
 /// a process pass through none.
@@ -18,7 +17,7 @@ pub(crate) fn trace_internal(router: Router, traces: &Traces) -> Router {
     router.map(|path, handler| {
         let Handler::Unary(unary) = &handler else { return handler };
         let (unary, traces) = (unary.clone(), traces.clone());
-        Handler::Unary(Arc::new(move |context: CallContext, request: Bytes| -> Response {
+        Handler::Unary(Arc::new(move |context: CallContext, request: RawMessage| -> Response {
             let Some(span) = traces.node_call(context.trace.as_deref(), path) else {
                 return unary(context, request);
             };

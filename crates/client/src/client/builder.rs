@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, err};
 use rand::Rng as _;
 use tokio::runtime::Handle;
@@ -12,7 +11,7 @@ use trunkline_api::status::not_stored;
 use trunkline_api::v1::Compression;
 use trunkline_api::{Code, Status};
 use trunkline_channel::{Credentials, CredentialsError, GrpcTransport, is_tls_failure};
-use trunkline_rpc::{CallOptions, Network, Peer, Process, ProcessPort, RawStream, Transport};
+use trunkline_rpc::{CallOptions, Network, Peer, Process, ProcessPort, RawMessage, RawStream, Transport};
 
 use super::Client;
 use crate::endpoints::{Endpoints, InvalidEndpoints};
@@ -178,9 +177,9 @@ impl Transport for FailingTransport {
         &self,
         _: &Peer,
         _: &'static str,
-        _: Bytes,
+        _: RawMessage,
         _: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         Box::pin(err(self.0.clone()))
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::not_stored;
-use trunkline_rpc::{CallContext, Caller, Handler};
+use trunkline_rpc::{CallContext, Caller, Handler, RawMessage};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use super::STREAM_FRAMES_MAX;
@@ -71,8 +71,8 @@ fn begin(
         (Some(Handler::Unary(handler)), Some(body)) => {
             let serve = async move {
                 let deadline = context.deadline;
-                let response =
-                    tokio::time::timeout_at(deadline, async move { handler(context, body).await }).await;
+                let handled = async move { handler(context, body.into()).await.map(RawMessage::into_bytes) };
+                let response = tokio::time::timeout_at(deadline, handled).await;
                 fabric.send(
                     id,
                     false,
@@ -111,7 +111,7 @@ async fn serve_stream<F>(
     fabric: &Arc<Fabric>,
     id: u64,
     deadline: Instant,
-    handler: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+    handler: impl FnOnce(mpsc::Sender<RawMessage>) -> F,
 ) -> Result<(), Status>
 where
     F: Future<Output = Result<(), Status>>,

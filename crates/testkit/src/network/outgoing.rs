@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -13,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_api::v1::pop_service;
 use trunkline_api::{Status, retry};
-use trunkline_rpc::{Authentication, CallOptions, Peer, RawStream, Transport};
+use trunkline_rpc::{Authentication, CallOptions, Peer, RawMessage, RawStream, Transport};
 use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};
 
 use super::STREAM_FRAMES_MAX;
@@ -53,9 +52,9 @@ impl Transport for Outgoing {
         &self,
         to: &Peer,
         path: &'static str,
-        request: Bytes,
+        request: RawMessage,
         options: CallOptions,
-    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+    ) -> BoxFuture<'static, Result<RawMessage, Status>> {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
         let caller = self.caller.clone();
         let abandoned_pops = (path == pop_service::POP.path()).then(|| self.abandoned_pops.clone());
@@ -64,8 +63,8 @@ impl Transport for Outgoing {
             let mut unanswered = CountOnDrop(abandoned_pops);
             let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
             let (response_tx, response_rx) = oneshot::channel();
-            let first =
-                Message::Call { path, body: request, deadline, trace: options.trace, caller, abandoned };
+            let body = request.into_bytes();
+            let first = Message::Call { path, body, deadline, trace: options.trace, caller, abandoned };
             let id =
                 fabric.begin(&process, &to.address, to.class, CallerChannels::Call(response_tx), first)?;
             let _cancel = CancelOnDrop { fabric, id };
@@ -74,7 +73,7 @@ impl Transport for Outgoing {
                     if !response.as_ref().is_err_and(retry::is_unreachable) {
                         unanswered.0.take();
                     }
-                    response
+                    response.map(RawMessage::from)
                 }
                 Ok(Err(_)) => Err(unreachable_error("the connection was reset")),
                 Err(_) => Err(Status::deadline_exceeded("the deadline has passed")),
@@ -157,9 +156,9 @@ impl Drop for CancelOnDrop {
 /// dropped.
 fn with_deadline(
     deadline: Instant,
-    frames: BoxStream<'static, Result<Bytes, Status>>,
+    frames: BoxStream<'static, Result<RawMessage, Status>>,
     cancel: Arc<CancelOnDrop>,
-) -> BoxStream<'static, Result<Bytes, Status>> {
+) -> BoxStream<'static, Result<RawMessage, Status>> {
     let state = (frames, cancel, false);
     futures::stream::unfold(state, move |(mut frames, cancel, finished)| async move {
         if finished {
@@ -183,10 +182,10 @@ fn with_deadline(
 /// Converts a frame queue into a stream. Reading a frame releases its flow-control permit.
 pub(super) fn frames_of(
     frame_rx: mpsc::Receiver<Result<Frame, Status>>,
-) -> BoxStream<'static, Result<Bytes, Status>> {
+) -> BoxStream<'static, Result<RawMessage, Status>> {
     futures::stream::unfold(frame_rx, |mut frame_rx| async move {
         let item = frame_rx.recv().await?;
-        Some((item.map(|(bytes, _permit)| bytes), frame_rx))
+        Some((item.map(|(bytes, _permit)| RawMessage::from(bytes)), frame_rx))
     })
     .boxed()
 }
@@ -197,7 +196,7 @@ pub(super) async fn forward(
     fabric: Arc<Fabric>,
     id: u64,
     to_callee: bool,
-    mut queue: mpsc::Receiver<Bytes>,
+    mut queue: mpsc::Receiver<RawMessage>,
     stop: oneshot::Receiver<()>,
     window: Arc<Semaphore>,
 ) {
@@ -217,7 +216,7 @@ pub(super) async fn forward(
                 }
             }
         };
-        let Some(bytes) = bytes else { return };
+        let Some(bytes) = bytes.map(RawMessage::into_bytes) else { return };
         let Some(permit) = admit(&window, bytes.len()).await else { return };
         if let Some(bandwidth) = &bandwidth {
             transmit(bandwidth, &bytes).await;

@@ -80,6 +80,10 @@ impl ResponseMeter for Account {
         self.connection.reserve_response(self.owner, bytes)
     }
 
+    fn reserve_buffers(&self, count: usize) -> Option<Reservation> {
+        self.connection.limits()?.shared_buffers.try_reserve(self.owner, count)
+    }
+
     fn headroom(&self) -> usize {
         self.connection.response_headroom(self.owner)
     }

@@ -29,6 +29,8 @@ const CLIENT_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// not yet written to a socket.
 const CLIENT_RESPONSE_BYTES_MAX: usize = 256 << 20;
 const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);
+/// Unwritten responses may reference one batch for each this many bytes of `clients.response-bytes-max`.
+const BYTES_PER_SHARED_BUFFER: usize = 8 << 20;
 /// Concurrent reflection streams.
 const REFLECTION_CALLS_MAX: usize = 256;
 /// The request budget of health checks and of reflection, whose requests are small.
@@ -76,6 +78,8 @@ pub(super) struct ClassBudgets {
 pub struct ClientLimits {
     classes: [ClassBudgets; CallClass::Other as usize + 1],
     pub(super) responses: Budget,
+    /// The number of buffers that unwritten responses refer to.
+    pub(super) shared_buffers: Budget,
     rejections: Family<[(&'static str, &'static str); 1], Counter>,
     pub(super) evictions: Counter,
 }
@@ -91,6 +95,7 @@ impl ClientLimits {
                 unread: empty(),
             }),
             responses: empty(),
+            shared_buffers: empty(),
             rejections: Family::default(),
             evictions: Counter::default(),
         };
@@ -112,6 +117,7 @@ impl ClientLimits {
             budgets.unread.resize(bytes);
         }
         self.responses.resize(options.response_bytes_max);
+        self.shared_buffers.resize(options.response_bytes_max / BYTES_PER_SHARED_BUFFER);
     }
 
     /// Adds the metrics of these limits, whose names start with `client_`, to `registry`.

@@ -5,7 +5,6 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -16,14 +15,16 @@ use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Code, Status, admin_v1, status, upgrade};
+use trunkline_channel::http2::put_message;
 use trunkline_rpc::budget::counted;
+use trunkline_rpc::raw_message::MessageWriter;
 use trunkline_rpc::{Authentication, Backpressure, Budget, CallClass, Handler, Limits, Process, Route};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::admission::{Connection, Credential, InFlight, Peer, TLS_REQUIRED};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
-use crate::listener::framing::{self, RequestReader};
+use crate::listener::framing::{self, RequestReader, ResponseBody};
 use crate::listener::headers::{HEALTH_PAGE, check_host, check_page, has_grpc_type};
 use crate::listener::health::{Health, WATCH};
 use crate::listener::kind::{ListenerKind, Page, Pages};
@@ -35,8 +36,10 @@ use crate::port::port_of;
 use crate::response_stream::ResponseStream;
 use crate::routes::Routes;
 
-type Response = http::Response<Body>;
-type TonicService = BoxCloneSyncService<http::Request<Body>, Response, Infallible>;
+type Response = http::Response<ResponseBody>;
+/// A response whose body consists of contiguous bytes.
+type PlainResponse = http::Response<Body>;
+type TonicService = BoxCloneSyncService<http::Request<Body>, PlainResponse, Infallible>;
 
 /// The largest request of the health and reflection services. Their errors repeat parts of it.
 const TONIC_REQUEST_BYTES_MAX: usize = 1_024;
@@ -138,17 +141,16 @@ impl RequestDispatcher {
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
         let is_plain = plain_http::is_plain(&request);
-        match (&self.plain_http, &self.lingering) {
-            (Some(plain), _) if is_plain => {
-                Either::Left(plain.handle(connection, request, |connection, request| {
-                    self.handle(connection, request).boxed()
-                }))
-            }
+        let plain = match (&self.plain_http, &self.lingering) {
+            (Some(plain), _) if is_plain => plain.handle(connection, request, |connection, request| {
+                self.handle(connection, request).map(framing::into_plain).boxed()
+            }),
             (_, Some(lingering)) if is_plain && self.serves_pages() => {
-                Either::Left(self.handle_plain_admin(lingering.clone(), connection, request))
+                self.handle_plain_admin(lingering.clone(), connection, request)
             }
-            _ => Either::Right(self.handle(connection, request)),
-        }
+            _ => return Either::Right(self.handle(connection, request)),
+        };
+        Either::Left(plain.map(framing::from_plain))
     }
 
     /// Handles a request to an admin listener that is not a gRPC call.
@@ -157,13 +159,16 @@ impl RequestDispatcher {
         lingering: Lingering,
         connection: Arc<Connection>,
         request: http::Request<Incoming>,
-    ) -> BoxFuture<'static, Response> {
+    ) -> BoxFuture<'static, PlainResponse> {
         let (head, body) = request.into_parts();
         match self.routes.http_apis.iter().find_map(|api| Some((&**api, api.route(&head)?))) {
             Some(routed) => {
                 plain_http::handle_for_admin(routed, &self.routes, lingering, connection, head, body)
             }
-            None => self.handle(connection, http::Request::from_parts(head, body)).boxed(),
+            None => self
+                .handle(connection, http::Request::from_parts(head, body))
+                .map(framing::into_plain)
+                .boxed(),
         }
     }
 
@@ -180,7 +185,7 @@ impl RequestDispatcher {
             head.uri = with_path(&head.uri, current);
         }
         let (path, peer) = (head.uri.path(), connection.peer());
-        let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
+        let respond = |page| Either::Left(Either::Left(ready(framing::from_plain(page_response(page)))));
         // A script can send any content type, but browsers use HTTP/2 only with TLS.
         let is_grpc = head.version == http::Version::HTTP_2 && has_grpc_type(&head.headers);
         if self.serves_pages()
@@ -198,7 +203,7 @@ impl RequestDispatcher {
             let response = site(visitor, http::Request::from_parts(head, body));
             return Either::Left(Either::Right(response.map(move |response| {
                 drop(activity);
-                response.map(|body| Body::new(http_body_util::Full::new(body)))
+                framing::from_plain(response.map(|body| Body::new(http_body_util::Full::new(body))))
             })));
         }
         if let Some(pages) = &self.pages
@@ -233,7 +238,7 @@ impl RequestDispatcher {
         let body = Exchange { target, body, responding };
         let request =
             Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
-        let response = layers::stack(service_fn(call_target)).oneshot(request);
+        let response = layers::stack(service_fn(start_target)).oneshot(request);
         Either::Right(response.unwrap_or_else(framing::error_response))
     }
 
@@ -305,6 +310,11 @@ fn limits_without_route(path: &str) -> Limits {
     }
 }
 
+/// Boxes the large future of [`call_target`], which each layer and hyper would otherwise copy.
+fn start_target(request: Request<(InFlight, Exchange)>) -> BoxFuture<'static, Result<Response, Status>> {
+    Box::pin(call_target(request))
+}
+
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
 async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response, Status> {
     let Request { head, deadline, trace, body: (in_flight, exchange), .. } = request;
@@ -315,7 +325,7 @@ async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response,
         Target::Tonic(service) => {
             let credential = in_flight.credential().clone();
             let response = Box::pin(call_tonic(service, in_flight, responding, head, reader)).await?;
-            return Ok(end_when_invalidated(response, credential));
+            return Ok(framing::from_plain(end_when_invalidated(response, credential)));
         }
         Target::Missing(error) => return Err(error),
     };
@@ -348,8 +358,7 @@ async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response,
             ResponseStream::spawn(handled, deadline, queue_max, call.connection().process()).boxed()
         }
     };
-    let is_counted = matches!(route.handler, Handler::Streaming(_));
-    Ok(framing::response(in_flight, responding, messages, is_counted))
+    Ok(framing::response(in_flight, responding, messages))
 }
 
 /// Calls a service that tonic implements, with the same limits and decompression as our own methods.
@@ -359,7 +368,7 @@ async fn call_tonic(
     responding: Responding,
     mut head: http::request::Parts,
     reader: RequestReader,
-) -> Result<Response, Status> {
+) -> Result<PlainResponse, Status> {
     head.headers.remove("grpc-encoding");
     let messages = if in_flight.call().is_anonymous() {
         let request = timeout(ANONYMOUS_REQUEST_TIMEOUT, reader.unary()).await;
@@ -373,9 +382,9 @@ async fn call_tonic(
             let problem = format!("is too large: at most {TONIC_REQUEST_BYTES_MAX} bytes are allowed");
             return Err(status::invalid("request", problem));
         }
-        let mut frame = Vec::new();
-        framing::put_message(&mut frame, &message);
-        Ok(Frame::data(Bytes::from(frame)))
+        let mut frame = MessageWriter::default();
+        put_message(&mut frame, message);
+        Ok(Frame::data(frame.finish().into_bytes()))
     });
     let Ok(response) =
         service.oneshot(http::Request::from_parts(head, Body::new(StreamBody::new(frames)))).await;
@@ -389,7 +398,7 @@ async fn call_tonic(
 }
 
 /// Ends a streaming `response` with `UNAUTHENTICATED` when `credential` becomes invalid.
-fn end_when_invalidated(response: Response, credential: Credential) -> Response {
+fn end_when_invalidated(response: PlainResponse, credential: Credential) -> PlainResponse {
     if !credential.can_expire() || response.body().is_end_stream() {
         return response;
     }
@@ -421,7 +430,7 @@ fn denial_page(peer: &Peer, error: &Status) -> Page {
     text_page(status, error.message())
 }
 
-fn page_response(page: Page) -> Response {
+fn page_response(page: Page) -> PlainResponse {
     let mut response = http::Response::new(Body::new(http_body_util::Full::new(page.body)));
     *response.status_mut() =
         http::StatusCode::from_u16(page.status).unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);

@@ -22,7 +22,7 @@ use tonic::body::Body;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
 use trunkline_rpc::http_api::{HttpApi, HttpBackend, HttpCall, HttpResponse, HttpRoute, ResponseBody, Serve};
-use trunkline_rpc::{Handler, Limits, RawStream};
+use trunkline_rpc::{Handler, Limits, RawMessage, RawStream};
 use trunkline_types::FeatureVersion;
 use trunkline_types::access::TicketScope;
 
@@ -161,7 +161,7 @@ fn admit(
     let (body, responding) = RequestBody::new(body, Some((lingering, connection.clone())));
     let body = Exchange { serve: route.map(|_| serve), routes: routes.clone(), body, responding };
     let request = Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
-    let outcome = layers::stack(service_fn(serve_admitted)).oneshot(request);
+    let outcome = layers::stack(service_fn(start_admitted)).oneshot(request);
     outcome.map(move |outcome| to_response(finish(outcome))).boxed()
 }
 
@@ -223,6 +223,13 @@ struct Exchange {
     responding: Responding,
 }
 
+/// Boxes the large future of [`serve_admitted`], which each layer would otherwise copy.
+fn start_admitted(
+    request: Request<(InFlight, Exchange)>,
+) -> BoxFuture<'static, Result<HttpResponse, Status>> {
+    Box::pin(serve_admitted(request))
+}
+
 /// The innermost service: runs a call that all layers have accepted, and counts its response until it is written.
 async fn serve_admitted(request: Request<(InFlight, Exchange)>) -> Result<HttpResponse, Status> {
     let Request { head, trace, body: (in_flight, exchange), .. } = request;
@@ -256,8 +263,8 @@ impl Backend {
     fn start_stream(&self, path: &str) -> Result<RawStream, Status> {
         let route = self.routes.find(path)?;
         let Handler::Streaming(handler) = &route.handler else { unreachable!("{path} is unary") };
-        let (sender, requests) = mpsc::channel::<Bytes>(1);
-        let requests = ReceiverStream::new(requests).map(Ok::<Bytes, Status>).boxed();
+        let (sender, requests) = mpsc::channel::<RawMessage>(1);
+        let requests = ReceiverStream::new(requests).map(Ok::<RawMessage, Status>).boxed();
         let context = self.in_flight.context(Instant::now() + NO_DEADLINE_TIMEOUT, self.trace.clone());
         let (call, credential) = (self.in_flight.call().clone(), self.in_flight.credential().clone());
         let handled = |responder| {
@@ -283,12 +290,13 @@ impl HttpBackend for Backend {
             call.check_size(request.len())?;
             let decoded_bytes = (route.limits.check_entries)(path, &request)?;
             let _reservation = call.reserve_request(request.len() + decoded_bytes, false).await?;
+            let request = RawMessage::from(request);
             call.set_target(|| route.target(&request));
             let deadline = Instant::now() + timeout;
             let mut context = self.in_flight.context(deadline, self.trace.clone());
             context.caller.is_admitted = is_admitted;
             let response = timeout_at(deadline, self.in_flight.run(handler(context, request))).await;
-            response.unwrap_or_else(|_| Err(status::deadline_exceeded()))
+            response.unwrap_or_else(|_| Err(status::deadline_exceeded())).map(RawMessage::into_bytes)
         })
     }
 

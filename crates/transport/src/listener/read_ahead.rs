@@ -20,6 +20,9 @@ use crate::listener::request_body::RequestBody;
 const QUEUE_BYTES: u32 = 4 * FRAME_SIZE;
 /// The memory of a queued frame, apart from its data.
 const FRAME_OVERHEAD_BYTES: u32 = 256;
+/// A smaller frame is copied, because it would keep the connection's whole read buffer allocated. That buffer has about the size
+/// of the largest frame.
+const UNCOPIED_BYTES_MIN: usize = FRAME_SIZE as usize / 2;
 
 type Frames = mpsc::Sender<Result<Bytes, Status>>;
 
@@ -55,9 +58,9 @@ async fn forward(call: &Call, body: &mut RequestBody, frames: &Frames) -> Result
             }
         };
         let Some(Ok(frame)) = frame else { return Ok(()) };
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(frame) = frame.into_data() else { continue };
         // A frame of HTTP/1.1 can be larger than the queue.
-        for data in data.chunks(FRAME_SIZE as usize) {
+        for data in frame.chunks(FRAME_SIZE as usize) {
             let bytes = u32::try_from(data.len()).expect("at most FRAME_SIZE") + FRAME_OVERHEAD_BYTES;
             let reservation = call.reserve_unread(bytes as usize)?;
             if window.is_none() && queue.available_permits() < bytes as usize {
@@ -65,8 +68,9 @@ async fn forward(call: &Call, body: &mut RequestBody, frames: &Frames) -> Result
             }
             let permit =
                 queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
-            // A slice would keep the connection's whole read buffer allocated.
-            let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(data), (reservation, permit))));
+            let is_small = data.len() < UNCOPIED_BYTES_MIN;
+            let data = if is_small { Bytes::copy_from_slice(data) } else { frame.slice_ref(data) };
+            let _ = frames.try_send(Ok(counted(data, (reservation, permit))));
         }
     }
 }

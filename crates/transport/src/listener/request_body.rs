@@ -48,6 +48,11 @@ impl RequestBody {
         (Self { open: Some((body, finished)), lingering, has_end_stream: false }, responding)
     }
 
+    /// Returns whether the listener is for other nodes.
+    pub(super) fn is_from_node(&self) -> bool {
+        self.lingering.is_none()
+    }
+
     /// Returns the next frame. Cancel safe.
     pub(super) async fn frame(&mut self) -> Option<hyper::Result<Frame<Bytes>>> {
         let frame = self.open.as_mut()?.0.frame().await;

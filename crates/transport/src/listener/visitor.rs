@@ -8,7 +8,7 @@ use http::request::Parts;
 use tokio::time::Instant;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
-use trunkline_rpc::{Handler, Limits, Route};
+use trunkline_rpc::{Handler, Limits, RawMessage, Route};
 
 use super::headers::presented;
 use super::layers::{self, Arrival, Request};
@@ -71,8 +71,10 @@ async fn call_handler(request: Request<(InFlight, (Destination, Bytes))>) -> Res
     let Handler::Unary(handler) = &route.handler else {
         return Err(Status::unimplemented("a site cannot call a streaming method"));
     };
+    let message = RawMessage::from(message);
     in_flight.call().set_target(|| route.target(&message));
-    handler(in_flight.context(deadline.unwrap_or_else(Instant::now), trace), message).await
+    let response = handler(in_flight.context(deadline.unwrap_or_else(Instant::now), trace), message).await?;
+    Ok(response.into_bytes())
 }
 
 /// Returns the headers of a call. They have no gRPC content type, so a certificate does not authenticate the call.

@@ -70,6 +70,9 @@ impl StoredBatch {
 
     /// Wraps records that a producer has encoded. All have the same `properties`, and consecutive sequence numbers from
     /// `first` on. `uncompressed_bytes` comes from [`Records::uncompressed_bytes`].
+    ///
+    /// The records are copied, because a store in this process caches them. A slice would keep the producer's whole request in
+    /// memory, and counted toward its limit.
     pub fn wrap(
         topic: TopicId,
         records: RecordBatch,
@@ -79,7 +82,8 @@ impl StoredBatch {
     ) -> Self {
         let count = records.count();
         let properties = vec![PropertyRun { count, properties: Some(properties) }];
-        Self::new(topic, records, uncompressed_bytes, properties, [(count, first)].into_iter())
+        let batch = Self::new(topic, records, uncompressed_bytes, properties, [(count, first)].into_iter());
+        Self { records: Bytes::copy_from_slice(&batch.records), ..batch }
     }
 
     fn new(

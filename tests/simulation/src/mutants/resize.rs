@@ -240,10 +240,10 @@ pub(super) fn continuing_push_streams(ctx: &NodeContext, router: Router) -> Rout
                     let (handled, responder) = (handler(context.clone(), received(part), results), responder.clone());
                     let renumber = async move {
                         while let Some(frame) = responses.recv().await {
-                            let frame = edit(frame, |response: &mut PushStreamResponse| {
+                            let frame = edit(frame.into_bytes(), |response: &mut PushStreamResponse| {
                                 response.results.iter_mut().for_each(|result| result.index += offset);
                             });
-                            let _ = responder.send(frame).await;
+                            let _ = responder.send(frame.into()).await;
                         }
                     };
                     (sender, join(handled, renumber).map(move |(outcome, ())| (offset, outcome)))

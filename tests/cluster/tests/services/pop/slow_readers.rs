@@ -3,7 +3,7 @@
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use trunkline_api::Message as _;
-use trunkline_rpc::{CallContext, Caller, Handler, Reservation, ResponseMeter};
+use trunkline_rpc::{CallContext, Caller, Handler, RawMessage, Reservation, ResponseMeter};
 use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
 
 use super::*;
@@ -32,7 +32,7 @@ impl Meter {
 }
 
 /// Calls the handler directly, with a transport queue of one response.
-fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mpsc::Receiver<Bytes>) {
+fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mpsc::Receiver<RawMessage>) {
     let pop = &cluster.pops["nyc"];
     let Some(Handler::Streaming(handler)) = pop.public().handler(path).cloned() else { panic!("{path}") };
     let (meter, (responder, responses)) = (Arc::new(Meter::default()), mpsc::channel(1));
