@@ -34,7 +34,6 @@ use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX}
 pub use self::records::{Record, Records, ShownTimestamp};
 pub use self::selection::{control_batch, empty_batch, header_timestamp_ms};
 pub use self::stopped::StoppedBatches;
-use crate::content;
 use crate::v1::{Compression, Message};
 
 /// The size of a batch's header.
@@ -55,8 +54,6 @@ const COMPRESSION_BITS: u16 = 0b111;
 /// The records have no timestamps of their own. Kafka's clients show the batch's highest timestamp for each of them.
 const LOG_APPEND_TIME: u16 = 0b1000;
 const TRANSACTIONAL: u16 = 0b1_0000;
-/// An estimate of the bytes that a record needs besides its content.
-const RECORD_OVERHEAD_BYTES: usize = 16;
 
 /// The reason why bytes are not a valid batch, as the rest of a sentence that starts with the name of their field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -129,14 +126,15 @@ impl RecordBatch {
         I::IntoIter: Clone,
     {
         let messages = messages.into_iter();
+        let base = messages.clone().next().map_or(records::NO_TIMESTAMP, records::timestamp_of);
+        // The capacity is exact, because growing would copy the payloads, and caches count only the length.
         let (mut count, mut capacity, mut highest) = (0_u32, HEADER_BYTES, records::NO_TIMESTAMP);
         for message in messages.clone() {
+            capacity += records::encoded_bytes(message, i64::from(count), base);
             count += 1;
-            capacity += content::size(message) + RECORD_OVERHEAD_BYTES;
             highest = highest.max(records::timestamp_of(message));
         }
         assert!((1..=ENCODED_BATCH_RECORDS_MAX).contains(&count), "a batch cannot have {count} records");
-        let base = messages.clone().next().map_or(records::NO_TIMESTAMP, records::timestamp_of);
         let has_timestamps = highest != records::NO_TIMESTAMP;
 
         let mut bytes = Vec::<u8>::with_capacity(capacity);

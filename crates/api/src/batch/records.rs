@@ -349,24 +349,43 @@ pub(super) fn timestamp_of(message: &Message) -> i64 {
     message.timestamp.as_ref().and_then(timestamp::to_ms).map_or(NO_TIMESTAMP, u64::cast_signed)
 }
 
+/// Returns the number of bytes that [`write()`] appends.
+pub(super) fn encoded_bytes(message: &Message, offset: i64, base_timestamp: i64) -> usize {
+    let (bytes, _) = measure(message, offset, timestamp_of(message) - base_timestamp);
+    number_bytes(signed(bytes)) + bytes
+}
+
 /// Appends the record of `message` to `buffer`.
 pub(super) fn write(message: &Message, offset: i64, base_timestamp: i64, buffer: &mut Vec<u8>) {
     let delta = timestamp_of(message) - base_timestamp;
-    let (key, value) = (message.key_bytes(), (!message.null_payload).then_some(&message.payload[..]));
-    let headers = message.all_headers().map(|(name, value)| [Some(name.as_bytes()), value]);
-    let (header_count, headers_bytes) =
-        headers.clone().fold((0_i64, 0_usize), |(count, bytes), [name, value]| {
-            (count + 1, bytes + field_bytes(name) + field_bytes(value))
-        });
-    let numbers_bytes = number_bytes(delta) + number_bytes(offset) + number_bytes(header_count);
-    put_number(signed(1 + numbers_bytes + field_bytes(key) + field_bytes(value) + headers_bytes), buffer);
+    let (bytes, header_count) = measure(message, offset, delta);
+    put_number(signed(bytes), buffer);
     buffer.push(0);
     put_number(delta, buffer);
     put_number(offset, buffer);
-    put_field(key, buffer);
-    put_field(value, buffer);
+    put_field(message.key_bytes(), buffer);
+    put_field(value_of(message), buffer);
     put_number(header_count, buffer);
-    headers.flatten().for_each(|field| put_field(field, buffer));
+    for (name, value) in message.all_headers() {
+        put_field(Some(name.as_bytes()), buffer);
+        put_field(value, buffer);
+    }
+}
+
+/// Returns the size of a record without its length field, and the number of its headers.
+fn measure(message: &Message, offset: i64, timestamp_delta: i64) -> (usize, i64) {
+    let mut bytes = 1 + number_bytes(timestamp_delta) + number_bytes(offset);
+    bytes += field_bytes(message.key_bytes()) + field_bytes(value_of(message));
+    let mut header_count = 0;
+    for (name, value) in message.all_headers() {
+        header_count += 1;
+        bytes += field_bytes(Some(name.as_bytes())) + field_bytes(value);
+    }
+    (bytes + number_bytes(header_count), header_count)
+}
+
+fn value_of(message: &Message) -> Option<&[u8]> {
+    (!message.null_payload).then_some(&message.payload[..])
 }
 
 /// Returns the records in `data` with U+FFFD in place of the invalid UTF-8 in their header names, or `None` if their

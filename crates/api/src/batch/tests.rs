@@ -57,6 +57,14 @@ fn encoding_follows_the_kafka_specification() {
 }
 
 #[test]
+fn encoding_allocates_the_exact_size() {
+    let headers = vec![header("name", Some(b"value")); 20];
+    let messages = [&sample()[..], &[Message { headers, ..with_payload(vec![7_u8; 5_000]) }]].concat();
+    let buffer = RecordBatch::encode(&messages, 5).into_bytes().try_into_mut().unwrap();
+    assert_eq!(buffer.capacity(), buffer.len());
+}
+
+#[test]
 fn null_empty_and_binary_fields_survive_every_compression() {
     let mut messages = sample().to_vec();
     messages.extend([
