@@ -8,7 +8,7 @@ use thiserror::Error;
 use trunkline_types::access::InvalidPrincipalName;
 
 /// Maximum number of identity groups in one token. Each costs a lookup in every check of a permission.
-pub(crate) const IDENTITY_GROUPS_MAX: usize = 200;
+pub(crate) const IDENTITY_GROUPS_MAX: usize = 256;
 const QUOTED_CHARS_MAX: usize = 100;
 
 /// Text from an untrusted source, made safe for errors and logs: quoted, escaped, and cut after 100 characters.

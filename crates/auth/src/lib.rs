@@ -26,7 +26,7 @@ pub use options::{IssuerOptions, Options};
 pub use provider_client::ProviderClient;
 pub use verifier::issued::{certificate_issued_at, token_id};
 pub use verifier::ticket::VerifiedTicket;
-pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
+pub use verifier::{TokenVerifier, VerifiedToken};
 pub use webhook_keys::WebhookKeys;
 
 /// The subject of the first administrator's token, and the default superuser.

@@ -15,6 +15,7 @@ use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
 use trunkline_types::access::{Grantee, IssuedCredential, Principal, PrincipalName, UNIX_SECONDS_MAX};
+use trunkline_types::limits::TOKEN_BYTES_MAX;
 
 use self::issued::issued_token;
 use crate::error::{IDENTITY_GROUPS_MAX, Quoted, TokenError};
@@ -23,9 +24,7 @@ use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options};
 use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
 
-/// The size of the largest token that is accepted.
-pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
-/// The number of cached tokens. They take 32 MiB if all have the largest size, and their identity groups at most 100 MiB.
+/// The number of cached tokens. They take 64 MiB if all have the largest size, and their identity groups at most 128 MiB.
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// How far an issuer's clock may be ahead. Expiry has no leeway, because streams must end when their token expires.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
@@ -190,7 +189,7 @@ impl TokenVerifier {
             return Err(TokenError::Missing);
         }
         if token.len() > TOKEN_BYTES_MAX {
-            return Err(TokenError::Malformed("it is larger than 8 KiB"));
+            return Err(TokenError::Malformed("it is larger than 16 KiB"));
         }
         let cached = self.cache().get(token).cloned();
         // A withdrawn key may have been restored since, so only a full verification can reject the token.

@@ -9,9 +9,8 @@ use thiserror::Error;
 use tonic::{Code, Status};
 use trunkline_api::status::{metadata_of, with_metadata};
 use trunkline_tls::{ClientTls, FileError, KeyPairFiles, Reloading};
+use trunkline_types::limits::TOKEN_BYTES_MAX;
 
-/// Maximum size of the `authorization` header that servers accept.
-const HEADER_BYTES_MAX: usize = 8 * 1024;
 /// The start of the `authorization` header.
 const SCHEME: &[u8] = b"Bearer ";
 /// The `ErrorInfo` key that marks a rejection of a token that has since been replaced.
@@ -54,7 +53,7 @@ pub enum CredentialsError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The token cannot be sent in a header.
-    #[error("the token must be one word of printable ASCII characters, shorter than 8 KiB")]
+    #[error("the token must be one word of printable ASCII characters, of at most 16 KiB")]
     InvalidToken,
     /// The token starts with the authentication scheme, which the client adds itself.
     #[error("remove \"Bearer \" from the start of the token, because the client adds it")]
@@ -172,7 +171,7 @@ fn header(token: &[u8]) -> Result<HeaderValue, CredentialsError> {
     }
     let token = token.trim_ascii();
     let header = [SCHEME, token].concat();
-    if token.is_empty() || header.len() > HEADER_BYTES_MAX || !token.iter().all(u8::is_ascii_graphic) {
+    if token.is_empty() || token.len() > TOKEN_BYTES_MAX || !token.iter().all(u8::is_ascii_graphic) {
         return Err(CredentialsError::InvalidToken);
     }
     let mut header = HeaderValue::try_from(header).map_err(|_| CredentialsError::InvalidToken)?;

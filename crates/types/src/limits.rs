@@ -151,6 +151,11 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
 /// high because a caller that stops or times out cancels hundreds of calls at once, which must not be mistaken for
 /// an attack.
 pub const STREAM_RESETS_MAX: usize = 16_384;
+/// Maximum size of a bearer token. One of Microsoft Entra ID that lists 200 groups has about 12,000 bytes.
+pub const TOKEN_BYTES_MAX: usize = 16 * KIB;
+/// Maximum size of the headers of a client's HTTP/2 request. They may hold a token, a ticket or the console's cookies.
+/// `tune.bufsize` of the edge proxy has the same value.
+pub const CLIENT_HEADER_BYTES_MAX: u32 = 32 << 10;
 /// Maximum encoded size of an error's message and details. gRPC clients reject more than 8 KiB of metadata by default.
 pub const STATUS_BYTES_MAX: usize = 7 * KIB;
 /// The delay after which a call that was rejected for overload may be retried.

@@ -37,8 +37,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const FORM_BYTES_MAX: usize = 256 << 10;
 /// The payloads that are being downloaded, which principals share like [`REQUESTS_MAX`].
 const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
-/// The limit for callers that have not signed in.
-const SIGN_IN_FORM_BYTES_MAX: usize = 16 << 10;
+/// The limit for callers that have not signed in. It has room for the largest token, and the next page.
+const SIGN_IN_FORM_BYTES_MAX: usize = trunkline_types::limits::TOKEN_BYTES_MAX + (4 << 10);
 
 /// The web console of one admin listener. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -12,9 +12,15 @@ use trunkline_api::Status;
 
 use crate::urls::encode_form;
 
-/// The parts of a session. Three fit into the 16 KiB that a listener allows for the headers of a request.
-const SESSION: [&str; 3] =
-    ["__Host-trunkline-session", "__Host-trunkline-session-2", "__Host-trunkline-session-3"];
+/// The parts of a session. They fit into the 32 KiB that a listener allows for the headers of a request.
+const SESSION: [&str; 6] = [
+    "__Host-trunkline-session",
+    "__Host-trunkline-session-2",
+    "__Host-trunkline-session-3",
+    "__Host-trunkline-session-4",
+    "__Host-trunkline-session-5",
+    "__Host-trunkline-session-6",
+];
 /// Browsers drop a cookie of more than 4,096 bytes.
 const PART_BYTES_MAX: usize = 4_000;
 const SIGN_IN: &str = "__Host-trunkline-sign-in";

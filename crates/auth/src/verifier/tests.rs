@@ -193,7 +193,7 @@ fn invalid_claims_are_named() {
         (json!({"sub": 7}), "subject"),
         (json!({"sub": "a\nb"}), "subject"),
         (json!({"sub": "a".repeat(255)}), "subject"),
-        (json!({"padding": "a".repeat(TOKEN_BYTES_MAX)}), "larger than 8 KiB"),
+        (json!({"padding": "a".repeat(TOKEN_BYTES_MAX)}), "larger than 16 KiB"),
     ] {
         let error = fixture.verify_corp(changes).unwrap_err().to_string();
         assert!(error.contains(expected), "{error:?} lacks {expected:?}");

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use trunkline_tls::{NodeSignature, NodeTls};
 use trunkline_types::Role;
 use trunkline_types::access::{Grantee, IssuedCredential, PrincipalName, TicketScope};
-use trunkline_types::limits::TICKET_TTL_MAX;
+use trunkline_types::limits::{TICKET_TTL_MAX, TOKEN_BYTES_MAX};
 
-use super::{NOT_BEFORE_LEEWAY, TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
+use super::{NOT_BEFORE_LEEWAY, TokenVerifier, VerifiedToken};
 use crate::clock::{self, unix_seconds};
 use crate::error::{Quoted, TokenError};
 use crate::key_set::Key;

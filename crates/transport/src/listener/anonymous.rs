@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tonic::body::Body;
 use trunkline_api::Code;
-use trunkline_auth::{TOKEN_BYTES_MAX, TOKEN_PATH};
+use trunkline_auth::TOKEN_PATH;
 use trunkline_rpc::ResponseMeter as _;
 use trunkline_types::MutexExt as _;
 
@@ -35,7 +35,8 @@ use crate::routes::Routes;
 const GRANT_TYPE: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 /// The only error of the token endpoint that clients retry.
 const UNAVAILABLE: &str = "temporarily_unavailable";
-const BODY_BYTES_MAX: usize = 2 * TOKEN_BYTES_MAX;
+/// An assertion that is signed with a key file has a few kilobytes.
+const BODY_BYTES_MAX: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The token requests of one listener whose bodies are incomplete. They take at most 16 MiB.
 const READERS_MAX: usize = 1_024;

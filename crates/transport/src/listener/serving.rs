@@ -16,9 +16,9 @@ use tokio::time::{Sleep, sleep};
 use trunkline_channel::Socket;
 use trunkline_channel::http2::{FRAME_SIZE, ProcessExecutor, coalesce_writes};
 use trunkline_types::limits::{
-    CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_FIRST_BYTES_TIMEOUT,
-    LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
-    STREAMS_PER_CONNECTION_MAX,
+    CLIENT_HEADER_BYTES_MAX, CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES,
+    LISTENER_FIRST_BYTES_TIMEOUT, LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX,
+    STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 
 use crate::admission::{Connection, FrameScanner, Peer};
@@ -109,6 +109,9 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
         .max_local_error_reset_streams(resets)
         .keep_alive_interval(LISTENER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
+    if dispatcher.is_for_clients() || dispatcher.serves_pages() {
+        builder.http2().max_header_list_size(CLIENT_HEADER_BYTES_MAX);
+    }
     builder
 }
 

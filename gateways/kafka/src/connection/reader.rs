@@ -34,7 +34,7 @@ const BUFFER_BYTES: usize = 8 << 10;
 /// The factor by which the buffer of a request grows. Each step can copy the buffer.
 const GROWTH_FACTOR: usize = 16;
 /// Maximum size of a request that needs no credential. No budget counts these. It has room for the largest token.
-const STARTUP_BYTES_MAX: usize = 16 << 10;
+const STARTUP_BYTES_MAX: usize = trunkline_types::limits::TOKEN_BYTES_MAX + 1_024;
 
 /// The receiving side of a connection. Each of its errors is a reason to close.
 pub(super) struct Reader<R> {

@@ -319,7 +319,7 @@ async fn drain_finishes_writes_and_cancels_fetches() {
 async fn invalid_frames_close_the_connection_before_their_body() {
     let server = Server::open();
     for (size, key, version) in
-        [(-1, 0, 8), (4, 0, 8), (18 << 20, 0, 8), (17 << 10, 36, 1), (99, 0, 2), (99, 52, 0)]
+        [(-1, 0, 8), (4, 0, 8), (18 << 20, 0, 8), ((17 << 10) + 9, 36, 1), (99, 0, 2), (99, 52, 0)]
     {
         let mut socket = server.socket();
         let head = [&i32::to_be_bytes(size)[..], &[0, key, 0, version, 0, 0, 0, 1]].concat();

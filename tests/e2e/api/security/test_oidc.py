@@ -75,7 +75,7 @@ def test_identity_groups_come_only_from_their_issuer(cluster, attempt, member, t
     assert attempt(sub="bob", groups=["/shop/eu"]) == attempt(sub="bob", realm_access={"roles": ["reader"]}) == "OK"
     for claims in ({"groups": ["/shop", "/shop/eu/x", "ops", "other:ops", "group:other:ops"]}, {"roles": ["reader"]}):
         assert attempt(sub="bob", **claims) == "PERMISSION_DENIED", claims
-    assert attempt(groups=[str(number) for number in range(201)]) == "UNAUTHENTICATED"
+    assert attempt(groups=[str(number) for number in range(257)]) == "UNAUTHENTICATED"
     certificate = Credential(cluster.ca, certificate=cluster.certs.authority().issue(tmp_path, "group:corp:reader"))
     for credential in (certificate, cluster.principal("group:corp:reader")):
         assert outcome(cluster.client(credential=credential).GetTopic) == "UNAUTHENTICATED"
@@ -126,6 +126,19 @@ def test_identity_groups_hold_in_every_api(cluster, member):
         assert take(events, 2) == [("start", "2"), ("message", "3")]
         cluster.cli("acl", "revoke", "group:corp:/shop", "--all")
         assert last_error(events) == ("PERMISSION_DENIED", None)
+
+
+def test_largest_token_works_in_every_api(cluster, member):
+    cluster.client(topic="entra").subscribe()
+    cluster.change_policy("acl grant group:corp:/entra push,consume --topic entra")
+    carol = member("/entra", *(f"{number:036}" for number in range(200)), padding="x" * 3_700)
+    assert 15_500 < len(carol.token) <= 16 * 1024
+    assert cluster.client(topic="entra", credential=carol).push(b"grpc") == [1]
+    Web(cluster.endpoints["nyc"], "entra", carol).push(b"http")
+    with connect(cluster, credential=carol) as kafka:
+        assert kafka.write("entra", b"kafka") == 2
+    assert json.loads(cluster.cli("whoami", "--json", credential=carol).stdout)["principal"] == "corp:carol"
+    Console(cluster.listen["nyc-front"]["admin"], carol).wait_for("entra", "/topics")
 
 
 def test_dead_letters_and_webhooks_need_grants_to_the_principal(cluster, member):

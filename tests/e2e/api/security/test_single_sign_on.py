@@ -114,7 +114,8 @@ def test_failed_sign_in_is_explained(cluster, browser):
     for claims, expected in [
         ({"sub": "newcomer"}, "Ask an administrator for a grant corp:newcomer does not have a permission"),
         ({"aud": "account"}, 'audience does not include "trunkline"'),
-        ({"padding": "x" * 10_000}, "the limit is 12000"),
+        ({"padding": "x" * 13_000}, "larger than 16 KiB"),
+        ({"padding": "x" * 20_000}, "the limit is 24000"),
     ]:
         page = browser.sign_in(**claims)
         assert page.status == 401 and expected in page.text and not browser.cookies, page.text
@@ -146,8 +147,8 @@ def test_group_is_enough_to_sign_in(browser):
 
 
 def test_large_token_is_split_into_cookies(provider, browser):
-    browser.sign_in(padding="x" * 5_000)
-    assert len(browser.cookies) == 2 and all(len(name + value) < 4_096 for name, value in browser.cookies.items())
+    browser.sign_in(padding="x" * 11_000)
+    assert len(browser.cookies) == 4 and all(len(name + value) < 4_096 for name, value in browser.cookies.items())
     browser.wait_for("tickets", "/topics")
     browser.post("/session/sign-in", token=provider.token())
     assert len(browser.cookies) == 1 and browser.is_signed_in()
