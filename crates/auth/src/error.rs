@@ -39,7 +39,7 @@ pub enum TokenError {
     #[error("the token is malformed: {0}")]
     Malformed(&'static str),
     /// The token is signed with a shared secret.
-    #[error("the token's signature algorithm is not accepted; use RS*, PS*, ES256, ES384 or EdDSA")]
+    #[error("the token's signature algorithm is not accepted; use RS*, PS*, ES256, ES384, ES512 or EdDSA")]
     Algorithm,
     /// `trunkline token create` issued the token for another cluster.
     #[error(

@@ -9,8 +9,9 @@
 //! Some clients leave the key ID out of an assertion. Their audience is the `token_uri`, which therefore repeats it.
 
 use http::Uri;
-use jsonwebtoken::Header;
 use serde_json::{Map, Value};
+
+use crate::key::TokenHeader;
 
 type Claims = Map<String, Value>;
 
@@ -48,7 +49,7 @@ pub(crate) fn token_uri(address: &str, key_id: &str) -> String {
 }
 
 /// Returns the inner token, if the token with `header` and `claims` claims to be signed with a key file.
-pub(crate) fn inner_token<'a>(header: &'a Header, claims: &'a Claims) -> Option<&'a str> {
+pub(crate) fn inner_token<'a>(header: &'a TokenHeader, claims: &'a Claims) -> Option<&'a str> {
     match &header.kid {
         Some(id) => id.strip_prefix(KEY_ID_PREFIX),
         None => audiences(claims).into_iter().find_map(inner_token_of_uri),

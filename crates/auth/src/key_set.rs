@@ -2,98 +2,58 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroUsize;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
-use jsonwebtoken::{Algorithm, DecodingKey, Header};
 use lru::LruCache;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use crate::error::Quoted;
+use crate::key::Key;
+
 /// The most keys of one issuer. A token without a key ID is tried against all of them.
 const KEYS_MAX: usize = 100;
+/// The private parts of a key (RFC 7518, section 6). They are dropped, because keys are saved in a public file.
+const SECRET_FIELDS: [&str; 8] = ["k", "d", "p", "q", "dp", "dq", "qi", "oth"];
 /// The number of remembered tokens that no key has verified. A forgotten one only waits for another fetch.
 const UNVERIFIED_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 
-/// A public key that verifies signatures.
-#[derive(Debug)]
-pub(crate) struct Key {
-    jwk: Jwk,
-    decoding: DecodingKey,
-    /// The algorithms that fit the key. The header of a token can only choose among these.
-    algorithms: Vec<Algorithm>,
-    /// Set when the key leaves its set. This invalidates all tokens that it has verified, also cached ones.
-    is_withdrawn: AtomicBool,
-}
-
-/// Parses a JWK set (RFC 7517). Skips symmetric keys, encryption keys and keys of unsupported types.
+/// Parses a JWK set (RFC 7517). The result includes unusable keys, so that [`KeySet::replace`] can report them.
 ///
 /// The error has no subject, so that the caller can put a path or URL before it.
-pub(crate) fn parse_jwks(json: &[u8]) -> Result<Vec<Jwk>, String> {
+pub(crate) fn parse_jwks(json: &[u8]) -> Result<Vec<Value>, String> {
     #[derive(Deserialize)]
     struct Set {
         keys: Vec<Value>,
     }
     // The parser's own message can quote the input, which is a secret if the wrong file is configured.
-    let set: Set = serde_json::from_slice(json)
+    let mut set: Set = serde_json::from_slice(json)
         .map_err(|_| "is not a JWK set, which is a JSON object with a \"keys\" array")?;
-    let keys = set.keys.into_iter().filter_map(|key| Key::new(serde_json::from_value(key).ok()?));
-    let keys: Vec<Jwk> = keys.map(|key| key.jwk).collect();
-    if keys.len() > KEYS_MAX {
-        return Err(format!("has {} signing keys, and the limit is {KEYS_MAX}", keys.len()));
+    for key in set.keys.iter_mut().filter_map(Value::as_object_mut) {
+        key.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
     }
-    Ok(keys)
+    let count = set.keys.iter().filter(|key| matches!(Key::parse(key), Ok(Some(_)))).count();
+    if count > KEYS_MAX {
+        return Err(format!("has {count} signing keys, and the limit is {KEYS_MAX}"));
+    }
+    Ok(set.keys)
 }
 
-impl Key {
-    pub(crate) fn new(jwk: Jwk) -> Option<Self> {
-        use Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
-        let mut algorithms = match &jwk.algorithm {
-            AlgorithmParameters::RSA(_) => vec![RS256, RS384, RS512, PS256, PS384, PS512],
-            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => vec![ES256],
-            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => vec![ES384],
-            AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => vec![EdDSA],
-            _ => return None,
-        };
-        let common = &jwk.common;
-        algorithms.retain(|algorithm| common.key_algorithm.is_none_or(|only| only == (*algorithm).into()));
-        let is_usable = !algorithms.is_empty()
-            && common.public_key_use.as_ref().is_none_or(|usage| *usage == PublicKeyUse::Signature)
-            && common
-                .key_operations
-                .as_ref()
-                .is_none_or(|operations| operations.contains(&KeyOperations::Verify));
-        let decoding = DecodingKey::from_jwk(&jwk).ok().filter(|_| is_usable)?;
-        Some(Self { jwk, decoding, algorithms, is_withdrawn: AtomicBool::new(false) })
+/// Returns the signing keys among `keys`, and a description of those that cannot be used.
+fn parse_keys(keys: &[Value]) -> (Vec<Key>, String) {
+    let (mut usable, mut problems) = (Vec::new(), Vec::new());
+    for key in keys {
+        match Key::parse(key) {
+            Ok(key) => usable.extend(key),
+            Err(reason) if problems.len() < KEYS_MAX => {
+                problems
+                    .push(format!("key {}: {reason}", Quoted::new(key["kid"].as_str().unwrap_or_default())));
+            }
+            Err(_) => {}
+        }
     }
-
-    /// Returns whether a token with `header` may have been signed with this key. Either may lack a key ID.
-    pub(crate) fn fits(&self, header: &Header) -> bool {
-        let ids = header.kid.as_ref().zip(self.jwk.common.key_id.as_ref());
-        self.algorithms.contains(&header.alg) && ids.is_none_or(|(wanted, own)| wanted == own)
-    }
-
-    pub(crate) fn verifies(&self, message: &str, signature: &str, algorithm: Algorithm) -> bool {
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.decoding, algorithm)
-            .unwrap_or(false)
-    }
-
-    pub(crate) fn is_withdrawn(&self) -> bool {
-        self.is_withdrawn.load(Ordering::Acquire)
-    }
-
-    /// Returns a hash of the public key, which is the same on every server.
-    pub(crate) fn fingerprint(&self) -> u64 {
-        trunkline_types::hash64(&serde_json::to_vec(&self.jwk.algorithm).expect("a key is plain data"))
-    }
-
-    /// Returns whether both keys accept the same tokens.
-    fn is_equivalent(&self, other: &Self) -> bool {
-        (&self.jwk.algorithm, &self.jwk.common.key_id, &self.algorithms)
-            == (&other.jwk.algorithm, &other.jwk.common.key_id, &other.algorithms)
-    }
+    (usable, problems.join("; "))
 }
 
 /// The keys of one issuer. The verifier reads them, and a key source replaces them.
@@ -109,6 +69,8 @@ pub(crate) struct KeySet {
 struct State {
     /// `None` until keys have been obtained for the first time.
     keys: Option<Arc<[Arc<Key>]>>,
+    /// The description of the unusable keys, which is logged when it changes.
+    problems: String,
     refresh_failures: u64,
     /// The number of the last fetch that has started. The first has number 1.
     started_fetch: u64,
@@ -122,8 +84,14 @@ struct State {
 impl KeySet {
     pub(crate) fn new(name: &str) -> Self {
         let unverified = LruCache::sparse(UNVERIFIED_MAX);
-        let state =
-            State { keys: None, refresh_failures: 0, started_fetch: 0, completed_fetch: 0, unverified };
+        let state = State {
+            keys: None,
+            problems: String::new(),
+            refresh_failures: 0,
+            started_fetch: 0,
+            completed_fetch: 0,
+            unverified,
+        };
         Self { name: name.to_owned(), fetch_wanted: Notify::new(), state: Mutex::new(state) }
     }
 
@@ -132,8 +100,11 @@ impl KeySet {
     }
 
     /// Replaces the keys, and withdraws those that are not among the new ones.
-    pub(crate) fn replace(&self, keys: &[Jwk]) {
+    pub(crate) fn replace(&self, keys: &[Value]) {
+        let (keys, problems) = parse_keys(keys);
         let mut state = self.state();
+        let has_new_problems = !problems.is_empty() && problems != state.problems;
+        state.problems.clone_from(&problems);
         let mut is_changed = state.keys.is_none();
         let old = state.keys.take().unwrap_or_default();
         let reuse = |key: Key| {
@@ -141,14 +112,21 @@ impl KeySet {
             is_changed |= existing.is_none();
             existing.unwrap_or_else(|| Arc::new(key))
         };
-        let new: Arc<[Arc<Key>]> = keys.iter().cloned().filter_map(Key::new).map(reuse).collect();
+        let new: Arc<[Arc<Key>]> = keys.into_iter().map(reuse).collect();
         for key in old.iter().filter(|old| !new.iter().any(|new| new.is_equivalent(old))) {
-            key.is_withdrawn.store(true, Ordering::Release);
+            key.withdraw();
             is_changed = true;
         }
         let count = new.len();
         state.keys = Some(new);
         drop(state);
+        if has_new_problems {
+            tracing::warn!(
+                issuer = self.name,
+                problems,
+                "some token keys are unusable, so their tokens are rejected"
+            );
+        }
         if is_changed && count == 0 {
             tracing::warn!(
                 issuer = self.name,
@@ -198,5 +176,22 @@ impl KeySet {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("a panic stops the process")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn private_parts_are_dropped() {
+        let set =
+            json!({"keys": [{"kty": "oct", "k": "c2VjcmV0"}, {"kty": "EC", "x": "AQ", "d": "c2VjcmV0"}]});
+        assert_eq!(
+            parse_jwks(set.to_string().as_bytes()),
+            Ok(vec![json!({"kty": "oct"}), json!({"kty": "EC", "x": "AQ"})])
+        );
     }
 }

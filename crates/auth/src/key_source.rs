@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use jsonwebtoken::jwk::Jwk;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use trunkline_tls::{ClientTls, RELOAD_INTERVAL, Reloading};
 
@@ -26,7 +26,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) enum KeySource {
     /// The lock makes a reload and the replacement of the keys one step.
-    File(Mutex<Reloading<Vec<Jwk>>>),
+    File(Mutex<Reloading<Vec<Value>>>),
     Provider(Provider),
 }
 
@@ -90,7 +90,7 @@ impl KeySource {
 }
 
 /// Updates `keys` from `file`, and returns whether the file is valid.
-fn reload(file: &Mutex<Reloading<Vec<Jwk>>>, keys: &KeySet) -> bool {
+fn reload(file: &Mutex<Reloading<Vec<Value>>>, keys: &KeySet) -> bool {
     let file = file.lock().expect("a panic stops the process");
     let failures = file.failures();
     if file.reload() {
@@ -112,7 +112,7 @@ pub(crate) struct Provider {
 struct CachedKeys {
     issuer: String,
     jwks_url: Option<String>,
-    keys: Vec<Jwk>,
+    keys: Vec<Value>,
 }
 
 impl Provider {
@@ -139,7 +139,7 @@ impl Provider {
         }
     }
 
-    async fn fetch(&self) -> Result<Vec<Jwk>, String> {
+    async fn fetch(&self) -> Result<Vec<Value>, String> {
         let client = ProviderClient::new(&self.options);
         let url = match &self.options.jwks_url {
             Some(url) => url.clone(),
@@ -148,13 +148,13 @@ impl Provider {
         parse_jwks(&client.get(&url).await?).map_err(|problem| format!("{url} {problem}"))
     }
 
-    fn read_cache(&self) -> Option<Vec<Jwk>> {
+    fn read_cache(&self) -> Option<Vec<Value>> {
         let cached: CachedKeys = serde_json::from_slice(&fs::read(self.cache.as_ref()?).ok()?).ok()?;
         (cached.issuer == self.options.issuer && cached.jwks_url == self.options.jwks_url)
             .then_some(cached.keys)
     }
 
-    fn write_cache(&self, keys: Vec<Jwk>) {
+    fn write_cache(&self, keys: Vec<Value>) {
         let Some(path) = self.cache.as_ref().filter(|_| self.read_cache().as_ref() != Some(&keys)) else {
             return;
         };

@@ -12,6 +12,7 @@ mod atomic_file;
 mod clock;
 mod error;
 pub mod issue;
+mod key;
 mod key_file;
 mod key_set;
 mod key_source;

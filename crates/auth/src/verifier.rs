@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use jsonwebtoken::{AlgorithmFamily, Header};
 use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
@@ -19,7 +18,8 @@ use trunkline_types::limits::TOKEN_BYTES_MAX;
 
 use self::issued::issued_token;
 use crate::error::{IDENTITY_GROUPS_MAX, Quoted, TokenError};
-use crate::key_set::{Key, KeySet};
+use crate::key::{Key, TokenHeader};
+use crate::key_set::KeySet;
 use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options};
 use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
@@ -244,7 +244,7 @@ impl TokenVerifier {
         &self,
         issuer: &Issuer,
         token: &str,
-        header: &Header,
+        header: &TokenHeader,
         claims: &Claims,
         audience: Option<&str>,
     ) -> Result<VerifiedToken, TokenError> {
@@ -276,7 +276,7 @@ impl TokenVerifier {
     fn verify_self_signed(
         &self,
         token: &str,
-        header: &Header,
+        header: &TokenHeader,
         claims: &Claims,
         inner: &str,
     ) -> Result<VerifiedToken, TokenError> {
@@ -287,11 +287,10 @@ impl TokenVerifier {
         }
         let audience = key_file::audience(&self.0.own_issuer);
         let verified = self.verify_issued(issuer, inner, &inner_header, &inner_claims, Some(&audience))?;
-        let jwk =
-            inner_claims.get("cnf").and_then(|claim| serde_json::from_value(claim.get("jwk")?.clone()).ok());
-        let key = jwk.and_then(Key::new).ok_or(TokenError::Malformed("its key file has no public key"))?;
+        let key = inner_claims.get("cnf").and_then(|claim| Key::parse(&claim["jwk"]).ok()?);
+        let key = key.ok_or(TokenError::Malformed("its key file has no public key"))?;
         let (message, signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
-        if !key.fits(header) || !key.verifies(message, signature, header.alg) {
+        if !key.fits(header) || !key.verifies(message, signature, header) {
             return Err(TokenError::BadSignature);
         }
         let is_own_host = |host: &str| self.0.certificate.get().is_some_and(|tls| tls.is_valid_for(host));
@@ -349,7 +348,7 @@ impl TokenVerifier {
 
 impl Issuer {
     /// Returns the key that verifies the signature of `token`.
-    fn signing_key(&self, token: &str, header: &Header) -> Result<Arc<Key>, TokenError> {
+    fn signing_key(&self, token: &str, header: &TokenHeader) -> Result<Arc<Key>, TokenError> {
         let unavailable = || TokenError::KeysUnavailable { issuer: Quoted::new(&self.options.issuer) };
         let keys = self.keys.keys().ok_or_else(unavailable)?;
         let mut candidates = keys.iter().filter(|key| key.fits(header)).peekable();
@@ -358,13 +357,13 @@ impl Issuer {
         }
         let (message, signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
         candidates
-            .find(|key| key.verifies(message, signature, header.alg))
+            .find(|key| key.verifies(message, signature, header))
             .cloned()
             .ok_or(TokenError::BadSignature)
     }
 
     /// Like [`Self::signing_key`], after that has failed. The issuer may have a new key, even under a known key ID.
-    fn new_signing_key(&self, token: &str, header: &Header) -> Result<Arc<Key>, TokenError> {
+    fn new_signing_key(&self, token: &str, header: &TokenHeader) -> Result<Arc<Key>, TokenError> {
         let are_keys_current = self.source.refresh_for(token, &self.keys);
         match self.signing_key(token, header) {
             Err(error) if !are_keys_current && !error.is_transient() => {
@@ -408,15 +407,18 @@ fn check_audience(claims: &Claims, expected: &str) -> Result<(), TokenError> {
 }
 
 /// Returns the header and the claims of a token. Neither can be trusted before the signature is verified.
-fn parse(token: &str) -> Result<(Header, Claims), TokenError> {
+fn parse(token: &str) -> Result<(TokenHeader, Claims), TokenError> {
     let claims = jsonwebtoken::dangerous::insecure_decode_claims(token)
         .map_err(|_| TokenError::Malformed("it is not a JSON Web Token"))?;
-    let header = jsonwebtoken::decode_header(token).map_err(|_| {
-        TokenError::Malformed("its header is invalid or has no supported signature algorithm")
-    })?;
-    if header.alg.family() == AlgorithmFamily::Hmac {
-        return Err(TokenError::Algorithm);
-    }
+    let header = match TokenHeader::parse(token) {
+        Some(header) if header.has_supported_algorithm() => header,
+        Some(header) if header.alg.starts_with("HS") => return Err(TokenError::Algorithm),
+        _ => {
+            return Err(TokenError::Malformed(
+                "its header is invalid or has no supported signature algorithm",
+            ));
+        }
+    };
     // RFC 7515, section 4.1.11.
     if header.crit.is_some() {
         return Err(TokenError::Malformed("its header requires an unsupported extension"));

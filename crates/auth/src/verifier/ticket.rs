@@ -22,7 +22,7 @@ use trunkline_types::limits::{TICKET_TTL_MAX, TOKEN_BYTES_MAX};
 use super::{NOT_BEFORE_LEEWAY, TokenVerifier, VerifiedToken};
 use crate::clock::{self, unix_seconds};
 use crate::error::{Quoted, TokenError};
-use crate::key_set::Key;
+use crate::key::Key;
 
 const EXPIRED: TokenError = TokenError::Ticket("has expired");
 const UNKNOWN_KEY: TokenError =
