@@ -27,6 +27,8 @@ use crate::options::{IssuerOptions, parse_url};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The requests in flight. Anyone who reaches the web console can cause one.
 const REQUESTS_MAX: usize = 16;
+/// Kubernetes' API server offers its keys only with the second type (RFC 7517).
+const ACCEPTED_TYPES: &str = "application/json, application/jwk-set+json";
 pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -117,7 +119,7 @@ impl ProviderClient {
         let client =
             Client::builder(TokioExecutor::new()).build(connector.https_or_http().enable_http1().build());
         let mut request = Request::builder().method(method).uri(url);
-        request = request.header(ACCEPT, "application/json").header(USER_AGENT, "trunkline");
+        request = request.header(ACCEPT, ACCEPTED_TYPES).header(USER_AGENT, "trunkline");
         if !form.is_empty() {
             request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         }

@@ -41,6 +41,9 @@ pub trait IdentityProvider: Debug + Send + Sync + 'static {
     /// Returns the provider's name in `auth.issuers`.
     fn name(&self) -> &str;
 
+    /// Returns the audience that the provider's tokens must have.
+    fn audience(&self) -> &str;
+
     /// Returns the URL in `field` of the provider's metadata, such as `token_endpoint`, if it has that field.
     fn discover(&self, field: &'static str) -> BoxFuture<'_, Result<Option<String>, String>>;
 

@@ -56,6 +56,8 @@ impl SingleSignOn {
             ("client_id", &self.client_id),
             ("redirect_uri", &pending.redirect_uri),
             ("scope", &self.scope),
+            // Without this, Auth0 issues an opaque token. Providers ignore parameters that they do not know.
+            ("audience", self.provider.audience()),
             ("max_age", &max_age.as_secs().to_string()),
             ("state", &pending.state),
             ("code_challenge", &challenge),

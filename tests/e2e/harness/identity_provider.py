@@ -35,7 +35,7 @@ class Provider(http.server.ThreadingHTTPServer):
         """
         query, code = dict(parse_qsl(urlsplit(url).query)), secrets.token_hex()
         assert url.startswith(f"{self.url}/authorize?tenant=1&")
-        expected = {"client_id": CLIENT_ID, "response_type": "code", "scope": "openid", "code_challenge_method": "S256", "max_age": "28800"}
+        expected = {"client_id": CLIENT_ID, "response_type": "code", "scope": "openid", "audience": "trunkline", "code_challenge_method": "S256", "max_age": "28800"}
         assert expected.items() <= query.items()
         self.codes[code, query["redirect_uri"], query["code_challenge"]] = claims, claims | (renewed or {})
         return f"{query['redirect_uri']}?{urlencode({'code': code, 'state': query['state']})}"

@@ -22,7 +22,7 @@ struct Server {
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     url: String,
-    /// The body of each path. Other paths get status 404.
+    /// The body of each path. Other paths get status 404, and so does a request for keys that does not accept their type.
     pages: Mutex<BTreeMap<&'static str, String>>,
     key_requests: AtomicUsize,
 }
@@ -77,6 +77,7 @@ impl Server {
         let path = head.split(' ').nth(1).unwrap_or_default();
         self.key_requests.fetch_add(usize::from(path == "/keys"), Ordering::Relaxed);
         let page = self.pages.lock().unwrap().get(path).cloned();
+        let page = page.filter(|_| path != "/keys" || head.contains("application/jwk-set+json"));
         let (status, body) = page.map_or(("404 Not Found", String::new()), |body| ("200 OK", body));
         let response = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         socket.write_all(response.as_bytes()).await?;

@@ -26,8 +26,11 @@ pub(super) fn mount(
         return Ok(pages);
     }
     let provider = env.security.as_ref().and_then(|security| security.sso_issuer()).map(|issuer| {
-        Arc::new(Provider { name: issuer.name.clone(), client: ProviderClient::new(issuer) })
-            as Arc<dyn IdentityProvider>
+        Arc::new(Provider {
+            name: issuer.name.clone(),
+            audience: issuer.audience.clone(),
+            client: ProviderClient::new(issuer),
+        }) as Arc<dyn IdentityProvider>
     });
     let console =
         Console::new(options, &datacenter.0, process.clone(), provider).map_err(StartupError::new)?;
@@ -44,12 +47,17 @@ pub(super) fn mount(
 #[derive(Debug)]
 struct Provider {
     name: String,
+    audience: String,
     client: ProviderClient,
 }
 
 impl IdentityProvider for Provider {
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn audience(&self) -> &str {
+        &self.audience
     }
 
     fn discover(&self, field: &'static str) -> BoxFuture<'_, Result<Option<String>, String>> {
