@@ -204,9 +204,20 @@ fn client_name(certificate: &X509Certificate<'_>) -> Result<PrincipalName, Strin
         .map_err(|error| format!("the certificate's common name {error}"))
 }
 
+/// Returns when no peer can accept `chain` any longer, in seconds since the Unix epoch. That is when its first certificate
+/// expires, or the last one that names its issuer. A peer may need none of the others, such as a cross-certificate.
+pub(crate) fn certain_expiry(chain: &[CertificateDer<'_>]) -> Result<u64, String> {
+    let chain = chain.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
+    let (leaf, others) = chain.split_first().ok_or("there is no certificate")?;
+    let issuers = others.iter().filter(|other| other.subject().as_raw() == leaf.issuer().as_raw());
+    Ok(expiry(leaf).min(issuers.map(expiry).max().unwrap_or(u64::MAX)))
+}
+
+fn expiry(certificate: &X509Certificate<'_>) -> u64 {
+    certificate.validity().not_after.timestamp().try_into().unwrap_or(0)
+}
+
 /// Returns the earliest expiry time of `certificates`, in seconds since the Unix epoch.
 pub(crate) fn earliest_expiry(certificates: &[CertificateDer<'_>]) -> Result<u64, String> {
-    certificates.iter().try_fold(u64::MAX, |earliest, der| {
-        Ok(earliest.min(decode(der)?.validity().not_after.timestamp().try_into().unwrap_or(0)))
-    })
+    certificates.iter().try_fold(u64::MAX, |earliest, der| Ok(earliest.min(expiry(&decode(der)?))))
 }

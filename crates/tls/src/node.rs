@@ -172,8 +172,8 @@ impl NodeTls {
             || self.public.as_ref().is_some_and(|public| has_name(&public.get().certified))
     }
 
-    /// Returns the expiry times of `node`, `ca` and, if there is one, `public`, in seconds since the Unix epoch. Each is
-    /// the earliest one in its file.
+    /// Returns the expiry times of `node`, `ca` and, if there is one, `public`, in seconds since the Unix epoch. That of
+    /// `ca` is the earliest one in its file.
     pub fn expiries(&self) -> Vec<(&'static str, u64)> {
         let loaded = self.node.get();
         let public = self.public.as_ref().map(|public| ("public", public.get().not_after));

@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, RootCertStore};
 
 use crate::explain::format_time;
-use crate::identity::earliest_expiry;
+use crate::identity::{certain_expiry, earliest_expiry};
 use crate::reloading::{File, FileError};
 
 /// The PEM files of a certificate and its private key.
@@ -62,14 +62,15 @@ pub(crate) fn roots(file: &File) -> Result<(Arc<RootCertStore>, u64), FileError>
 #[derive(Debug)]
 pub(crate) struct KeyPair {
     pub(crate) certified: Arc<CertifiedKey>,
-    /// The earliest expiry time in the chain, in seconds since the Unix epoch.
+    /// The earlier expiry time of the certificate and its issuer, in seconds since the Unix epoch.
     pub(crate) not_after: u64,
 }
 
 impl KeyPair {
-    /// Fails if the certificate has expired, or if the key belongs to another certificate.
+    /// Fails if the certificate or its issuer has expired, or if the key belongs to another certificate.
     pub(crate) fn parse(cert: &File, key: &File) -> Result<Self, FileError> {
-        let (chain, not_after) = certificates(cert)?;
+        let (chain, _) = certificates(cert)?;
+        let not_after = certain_expiry(&chain).map_err(|error| cert.error(format!("is invalid: {error}")))?;
         if not_after < UnixTime::now().as_secs() {
             return Err(cert.error(format!("has a certificate that expired on {}", format_time(not_after))));
         }

@@ -319,3 +319,24 @@ async fn read_ahead_keeps_interleaved_sockets_apart() {
     assert!(received == sent);
     assert!(sockets[0].peek().await.unwrap().is_empty());
 }
+
+#[test]
+fn chain_may_have_an_expired_certificate_that_is_not_needed() {
+    let ca = Ca::new("a");
+    let leaf = ca.issue_with(&PUSH_NODE, |params| params.not_after = date_time_ymd(2100, 1, 1));
+    let expired = |name: &str| {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_after = date_time_ymd(2020, 1, 31);
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
+    };
+    let file = |text: &str| File { path: "file".into(), bytes: text.into() };
+    for (others, expected) in [
+        ([ca.0.pem(), expired("old root")].concat(), Some(4_102_444_800)),
+        ([expired("a"), ca.0.pem()].concat(), Some(4_102_444_800)),
+        (expired("a"), None),
+    ] {
+        let parsed = pem::KeyPair::parse(&file(&format!("{}{others}", leaf.cert)), &file(&leaf.key));
+        assert_eq!(parsed.ok().map(|pair| pair.not_after), expected);
+    }
+}
