@@ -2,6 +2,7 @@
 //!
 //! - [`options`]: the `[telemetry]` section of the configuration file.
 //! - [`setup`]: [`init`] installs logging and tracing, and its [`Guard`] flushes traces at exit.
+//! - `variables`: applies OpenTelemetry's environment variables.
 //! - `format`: adds the node's name to each log line, and limits the rate of each log statement.
 //! - [`trace`]: the [`Tracer`] records spans, and limits their rate per principal.
 //! - [`panics`]: [`abort_on_panic`] logs a panic and aborts the process.
@@ -14,6 +15,7 @@ pub mod options;
 pub mod panics;
 pub mod setup;
 pub mod trace;
+mod variables;
 
 pub use options::{LogFormat, Options};
 pub use panics::abort_on_panic;

@@ -57,8 +57,8 @@ pub struct Options {
     /// How often the counts of pushes and reads are written to the audit log. From 1 s to 1 h. Default: 1 min.
     #[serde(with = "humantime_serde")]
     pub audit_interval: Duration,
-    /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Tracing is off if this is not
-    /// set.
+    /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. The default is the variable
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Tracing is off without either.
     pub otlp_endpoint: Option<String>,
     /// The fraction of traces started on this node that are sampled, from 0 to 1. Traces started elsewhere
     /// keep their sampling decision. Default: 1.

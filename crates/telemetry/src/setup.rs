@@ -26,6 +26,7 @@ use trunkline_types::MutexExt as _;
 use crate::format::NodeFormat;
 use crate::options::{LogFormat, Options, filter};
 use crate::trace::{BURST, Tracer};
+use crate::variables::{Resolved, resolve, service_name, variable};
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,7 +87,7 @@ impl Drop for Guard {
 
 /// Installs logging and, if an endpoint is configured, tracing. Call it once per process.
 ///
-/// `service` is the OpenTelemetry service name, such as `trunkline-push`. Tracing requires a multi-threaded
+/// `service` is the default of the OpenTelemetry service name. Tracing requires a multi-threaded
 /// Tokio runtime.
 ///
 /// # Errors
@@ -99,9 +100,14 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         }
         _ => filter(&options.log_filter).map_err(anyhow::Error::msg)?,
     };
-    let traces = match &options.otlp_endpoint {
-        Some(endpoint) => Some(provider(endpoint, options, service)?),
-        None => None,
+    let is_configured = options.otlp_endpoint.is_some();
+    let Resolved { options, mut warning } = resolve(options, variable);
+    let traces = match options.otlp_endpoint.as_ref().map(|endpoint| provider(endpoint, &options, service)) {
+        Some(Err(_)) if !is_configured => {
+            warning = Some("tracing is off, because OTEL_EXPORTER_OTLP_ENDPOINT is invalid");
+            None
+        }
+        traces => traces.transpose()?,
     };
     let open = |path: &Path| {
         AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))
@@ -111,7 +117,10 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     let mut layers = vec![log_layer(options.log_format, filter, audit_file.is_none())];
     layers.extend(audit_file.clone().map(audit_layer));
     tracing_subscriber::registry().with(layers).try_init().context("logging is already initialized")?;
-    let tracer = traces.as_ref().map(|provider| Tracer::new(provider, options)).unwrap_or_default();
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
+    }
+    let tracer = traces.as_ref().map(|provider| Tracer::new(provider, &options)).unwrap_or_default();
     Ok(Guard { traces, tracer, log_filter, audit_file })
 }
 
@@ -137,24 +146,31 @@ fn with_reload_target(filter: EnvFilter) -> EnvFilter {
 }
 
 fn exporter(endpoint: &str) -> anyhow::Result<SpanExporter> {
-    SpanExporter::builder()
-        .with_tonic()
-        .with_endpoint(endpoint)
-        .with_timeout(EXPORT_TIMEOUT)
-        .build()
-        .with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))
+    let mut builder = SpanExporter::builder().with_tonic().with_endpoint(endpoint);
+    // The library reads its variables only for the values that are not set here.
+    if variable("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT")
+        .or_else(|| variable("OTEL_EXPORTER_OTLP_TIMEOUT"))
+        .is_none()
+    {
+        builder = builder.with_timeout(EXPORT_TIMEOUT);
+    }
+    builder.build().with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))
 }
 
 fn provider(endpoint: &str, options: &Options, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
     let queued_spans = usize::try_from(QUEUED_BURSTS * BURST.as_secs() * options.trace_spans_per_second)?;
-    let config =
-        BatchConfigBuilder::default().with_max_queue_size(queued_spans.max(QUEUED_SPANS_MIN)).build();
-    let processor = BatchSpanProcessor::builder(exporter(endpoint)?).with_batch_config(config).build();
+    let mut config = BatchConfigBuilder::default();
+    if variable("OTEL_BSP_MAX_QUEUE_SIZE").is_none() {
+        config = config.with_max_queue_size(queued_spans.max(QUEUED_SPANS_MIN));
+    }
+    let processor =
+        BatchSpanProcessor::builder(exporter(endpoint)?).with_batch_config(config.build()).build();
     Ok(provider_builder(service).with_span_processor(processor).build())
 }
 
 /// Returns a builder whose provider records every span, because only sampled ones are started.
 pub(crate) fn provider_builder(service: &'static str) -> TracerProviderBuilder {
+    let service = service_name(variable).unwrap_or_else(|| service.to_owned());
     SdkTracerProvider::builder()
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(Resource::builder().with_service_name(service).build())
