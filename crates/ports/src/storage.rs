@@ -37,9 +37,6 @@ pub enum AccessPattern {
         /// The length of the prefix in bytes.
         prefix: u8,
     },
-    /// Written continuously, but read only at start-up. Later reads are slow, and reverse scans are not
-    /// supported.
-    ReadAtStart,
 }
 
 impl ColumnFamily {
@@ -252,10 +249,6 @@ pub trait Storage: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>>;
 
     /// Returns the rows with keys in `[from, to)`, in descending order.
-    ///
-    /// # Panics
-    /// Panics for a column family with [`AccessPattern::ReadAtStart`], because RocksDB would silently omit
-    /// its unflushed rows.
     fn scan_reverse(
         &self,
         family: ColumnFamily,

@@ -28,7 +28,7 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use trunkline_ports::storage::{AccessPattern, Change, Row};
+use trunkline_ports::storage::{Change, Row};
 use trunkline_ports::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, Load, ScanLimit, Storage, StorageError, Verified,
 };
@@ -274,7 +274,6 @@ impl Storage for RocksStorage {
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        assert_ne!(family.access, AccessPattern::ReadAtStart, "{} cannot be read backward", family.name);
         self.rows(family, Range { from, to }, limit, Direction::Descending)
     }
 

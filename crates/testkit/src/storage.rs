@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::storage::{AccessPattern, Change, Row, Verified};
+use trunkline_ports::storage::{Change, Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, DiskFill, ScanLimit, Storage, StorageError};
 use trunkline_types::MutexExt as _;
 
@@ -430,7 +430,6 @@ impl Storage for MemoryStorage {
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        assert_ne!(family.access, AccessPattern::ReadAtStart, "{} cannot be read backward", family.name);
         let found = self.read(|rows| {
             rows.get(family.name).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
         });

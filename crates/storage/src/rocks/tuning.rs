@@ -1,9 +1,7 @@
 //! The RocksDB options, with the reason for each.
 
 use rocksdb::statistics::StatsLevel;
-use rocksdb::{
-    BlockBasedOptions, DBCompressionType, DBRecoveryMode, Env, LogLevel, MemtableFactory, SliceTransform,
-};
+use rocksdb::{BlockBasedOptions, DBCompressionType, DBRecoveryMode, Env, LogLevel, SliceTransform};
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
 use trunkline_types::ByteSizeExt as _;
@@ -132,8 +130,6 @@ fn memtable_options(usage: AccessPattern) -> rocksdb::Options {
             let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix}");
             tuned = tuned.get_options_from_string(hint).expect("an option that RocksDB has");
         }
-        // Inserts only append. Keys are sorted when they are flushed or read.
-        AccessPattern::ReadAtStart => tuned.set_memtable_factory(MemtableFactory::Vector),
     }
     tuned
 }
@@ -164,7 +160,7 @@ mod tests {
 
     #[test]
     fn usage_hint_does_not_affect_rows() {
-        for usage in [AccessPattern::Any, AccessPattern::Appended { prefix: 2 }, AccessPattern::ReadAtStart] {
+        for usage in [AccessPattern::Any, AccessPattern::Appended { prefix: 2 }] {
             let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
             let family = ColumnFamily::new("rows").with_access(usage);
             let (database, _) =

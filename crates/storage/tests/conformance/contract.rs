@@ -1,6 +1,5 @@
 //! The contract of `Storage`, as one test suite that runs against every implementation.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -15,11 +14,10 @@ pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::for_payloads("payloads")
 pub(crate) const PREFIXED: ColumnFamily = ColumnFamily::new("prefixed").with_prefix(1);
 pub(crate) const RECORDS: ColumnFamily =
     ColumnFamily::for_payloads("records").with_access(AccessPattern::Appended { prefix: 4 });
-const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
 /// The families of a database with payloads, whose segments are its write-ahead log.
-pub(crate) const STORE: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED, MARKS, PAYLOADS, RECORDS];
+pub(crate) const STORE: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED, PAYLOADS, RECORDS];
 /// The families of a database without payloads, which uses RocksDB's write-ahead log.
-pub(crate) const VOTER: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED, MARKS];
+pub(crate) const VOTER: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED];
 
 pub(crate) const ALL: ScanLimit = ScanLimit { rows: usize::MAX, bytes: usize::MAX };
 
@@ -130,7 +128,6 @@ pub(crate) async fn check_rows(make: impl Fn() -> Arc<dyn Storage>) {
     inverted_range_is_empty(&*make()).await;
     scan_is_half_open_ascending(&*make()).await;
     scan_back_is_half_open_descending(&*make()).await;
-    startup_family_rejects_backward_scan(&*make()).await;
     scan_respects_limits(&*make()).await;
     replay_parts_share_one_limit(&*make()).await;
     prefix_scan_finds_all_keys(&*make()).await;
@@ -235,13 +232,6 @@ async fn scan_back_is_half_open_descending(store: &dyn Storage) {
         assert_eq!(keys(&scan_back(store, from, to, ALL).await), expected, "[{from}, {to})");
     }
     assert_eq!(keys(&scan_back(store, "a", "k", ScanLimit::rows(1)).await), "i", "the last key below `to`");
-}
-
-async fn startup_family_rejects_backward_scan(store: &dyn Storage) {
-    store.write(put(MARKS, "b", "1")).await.unwrap();
-    assert_eq!(keys(&store.scan(MARKS, "a".into(), "c".into(), ALL).await.unwrap()), "b");
-    let backward = || drop(store.scan_reverse(MARKS, "a".into(), "c".into(), ALL));
-    assert!(catch_unwind(AssertUnwindSafe(backward)).is_err(), "RocksDB would leave the row out");
 }
 
 async fn scan_respects_limits(store: &dyn Storage) {
