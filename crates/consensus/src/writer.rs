@@ -162,13 +162,13 @@ fn build_batch(
     let lazy_rows = std::mem::take(&mut *lazy.locked());
     let mut batch = Batch { changes: first.changes };
     let mut done: Vec<OnDurable> = first.done.into_iter().collect();
-    let mut bytes: usize = batch.changes.iter().map(size).sum();
+    let mut bytes: usize = batch.changes.iter().map(Change::bytes).sum();
     while bytes < BATCH_BYTES_MAX {
         let Ok(next) = queue.try_recv() else {
             lazy_rows.into_iter().for_each(|(key, value)| batch.put(keys::STATE, key, value));
             return (batch, done);
         };
-        bytes += next.changes.iter().map(size).sum::<usize>();
+        bytes += next.changes.iter().map(Change::bytes).sum::<usize>();
         batch.changes.extend(next.changes);
         done.extend(next.done);
     }
@@ -177,14 +177,6 @@ fn build_batch(
         lazy.entry(key).or_insert(value);
     }
     (batch, done)
-}
-
-fn size(change: &Change) -> usize {
-    match change {
-        Change::Put(_, key, value) => key.len() + value.len(),
-        Change::Delete(_, key) => key.len(),
-        Change::DeleteRange(_, from, to) => from.len() + to.len(),
-    }
 }
 
 fn fail(process: &Process, error: &StorageError) {

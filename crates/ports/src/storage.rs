@@ -99,10 +99,38 @@ impl Eq for ColumnFamily {}
 pub enum Change {
     /// Sets a key (the second field) to a value (the third).
     Put(ColumnFamily, Bytes, Bytes),
+    /// Like [`Self::Put`], with the concatenation of the parts as the value. The parts of a payload are written without
+    /// being copied.
+    PutParts(ColumnFamily, Bytes, Vec<Bytes>),
     /// Deletes a key.
     Delete(ColumnFamily, Bytes),
     /// Deletes the keys in `[from, to)`.
     DeleteRange(ColumnFamily, Bytes, Bytes),
+}
+
+impl Change {
+    /// Returns the column family that is changed.
+    pub fn family(&self) -> ColumnFamily {
+        let (Self::Put(family, ..)
+        | Self::PutParts(family, ..)
+        | Self::Delete(family, _)
+        | Self::DeleteRange(family, ..)) = self;
+        *family
+    }
+
+    /// Returns the size of the keys and the value.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Put(_, key, other) | Self::DeleteRange(_, key, other) => key.len() + other.len(),
+            Self::PutParts(_, key, parts) => key.len() + parts.iter().map(Bytes::len).sum::<usize>(),
+            Self::Delete(_, key) => key.len(),
+        }
+    }
+
+    /// Returns whether the change sets a key.
+    pub fn is_put(&self) -> bool {
+        matches!(self, Self::Put(..) | Self::PutParts(..))
+    }
 }
 
 /// Changes that are applied atomically.
@@ -126,6 +154,11 @@ impl Batch {
     /// Sets `key` to `value`.
     pub fn put(&mut self, family: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.changes.push(Change::Put(family, key.into(), value.into()));
+    }
+
+    /// Sets `key` to the concatenation of `parts`.
+    pub fn put_parts(&mut self, family: ColumnFamily, key: impl Into<Bytes>, parts: Vec<Bytes>) {
+        self.changes.push(Change::PutParts(family, key.into(), parts));
     }
 
     /// Deletes `key`.

@@ -28,7 +28,7 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use trunkline_ports::storage::{Change, Row};
+use trunkline_ports::storage::Row;
 use trunkline_ports::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, Load, ScanLimit, Storage, StorageError, Verified,
 };
@@ -227,9 +227,7 @@ impl Drop for RocksStorage {
 impl Storage for RocksStorage {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         for change in &batch.changes {
-            let (Change::Put(family, ..) | Change::Delete(family, ..) | Change::DeleteRange(family, ..)) =
-                change;
-            self.shared.check(*family);
+            self.shared.check(change.family());
         }
         let (job, completion) = WriteJob::new(batch);
         let error = match self.shared.write_queue.put(job) {

@@ -20,7 +20,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use trunkline_types::hash64;
+use trunkline_types::{Checksum, hash64};
 
 use crate::directory::create_durably;
 use crate::{page_cache, preallocation};
@@ -75,7 +75,8 @@ pub(crate) struct Payload {
     /// Identifies the column family.
     pub(crate) tag: u8,
     pub(crate) key: Bytes,
-    pub(crate) value: Bytes,
+    /// The value is the concatenation of these.
+    pub(crate) parts: Vec<Bytes>,
 }
 
 /// A payload in a segment.
@@ -307,16 +308,17 @@ impl SegmentWriter {
         head.resize(HEADER_BYTES, 0);
         let values_start = self.end as usize + HEADER_BYTES + entries_bytes + rows.len();
         let (mut entries, mut end) = (Vec::with_capacity(payloads.len()), values_start);
-        for Payload { tag, key, value } in payloads {
-            let (offset, checksum) = (size(end), checksum32(value));
-            let location = Location { segment: self.segment, offset, size: size(value.len()), checksum };
+        for Payload { tag, key, parts } in payloads {
+            let (offset, checksum) = (size(end), checksum32_of_parts(parts));
+            let bytes: usize = parts.iter().map(Bytes::len).sum();
+            let location = Location { segment: self.segment, offset, size: size(bytes), checksum };
             head.put_u8(*tag);
             head.put_u8(key.len().try_into().expect("the key of a payload has at most 255 bytes"));
             head.put_slice(key);
             head.put_u32(location.size);
             head.put_u32(checksum);
             entries.push(Entry { tag: *tag, key: key.clone(), location });
-            end += value.len();
+            end += bytes;
         }
         head.put_slice(rows);
         let header = Header {
@@ -328,7 +330,8 @@ impl SegmentWriter {
         };
         head[..HEADER_BYTES].copy_from_slice(&header.encode(self.segment, self.end));
 
-        let parts = std::iter::once(&head[..]).chain(payloads.iter().map(|payload| &payload.value[..]));
+        let parts = std::iter::once(&head[..])
+            .chain(payloads.iter().flat_map(|payload| &payload.parts).map(|part| &part[..]));
         let mut parts: Vec<_> = parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect();
         let mut unwritten = &mut parts[..];
         while !unwritten.is_empty() {
@@ -459,6 +462,17 @@ fn checksum32(bytes: &[u8]) -> u32 {
     hash64(bytes) as u32
 }
 
+/// Returns the [`checksum32`] of the concatenation of `parts`.
+#[allow(clippy::cast_possible_truncation, reason = "keeps the low 32 bits")]
+fn checksum32_of_parts(parts: &[Bytes]) -> u32 {
+    if let [whole] = parts {
+        return checksum32(whole);
+    }
+    let mut hasher = Checksum::default();
+    parts.iter().for_each(|part| hasher.update(part));
+    hasher.get() as u32
+}
+
 fn damage(why: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
@@ -475,7 +489,7 @@ mod tests {
     }
 
     fn payload(key: &'static str, value: impl Into<Bytes>) -> Payload {
-        Payload { tag: 7, key: key.into(), value: value.into() }
+        Payload { tag: 7, key: key.into(), parts: vec![value.into()] }
     }
 
     #[test]
@@ -528,7 +542,7 @@ mod tests {
         for (wanted, seeks) in [(&[2, 0, 1][..], 1), (&[4, 0], 2), (&[0, 3, 4, 4], 1)] {
             let read =
                 folder.read(&wanted.iter().map(|&at| entries[at].location).collect::<Vec<_>>()).unwrap();
-            assert!(read.values.iter().eq(wanted.iter().map(|&at| &payloads[at].value)), "{wanted:?}");
+            assert!(read.values.iter().eq(wanted.iter().map(|&at| &payloads[at].parts[0])), "{wanted:?}");
             assert_eq!(read.seeks, seeks, "{wanted:?}");
         }
     }

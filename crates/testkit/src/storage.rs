@@ -338,19 +338,17 @@ impl Disk {
     }
 }
 
-fn bytes_of(change: &Change) -> usize {
-    match change {
-        Change::Put(_, one, other) | Change::DeleteRange(_, one, other) => one.len() + other.len(),
-        Change::Delete(_, key) => key.len(),
-    }
-}
-
 fn crashed() -> StorageError {
     StorageError::Failed("the process has crashed".to_owned())
 }
 
 impl Storage for MemoryStorage {
-    fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
+    fn write(&self, mut batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
+        for change in &mut batch.changes {
+            if let Change::PutParts(family, key, parts) = change {
+                *change = Change::Put(*family, key.clone(), parts.concat().into());
+            }
+        }
         let now = Instant::now();
         let mut disk = self.disk.locked();
         if disk.generation != self.generation {
@@ -362,7 +360,7 @@ impl Storage for MemoryStorage {
         disk.settle(now);
         let mut at = disk.on_disk_at(now);
         if let Some(writes) = &disk.writes {
-            at = at.max(writes.reserve(batch.changes.iter().map(bytes_of).sum()) + disk.sync_latency);
+            at = at.max(writes.reserve(batch.changes.iter().map(Change::bytes).sum()) + disk.sync_latency);
         }
         if !disk.unreadable.is_empty() {
             for change in &batch.changes {

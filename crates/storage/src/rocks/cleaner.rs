@@ -322,7 +322,7 @@ impl Cleaner<'_> {
                     continue;
                 };
                 sources.push(entry);
-                payloads.push(Payload { tag: entry.tag, key: entry.key.clone(), value });
+                payloads.push(Payload { tag: entry.tag, key: entry.key.clone(), parts: vec![value] });
             }
             moves.extend(sources.into_iter().zip(file.append(0, &payloads, &[])?));
             self.shared.metrics.rewritten.inc_by(bytes);

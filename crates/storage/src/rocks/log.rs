@@ -132,7 +132,14 @@ impl Log {
         for change in payload_changes {
             match change {
                 Change::Put(family, key, value) => {
-                    payloads.push(Payload { tag: tag(*family), key: key.clone(), value: value.clone() });
+                    payloads.push(Payload {
+                        tag: tag(*family),
+                        key: key.clone(),
+                        parts: vec![value.clone()],
+                    });
+                }
+                Change::PutParts(family, key, parts) => {
+                    payloads.push(Payload { tag: tag(*family), key: key.clone(), parts: parts.clone() });
                 }
                 Change::Delete(family, key) => {
                     deletions.push(Deletion {

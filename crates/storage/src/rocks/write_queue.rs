@@ -5,7 +5,6 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, StorageError};
 use trunkline_types::MutexExt as _;
 
@@ -137,12 +136,7 @@ impl WriteQueue {
 
 /// Returns the approximate size of a batch in the write-ahead log.
 fn size(batch: &Batch) -> usize {
-    let changes = batch.changes.iter().map(|change| match change {
-        Change::Put(_, key, value) => key.len() + value.len(),
-        Change::Delete(_, key) => key.len(),
-        Change::DeleteRange(_, from, to) => from.len() + to.len(),
-    });
-    changes.map(|bytes| bytes + CHANGE_BYTES).sum()
+    batch.changes.iter().map(|change| change.bytes() + CHANGE_BYTES).sum()
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use tokio::time::Instant;
+use trunkline_ports::StorageError;
 use trunkline_ports::storage::Change;
-use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
 use super::integrity::Integrity;
@@ -116,8 +116,8 @@ fn write(
     bytes: u64,
 ) -> Result<(), WriteError> {
     let (mut rows, mut payload_changes) = (WriteBatch::new(), Vec::new());
-    for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| family(a) == family(b))) {
-        if family(&changes[0]).has_payloads {
+    for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| a.family() == b.family())) {
+        if changes[0].family().has_payloads {
             payload_changes.extend(changes);
         } else {
             add(&mut rows, database, changes);
@@ -139,7 +139,7 @@ fn write(
         log.commit(database, &shared.segments, rows, &payload_changes, now_ms)?;
         shared.preallocated_bytes.store(log.preallocated_bytes(), Ordering::Relaxed);
         // The cleaner may be waiting for disk space, and would then not report these deletions.
-        if payload_changes.iter().any(|change| !matches!(change, Change::Put(..))) {
+        if payload_changes.iter().any(|change| !change.is_put()) {
             shared.erasure.add(now_ms);
         }
     } else {
@@ -155,20 +155,16 @@ fn write(
 }
 
 fn limits_replays(change: &Change) -> bool {
-    matches!(change, Change::Put(family, ..) if family.limits_replays)
-}
-
-fn family(change: &Change) -> &ColumnFamily {
-    let (Change::Put(family, ..) | Change::Delete(family, _) | Change::DeleteRange(family, ..)) = change;
-    family
+    change.is_put() && change.family().limits_replays
 }
 
 /// Adds one or more changes of the same column family.
 fn add(batch: &mut WriteBatch, database: &DB, changes: &[Change]) {
-    let handle = handle(database, *family(&changes[0]));
+    let handle = handle(database, changes[0].family());
     for change in changes {
         match change {
             Change::Put(_, key, value) => batch.put_cf(handle, key, value),
+            Change::PutParts(_, key, parts) => batch.put_cf(handle, key, parts.concat()),
             Change::Delete(_, key) => batch.delete_cf(handle, key),
             // RocksDB would fail the whole group for a range that ends before it begins.
             Change::DeleteRange(_, from, to) if from >= to => {}

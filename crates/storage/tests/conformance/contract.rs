@@ -111,6 +111,7 @@ async fn write_letters(store: &dyn Storage, letters: &str) {
 pub(crate) async fn check_all(make: impl Fn() -> Arc<dyn Storage>) {
     check_rows(&make).await;
     payload_families_are_isolated(&*make()).await;
+    parts_are_read_as_one_value(&*make()).await;
     payloads_of_all_sizes_round_trip(&*make()).await;
     payload_scans_are_ordered_and_limited(&*make()).await;
     deleted_payloads_disappear(&*make()).await;
@@ -307,6 +308,18 @@ async fn payload_families_are_isolated(store: &dyn Storage) {
     assert_eq!(get(store, PAYLOADS, "a").await.unwrap(), "payload");
     assert_eq!(get(store, PAYLOADS, &longest).await.unwrap(), "longest key");
     assert_eq!(store.get(PAYLOADS, record_key(1, 1)).await.unwrap().unwrap(), "same key");
+}
+
+async fn parts_are_read_as_one_value(store: &dyn Storage) {
+    let value = noise(1, 5_000);
+    for family in [INDEX, PAYLOADS] {
+        let mut batch = Batch::new();
+        batch.put_parts(family, "a", vec![value.slice(..7), Bytes::new(), value.slice(7..)]);
+        batch.put(family, "b", "next");
+        store.write(batch).await.unwrap();
+        assert_eq!(get(store, family, "a").await.unwrap(), value);
+        assert_eq!(get(store, family, "b").await.unwrap(), "next");
+    }
 }
 
 /// Writes one payload of 100 bytes per letter, each in its own batch.

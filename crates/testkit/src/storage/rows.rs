@@ -21,8 +21,10 @@ pub(super) type Rows = FxHashMap<&'static str, BTreeMap<Bytes, Bytes>>;
 /// Reverts the most recently applied batch. An empty `undo` means that the batch was not applied.
 pub(super) fn revert(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
     for (change, before) in batch.changes.iter().zip(undo).rev() {
-        let (Change::Put(family, key, _) | Change::Delete(family, key) | Change::DeleteRange(family, key, _)) =
-            change;
+        let (Change::Put(family, key, _)
+        | Change::PutParts(family, key, _)
+        | Change::Delete(family, key)
+        | Change::DeleteRange(family, key, _)) = change;
         let rows = rows.entry(family.name).or_default();
         match before {
             Undo::Row(Some(value)) => drop(rows.insert(key.clone(), value)),
@@ -38,6 +40,7 @@ pub(super) fn apply(rows: &mut Rows, batch: &Batch) -> Vec<Undo> {
         Change::Put(family, key, value) => {
             Undo::Row(rows.entry(family.name).or_default().insert(key.clone(), value.clone()))
         }
+        Change::PutParts(..) => unreachable!("`write` has joined the parts"),
         Change::Delete(family, key) => Undo::Row(rows.entry(family.name).or_default().remove(key)),
         Change::DeleteRange(family, from, to) => {
             let rows = rows.entry(family.name).or_default();

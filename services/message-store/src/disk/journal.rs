@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, TryFutureExt as _};
 use tokio::sync::Notify;
-use trunkline_ports::storage::{Change, Row};
+use trunkline_ports::storage::Row;
 use trunkline_ports::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
 };
@@ -253,14 +253,9 @@ fn within(mut rows: Vec<Row>, limit: ScanLimit) -> Vec<Row> {
 
 impl Storage for JournaledStorage {
     fn write(&self, mut batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
-        let table_of = |change: &Change| {
-            let (Change::Put(family, ..) | Change::Delete(family, _) | Change::DeleteRange(family, ..)) =
-                change;
-            Table::of(*family)
-        };
         let mut encoded = Vec::new();
         batch.changes.retain(|change| {
-            let Some(table) = table_of(change) else { return true };
+            let Some(table) = Table::of(change.family()) else { return true };
             layer::encode(&mut encoded, table, change);
             false
         });

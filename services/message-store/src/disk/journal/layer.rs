@@ -34,6 +34,10 @@ pub(super) fn encode(out: &mut Vec<u8>, table: Table, change: &Change) {
             start(PUT, key);
             put_value(out, value);
         }
+        Change::PutParts(_, key, parts) => {
+            start(PUT, key);
+            put_value(out, &parts.concat());
+        }
         Change::Delete(_, key) => start(DELETE, key),
         Change::DeleteRange(_, from, to) => {
             let keys = table.keys(from, to);

@@ -1,3 +1,4 @@
+use trunkline_ports::storage::Change;
 use trunkline_testkit::storage::Visibility;
 use trunkline_testkit::{MemoryStorage, Random};
 
