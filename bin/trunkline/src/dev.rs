@@ -30,7 +30,6 @@ use self::embedded::EmbeddedNodes;
 use self::layout::{CLUSTER, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free};
 use self::welcome::Welcome;
 use crate::environment::Environment;
-use crate::environment::cpu_load::CpuLoad;
 use crate::environment::metrics::Metrics;
 use crate::environment::security::{ProcessSecurity, Tls, TlsMode};
 use crate::environment::signals::{Signals, hangups};
@@ -293,7 +292,8 @@ impl Cluster {
             memory: SharedMemory::new(&options.storage),
             probe_credentials: options.probe.credentials(None),
             webhooks: WebhookFiles::load(&options.pop, CLUSTER)?,
-            cpu_load: CpuLoad::start(&options),
+            batching: trunkline_ports::Batching::new(options.batching.interval),
+            load: trunkline_ports::Load::new(options.overload.queue_delay),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),

@@ -1,7 +1,7 @@
 //! The settings from which a node is started: its own, and those that it shares with its process.
 
-pub(crate) mod cpu_load;
 pub(crate) mod metrics;
+pub(crate) mod pressure;
 pub mod security;
 pub(crate) mod signals;
 pub(crate) mod threads;
@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use trunkline_admin::NodeInfo;
 use trunkline_cluster::OsProcess;
 use trunkline_node::RoundTrips;
+use trunkline_ports::{Batching, Load};
 use trunkline_rpc::{DataAccessLog, Network, Process, Traces};
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::Tracer;
@@ -24,7 +25,6 @@ use trunkline_transport::{
 };
 use trunkline_types::{ClusterMap, DatacenterName, NodeId, Role};
 
-use self::cpu_load::CpuLoad;
 use self::metrics::Metrics;
 use self::security::ProcessSecurity;
 use self::threads::Placement;
@@ -71,7 +71,10 @@ pub(crate) struct Environment {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
     pub(crate) placement: Arc<Placement>,
-    pub(crate) cpu_load: CpuLoad,
+    /// The ticks that the nodes of the process share.
+    pub(crate) batching: Batching,
+    /// The pressure on the CPU, which they also share.
+    pub(crate) load: Load,
     /// Notified when a node has stopped because it was retired. Its owner then releases its files.
     pub(crate) retirements: Arc<Notify>,
     pub(crate) wan: Option<Arc<Wan>>,
@@ -99,7 +102,7 @@ impl Environment {
     /// Starts the tasks that measure the CPU, write the audit log and reload credentials, and registers their metrics and the
     /// tracer's. The tasks run until the process exits.
     pub(crate) fn start(&self) {
-        self.placement.measure_cpu(&self.cpu_load.node_load());
+        self.placement.measure_cpu(&self.load);
         let mut registry = Registry::with_prefix("trunkline");
         self.tracer.register(&mut registry);
         self.metrics.put("tracer of the process".to_owned(), registry);

@@ -24,7 +24,6 @@ pub use self::config::{Config, Setting, Sources};
 pub(crate) use self::inspect::Inspect;
 use self::reload::Reloader;
 use crate::environment::Environment;
-use crate::environment::cpu_load::CpuLoad;
 use crate::environment::metrics::Metrics;
 use crate::environment::security::ProcessSecurity;
 use crate::environment::signals::{Signals, hangups};
@@ -155,7 +154,8 @@ impl Server {
             cluster_name: config.cluster.name.clone(),
             seeds: config.cluster.seeds.clone(),
             memory: SharedMemory::new(&options.storage),
-            cpu_load: CpuLoad::start(&options),
+            batching: trunkline_ports::Batching::new(options.batching.interval),
+            load: trunkline_ports::Load::new(options.overload.queue_delay),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),

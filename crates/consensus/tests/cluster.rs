@@ -509,7 +509,7 @@ async fn every_voter_limits_batching_by_the_round_trip_to_another_datacenter() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     for voter in &voters {
         let batching = &voter.node.ctx.batching;
-        batching.set_load(80);
+        batching.set_dense_from(0);
         assert_eq!(batching.interval(), Duration::from_millis(8), "{}", voter.name);
     }
 }

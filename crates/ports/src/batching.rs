@@ -1,58 +1,79 @@
 //! The policy that decides whether a node sends and writes at once, or in batches.
 //!
-//! Every network frame and every fsync costs a thread wake-up and system calls, whatever its size. A machine with idle
-//! cores can afford that for each message, and gets the lowest latency. On a busy machine, a node holds back work that
-//! is not urgent until the next *tick*, unless that work follows a pause ([`FlushSchedule`]). Work that is ready
-//! together shares a frame or an fsync at any load.
+//! Every network frame and every fsync costs a thread wake-up and system calls, whatever its size. A node with dense
+//! traffic and a WAN therefore holds back work that is not urgent until the next *tick*, unless that work follows a pause
+//! ([`FlushSchedule`]). Work that is ready together always shares a frame or an fsync.
 //!
-//! The policy affects only performance. See `docs/internals/transport-and-batching.md`.
+//! The CPU load plays no part, because any CPU time that is saved would then be spent on smaller batches. The policy
+//! affects only performance. See `docs/internals/transport-and-batching.md`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_types::ClusterMap;
 use trunkline_types::limits::BACKGROUND_LINGER;
+use trunkline_types::{ClusterMap, MutexExt as _, RateMeter};
 
-/// The machine's load up to which a node does not wait for ticks, in percent.
-const LOAD_IDLE: u32 = 25;
-/// The load from which the interval is half of a round trip, in percent.
-const LOAD_BUSY: u32 = 55;
-/// The loads, in percent, from which the interval is at least 1, 2, 4 and 8 ms, however short the round trip is.
-const LOADS_SATURATED: [u32; 4] = [65, 85, 90, 95];
+/// Traffic stays dense for this long after its rate has fallen, so that a node does not switch back and forth.
+const DENSE_FOR: Duration = Duration::from_secs(1);
 
-/// Derives the interval between a node's ticks from the load of its machine. Clones share the measurements.
+/// Derives the interval between a node's ticks from the round trip to other datacenters. Clones share the measurements.
 ///
-/// The interval grows with the load. While cores are free, it is at most half of a round trip to another datacenter, so
-/// that batching adds only a share of the latency that the WAN causes anyway. Near saturation it grows regardless,
-/// because work would otherwise wait for a core. It is a power of two of milliseconds, so that the ticks of a longer
-/// interval are also ticks of the shorter ones.
+/// The interval is at most half of a round trip, so that batching adds only a share of the latency that the WAN causes
+/// anyway. It is a power of two of milliseconds, so that the ticks of a longer interval are also ticks of the shorter ones.
 #[derive(Clone, Debug)]
 pub struct Batching {
     origin: Instant,
     interval_max: Duration,
     factor: u32,
-    measured: Arc<Measurements>,
+    /// The shortest round trip so far, or `u64::MAX` before the first.
+    round_trip_micros: Arc<AtomicU64>,
+    traffic: Arc<Traffic>,
 }
 
+/// The rate at which work arrives at one node.
 #[derive(Debug)]
-struct Measurements {
-    load_percent: AtomicU32,
-    /// The shortest round trip so far, or `u64::MAX` before the first.
-    round_trip_micros: AtomicU64,
+struct Traffic {
+    rate: Mutex<RateMeter<Instant>>,
+    dense_from: AtomicU32,
+    /// The time from the origin until which the traffic is dense.
+    dense_until_micros: AtomicU64,
+}
+
+impl Traffic {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
+            rate: Mutex::new(RateMeter::new(Instant::now())),
+            dense_from: AtomicU32::new(Batching::DEFAULT_DENSE_FROM),
+            dense_until_micros: AtomicU64::new(0),
+        })
+    }
 }
 
 impl Batching {
     /// The default limit of the interval between ticks.
     pub const DEFAULT_INTERVAL_MAX: Duration = Duration::from_millis(16);
+    /// The rate per second from which traffic is dense. Below it, too little work would share a tick to pay for the wait.
+    pub const DEFAULT_DENSE_FROM: u32 = 100;
+    /// The argument of [`Self::slower`] for the steps toward IDs while no push waits for one.
+    pub const BACKGROUND_FACTOR: u32 = 4;
+    /// The shortest round trip with which a node has ticks. A shorter round of work is over about as soon as a timer could
+    /// fire, so its completion starts the next one.
+    pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 
     /// Creates a policy whose ticks are at most `interval_max` apart. Below 1 ms, the node never waits for a tick.
     pub fn new(interval_max: Duration) -> Self {
-        let measured =
-            Measurements { load_percent: AtomicU32::new(0), round_trip_micros: AtomicU64::new(u64::MAX) };
-        Self { origin: Instant::now(), interval_max, factor: 1, measured: Arc::new(measured) }
+        let round_trip_micros = Arc::new(AtomicU64::new(u64::MAX));
+        Self { origin: Instant::now(), interval_max, factor: 1, round_trip_micros, traffic: Traffic::new() }
+    }
+
+    /// Returns the policy of another node in the same process. It measures its own traffic, and has the same ticks, so that
+    /// one wake-up serves both nodes.
+    #[must_use]
+    pub fn for_another_node(&self) -> Self {
+        Self { traffic: Traffic::new(), ..self.clone() }
     }
 
     /// Returns whether the datacenters of `map` are so far apart that a tick is a small part of a message's latency.
@@ -67,32 +88,42 @@ impl Batching {
         Self { factor, ..self.clone() }
     }
 
-    /// Sets the share of the machine's CPU time that all processes have recently used, from 0 to 100.
-    pub fn set_load(&self, percent: u32) {
-        self.measured.load_percent.store(percent, Ordering::Relaxed);
+    /// Replaces [`Self::DEFAULT_DENSE_FROM`]. With 0, the traffic is always dense, and with `u32::MAX` never.
+    pub fn set_dense_from(&self, per_second: u32) {
+        self.traffic.dense_from.store(per_second, Ordering::Relaxed);
+        let until = if per_second == 0 { u64::MAX } else { 0 };
+        self.traffic.dense_until_micros.store(until, Ordering::Relaxed);
+    }
+
+    /// Counts pieces of work that have arrived, such as pushes, batches of records or reads.
+    pub fn record_traffic(&self, count: usize) {
+        let (mut rate, now) = (self.traffic.rate.locked(), Instant::now());
+        rate.add(count as f64, now);
+        if rate.per_second(now) >= f64::from(self.traffic.dense_from.load(Ordering::Relaxed)) {
+            let until = micros(now.saturating_duration_since(self.origin) + DENSE_FOR);
+            self.traffic.dense_until_micros.fetch_max(until, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether so much work arrives that batching pays off.
+    pub fn has_dense_traffic(&self) -> bool {
+        micros(self.origin.elapsed()) < self.traffic.dense_until_micros.load(Ordering::Relaxed)
     }
 
     /// Records the duration of an exchange that needed another datacenter. Only the shortest one counts, so it may
     /// include any queueing.
     pub fn record_round_trip(&self, duration: Duration) {
-        self.measured.round_trip_micros.fetch_min(micros(duration), Ordering::Relaxed);
+        self.round_trip_micros.fetch_min(micros(duration), Ordering::Relaxed);
     }
 
     /// Returns the current interval between ticks, which is the longest that batching delays one step. It is zero while
     /// the node is not batching.
     pub fn interval(&self) -> Duration {
-        let load = self.measured.load_percent.load(Ordering::Relaxed);
-        let limit_micros = match self.measured.round_trip_micros.load(Ordering::Relaxed) {
-            u64::MAX => 0,
-            round_trip if load >= LOADS_SATURATED[1] => round_trip,
-            round_trip => round_trip / 2,
-        };
-        let max_ms = micros(self.interval_max) / 1_000;
-        let above_idle = u64::from(load.clamp(LOAD_IDLE, LOAD_BUSY) - LOAD_IDLE);
-        let wan_ms = (limit_micros / 1_000).min(max_ms) * above_idle / u64::from(LOAD_BUSY - LOAD_IDLE);
-        let saturated_ms =
-            LOADS_SATURATED.iter().rposition(|&from| load >= from).map_or(0, |step| 1_u64 << step);
-        let ms = wan_ms.max(saturated_ms).min(max_ms);
+        let round_trip = self.round_trip_micros.load(Ordering::Relaxed);
+        if !(micros(Self::ROUND_TRIP_MIN)..u64::MAX).contains(&round_trip) || !self.has_dense_traffic() {
+            return Duration::ZERO;
+        }
+        let ms = (round_trip / 2).min(micros(self.interval_max)) / 1_000;
         let interval = Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent));
         BACKGROUND_LINGER.min(interval * self.factor)
     }
@@ -181,51 +212,51 @@ fn micros(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn batching(load: u32, round_trips_ms: &[u64]) -> Batching {
+    fn batching(is_dense: bool, round_trips_ms: &[u64]) -> Batching {
         let batching = Batching::default();
-        batching.set_load(load);
+        batching.set_dense_from(if is_dense { 0 } else { u32::MAX });
         round_trips_ms.iter().for_each(|ms| batching.record_round_trip(Duration::from_millis(*ms)));
         batching
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interval_follows_load_up_to_half_a_round_trip() {
-        let interval_ms =
-            |load, round_trips_ms: &[u64]| batching(load, round_trips_ms).interval().as_millis();
-        assert_eq!(
-            [0, 25, 30, 45, 54, 55, 100].map(|load| interval_ms(load, &[150])),
-            [0, 0, 2, 8, 8, 16, 16]
-        );
-        assert_eq!(interval_ms(80, &[70, 10, 300]), 4);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn interval_grows_with_saturation_without_a_wan() {
-        for round_trips_ms in [&[0_u64][..], &[]] {
-            let intervals =
-                [64, 65, 84, 85, 90, 95].map(|load| batching(load, round_trips_ms).interval().as_millis());
-            assert_eq!(intervals, [0, 1, 1, 2, 4, 8]);
-        }
-        let limited = Batching::new(Duration::from_millis(2));
-        limited.set_load(100);
+    async fn interval_is_up_to_half_of_the_shortest_round_trip() {
+        let interval_ms = |round_trips_ms: &[u64]| batching(true, round_trips_ms).interval().as_millis();
+        assert_eq!([0, 3, 4, 20, 33, 150].map(|ms| interval_ms(&[ms])), [0, 0, 2, 8, 16, 16]);
+        assert_eq!([interval_ms(&[]), interval_ms(&[70, 10, 300])], [0, 4]);
+        let limited = Batching { interval_max: Duration::from_millis(2), ..batching(true, &[150]) };
         assert_eq!(limited.interval(), Duration::from_millis(2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clones_flush_at_the_same_ticks_until_the_load_ends() {
-        let (batching, origin) = (batching(100, &[33]), Instant::now());
+    async fn only_a_node_with_dense_traffic_has_ticks() {
+        let other = Batching::default();
+        other.record_round_trip(Duration::from_millis(70));
+        let batching = other.for_another_node();
+        for (period_ms, is_busy) in [(15, false), (5, true), (15, false)] {
+            for _ in 0..1_000 {
+                tokio::time::advance(Duration::from_millis(period_ms)).await;
+                batching.record_traffic(1);
+            }
+            assert_eq!((batching.is_busy(), other.is_busy()), (is_busy, false), "every {period_ms} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clones_flush_at_the_same_ticks_until_the_traffic_ends() {
+        let (batching, origin) = (batching(true, &[33]), Instant::now());
         let clone = batching.clone();
         let at = |ms| origin + Duration::from_millis(ms);
         for (now, tick) in [(0, 16), (1, 16), (15, 16), (16, 32), (40, 48)] {
             assert_eq!(clone.flush_at(at(now)), at(tick), "after {now} ms");
         }
-        batching.set_load(10);
+        batching.set_dense_from(u32::MAX);
         assert_eq!(clone.flush_at(at(41)), at(41));
     }
 
     /// Returns the times of the flushes of a step whose work arrives at `arrivals_ms`. Ticks are 16 ms apart.
-    fn flushes_ms(load: u32, arrivals_ms: impl IntoIterator<Item = u64>) -> Vec<u128> {
-        let (batching, origin) = (batching(load, &[150]), Instant::now());
+    fn flushes_ms(is_dense: bool, arrivals_ms: impl IntoIterator<Item = u64>) -> Vec<u128> {
+        let (batching, origin) = (batching(is_dense, &[150]), Instant::now());
         let (mut schedule, mut flushes) = (FlushSchedule::default(), Vec::<Instant>::new());
         for now in arrivals_ms.into_iter().map(|ms| origin + Duration::from_millis(ms)) {
             if flushes.last().is_none_or(|pending| *pending < now) {
@@ -239,23 +270,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_after_a_pause_is_flushed_at_once() {
-        assert_eq!(flushes_ms(100, [5, 29, 100]), [5, 29, 100]);
-        assert_eq!(flushes_ms(100, [5, 28, 30, 55, 88]), [5, 32, 64, 88]);
-        assert_eq!(flushes_ms(0, [5, 6, 7]), [5, 6, 7], "an idle node never waits");
+        assert_eq!(flushes_ms(true, [5, 29, 100]), [5, 29, 100]);
+        assert_eq!(flushes_ms(true, [5, 28, 30, 55, 88]), [5, 32, 64, 88]);
+        assert_eq!(flushes_ms(false, [5, 6, 7]), [5, 6, 7], "an idle node never waits");
     }
 
     #[tokio::test(start_paused = true)]
     async fn dense_work_is_flushed_at_ticks_despite_jitter() {
-        assert_eq!(flushes_ms(100, 1..64), [1, 16, 32, 48, 64]);
+        assert_eq!(flushes_ms(true, 1..64), [1, 16, 32, 48, 64]);
         // Another node sends once per interval, and its frames arrive just before or after a tick.
-        assert_eq!(flushes_ms(100, [1, 15, 35, 47, 69, 79, 95]), [1, 16, 48, 80, 96]);
+        assert_eq!(flushes_ms(true, [1, 15, 35, 47, 69, 79, 95]), [1, 16, 48, 80, 96]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn flushes_never_outnumber_ticks() {
         for period_ms in 1..64 {
             let pairs = (0..1_600).step_by(period_ms).flat_map(|ms| [ms, ms + 1]);
-            let flushes = flushes_ms(100, pairs).len();
+            let flushes = flushes_ms(true, pairs).len();
             // The first flush needs no unused tick.
             assert!(flushes <= 102, "{flushes} flushes in 101 ticks, with a period of {period_ms} ms");
         }

@@ -2,15 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-use trunkline_ports::{Batching, Load, Resource};
+use trunkline_ports::{Batching, Load};
 
 use crate::bandwidth::Bandwidth;
 use crate::fixture::SimulatedNode;
 use crate::process::{POLL_COST_BYTES, SimulatedProcess};
-
-/// The time between two measurements of the core's utilization.
-const UTILIZATION_PERIOD: Duration = Duration::from_millis(400);
 
 /// A core that several nodes share, like those of `trunkline dev`. Their tasks run in the order in which they became
 /// ready. The tasks of a node that is on no machine take no time.
@@ -27,7 +23,6 @@ impl Machine {
         let cpu = Bandwidth::new(polls_per_second * POLL_COST_BYTES as u64);
         let machine = Self { cpu, batching: Batching::default(), load: Load::default() };
         process.run_on(machine.cpu.clone());
-        process.process().spawn("cpu-load", machine.clone().measure_utilization());
         process.process().spawn("cpu-pressure", machine.load.clone().measure_cpu());
         machine
     }
@@ -35,7 +30,7 @@ impl Machine {
     /// Makes `node` run on this machine. Call it before the node's service starts.
     pub fn host(&self, node: &mut SimulatedNode) {
         node.process.run_on(self.cpu.clone());
-        node.ctx.batching = self.batching.clone();
+        node.ctx.batching = self.batching.for_another_node();
         node.ctx.load = self.load.for_another_node();
     }
 
@@ -43,21 +38,13 @@ impl Machine {
     pub fn busy_time(&self) -> Duration {
         self.cpu.busy_time()
     }
-
-    async fn measure_utilization(self) {
-        loop {
-            let (since, before) = (Instant::now(), self.busy_time());
-            sleep(UTILIZATION_PERIOD).await;
-            let percent = (self.busy_time() - before).as_micros() * 100 / since.elapsed().as_micros();
-            let is_congested = self.load.pressure_on(Resource::Cpu).is_congested();
-            self.batching.set_load(if is_congested { 100 } else { u32::try_from(percent).unwrap_or(100) });
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
+    use tokio::time::Instant;
+    use trunkline_ports::Resource;
 
     use super::*;
 

@@ -251,7 +251,14 @@ mod tests {
     }
 
     fn decode_error(log: internal::LogReport) -> Option<Malformed> {
-        report(internal::Report { group: 1, session: u64::MAX, first: true, logs: vec![log] }).err()
+        report(internal::Report {
+            group: 1,
+            session: u64::MAX,
+            first: true,
+            logs: vec![log],
+            background: false,
+        })
+        .err()
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! proposes the resulting entries.
 
 mod location;
+mod pace;
 pub(crate) mod positions;
 
 use std::collections::BTreeMap;
@@ -18,13 +19,14 @@ use trunkline_ordering::group::{
     CommitClock, CompactionOutcome, CompactionStep, Entry, EntryTime, Expiry, GroupLayout, GroupState,
     Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
 };
-use trunkline_ports::{Committed, FlushSchedule, Leadership, NodeContext, ProposeError};
+use trunkline_ports::{Batching, Committed, Leadership, NodeContext, ProposeError};
 use trunkline_types::limits::{EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, GroupId, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
 use self::location::LeaderLocation;
+use self::pace::AssignmentPace;
 use crate::convert;
 use crate::groups::clocks::Clocks;
 use crate::groups::member::Member;
@@ -98,7 +100,7 @@ pub(crate) struct LeaderDriver {
     in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
     /// When the next assignment is proposed, if records are waiting.
     propose_at: Option<Instant>,
-    assignments: FlushSchedule,
+    pace: AssignmentPace<ProposalId>,
     periodic_tasks_at: Instant,
     confirmations: watch::Receiver<()>,
     /// The query of subscription positions that is in flight, if any.
@@ -126,6 +128,7 @@ impl LeaderDriver {
             confirmations: clocks.confirmations(),
             clock: GroupClock::new(clocks, member.id(), &metrics),
             location: LeaderLocation::new(member.id(), options.leader_window, &metrics),
+            pace: AssignmentPace::new(&ctx.batching),
             position_query: None,
             position_query_at: Instant::now(),
             compactions: mpsc::channel(COMPACTION_QUEUE_MAX),
@@ -138,7 +141,6 @@ impl LeaderDriver {
             leading: None,
             in_flight: FuturesUnordered::new(),
             propose_at: None,
-            assignments: FlushSchedule::default(),
             periodic_tasks_at: Instant::now(),
         }
     }
@@ -224,6 +226,7 @@ impl LeaderDriver {
             let leader = Leader::new(replicas(&map, self.layout)).with_event_runs_kept(runs_kept);
             self.leading = Some((term, leader));
             self.location.start_term();
+            self.pace = AssignmentPace::new(&self.ctx.batching);
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
             tracing::debug!(group = %self.member.id(), term, "became leader");
@@ -279,6 +282,9 @@ impl LeaderDriver {
             incarnation: frame.incarnation.map(Incarnation::from).unwrap_or_default(),
         };
         let Some(kind) = frame.kind else { return };
+        if matches!(&kind, Kind::Report(report) if !report.background) {
+            self.pace.on_awaited_records(Instant::now());
+        }
         match apply_message(&self.member, leader, source, kind) {
             Ok(ReportOutcome::Restart) => {
                 path.restart(RestartRequest { group: self.layout.group, store: source.store })
@@ -307,6 +313,7 @@ impl LeaderDriver {
             && *leader_term == term
         {
             self.member.read(|state| leader.completed(state, id, outcome.is_ok()));
+            self.pace.on_completed(id);
         }
     }
 
@@ -316,32 +323,33 @@ impl LeaderDriver {
         self.leadership.borrow().is_leader && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
     }
 
-    /// Proposes an assignment if records are waiting. A busy node proposes only after a pause or at its ticks.
+    /// Proposes assignments while records are waiting, as far as the pace allows.
     fn propose(&mut self) {
         let now = Instant::now();
+        self.propose_at = None;
         while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.has_queued_logs())
         {
-            if now
-                < *self.propose_at.get_or_insert_with(|| self.assignments.flush_at(&self.ctx.batching, now))
-            {
+            let due = self.pace.poll(now);
+            if now < due {
+                self.propose_at = Some(due);
                 return;
             }
-            self.propose_at = None;
             let version = self.map_version;
-            let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { return };
+            let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { break };
             let proposal = self.member.read(|state| leader.assign(state, version, Some(time)));
-            let Some(mut proposal) = proposal else { return };
+            // Most reports lead to no assignment, and must not end a pause.
+            let Some(mut proposal) = proposal else { break };
             if let Entry::Assign(assignment) = &mut proposal.entry
                 && !self.ctx.map().features.allows_version_2()
             {
                 Expiry::remove_all(assignment);
             }
-            // Most reports lead to no assignment, and must not end a pause.
-            self.assignments.record_flush(now);
+            let is_near = self.last_map.round_trip_worst() < Batching::ROUND_TRIP_MIN;
+            self.pace.on_proposed(proposal.id, is_near, now);
             self.metrics.assignments.inc();
             self.submit(proposal);
         }
-        self.propose_at = None;
+        self.pace.on_nothing_to_assign();
     }
 
     /// Runs the leader's periodic tasks, such as trimming, and proposes the resulting entries.

@@ -230,7 +230,7 @@ pub(crate) fn batch_runs(batch: &internal::StoredBatch) -> Result<Vec<Run>, Malf
 }
 
 /// Encodes a report of unsequenced records as a session request.
-pub(crate) fn report(group: u16, report: Report) -> session_request::Kind {
+pub(crate) fn report(group: u16, report: Report, background: bool) -> session_request::Kind {
     let logs = report
         .logs
         .into_iter()
@@ -244,7 +244,13 @@ pub(crate) fn report(group: u16, report: Report) -> session_request::Kind {
         })
         .collect();
     let Report { session, first, .. } = report;
-    session_request::Kind::Report(internal::Report { group: pack_group(group), session, first, logs })
+    session_request::Kind::Report(internal::Report {
+        group: pack_group(group),
+        session,
+        first,
+        logs,
+        background,
+    })
 }
 
 /// Encodes a progress report as a session request.

@@ -1,6 +1,8 @@
 //! The state that all components of the worker share, and the effects through which they notify each other.
 
 use std::borrow::Cow;
+mod waiting_pushes;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
 use trunkline_types::{Bucket, BucketRole, LogId, MessageId, NodeId, Sequence, TopicId};
 
+use self::waiting_pushes::WaitingPushes;
 use crate::disk::loader::Loader;
 use crate::disk::log_batch::LogBatch;
 use crate::disk::recent::RecentBatches;
@@ -77,6 +80,7 @@ pub(crate) struct StoreState {
     pub(crate) paused_by_peers: BTreeMap<NodeId, BTreeSet<Bucket>>,
     pub(crate) received: ReceivedBytes,
     pub(crate) uncounted: UncountedBytes,
+    pub(crate) waiting_pushes: WaitingPushes,
     contacts: Contacts,
     /// Logs that have received records since the last flush.
     grown: BTreeSet<LogNo>,
@@ -105,6 +109,7 @@ impl StoreState {
             loader: Loader::new(storage.clone()),
             received: ReceivedBytes::default(),
             uncounted: UncountedBytes::default(),
+            waiting_pushes: WaitingPushes::default(),
             is_copy_paused: false,
             space,
             is_full: false,

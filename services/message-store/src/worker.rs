@@ -403,7 +403,8 @@ impl Worker {
         let is_tick = self.flush_timer.take_due(now);
         // A merge would write rows that the deletion of a bucket has already passed.
         self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
-        store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
+        let write_at = self.flush_timer.write_at(now, store.waiting_pushes.has_any(store.now()));
+        store.batcher.flush(&store.catalog, now, write_at);
         self.replication.flush(store, &self.payloads, is_tick, self.primary.poll_wan_linger(now));
         for log in store.catalog.logs_mut().take_complete() {
             self.primary.on_log_closed(store, log);
@@ -502,7 +503,12 @@ impl FlushTimer {
 
     /// Returns when to start a write that is not urgent. On a busy store, that is a quarter of an interval before
     /// a tick, so that the write normally completes in time to be reported at that tick.
-    fn write_at(&self, now: Instant) -> Instant {
+    ///
+    /// Unless a push waits for its ID, the write can wait for that of the next `LOCAL` pushes, which come at every second tick.
+    fn write_at(&self, now: Instant, is_awaited: bool) -> Instant {
+        if !is_awaited {
+            return now + self.batching.interval() * 5 / 2;
+        }
         let lead = self.batching.interval() / 4;
         if self.batching.is_busy() { self.batching.next_tick(now + lead) - lead } else { now }
     }

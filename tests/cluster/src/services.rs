@@ -11,6 +11,28 @@ use trunkline_rpc::Router;
 use trunkline_testkit::MemoryCluster;
 use trunkline_types::ClusterMap;
 
+/// When the nodes of a cluster that has a WAN wait for ticks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ticks {
+    /// Never, so that the timing of a test does not depend on its traffic.
+    #[default]
+    Never,
+    /// While their traffic is dense, as in production.
+    ByTraffic,
+    /// At any traffic.
+    Always,
+}
+
+impl Ticks {
+    pub(crate) fn apply_to(self, batching: &trunkline_ports::Batching) {
+        match self {
+            Self::Never => batching.set_dense_from(u32::MAX),
+            Self::ByTraffic => {}
+            Self::Always => batching.set_dense_from(0),
+        }
+    }
+}
+
 /// The options of all services of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
@@ -26,8 +48,8 @@ pub struct Options {
     pub pop: trunkline_pop::Options,
     /// The endpoints of the pop servers' webhooks.
     pub webhooks: Option<WebhookPorts>,
-    /// The CPU load that every node sees, in percent. At 0, no node waits for a tick.
-    pub load_percent: u32,
+    /// When the nodes wait for ticks.
+    pub ticks: Ticks,
     /// The principals that need no grants at the pop servers.
     pub superusers: Vec<String>,
     /// Whether the pop servers stop the webhooks and dead-letter policies that have no owner.

@@ -9,7 +9,7 @@ use trunkline_types::{ByteSize, ClusterMap, Role, TopicName};
 
 use crate::faults::{Case, FaultKind, Operation};
 use crate::oracle::Mode;
-use crate::services::Options;
+use crate::services::{Options, Ticks};
 
 /// Minimum duration of the fault phase.
 const FAULTS_MIN: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub struct Plan {
     pub lasting_failure: LastingFailure,
     /// Whether to use small limits, so that snapshots and index copies are needed within the run.
     pub small_limits: bool,
-    /// Whether the machines are fully loaded, so that nodes wait for ticks.
+    /// Whether nodes wait for ticks at any traffic.
     pub is_busy: bool,
     /// The retention of the short-retention topic.
     pub short_retention: Duration,
@@ -369,7 +369,8 @@ impl Plan {
 
     /// Returns the service options for the run.
     pub fn options(&self) -> Options {
-        let mut options = Options { load_percent: if self.is_busy { 100 } else { 0 }, ..Options::default() };
+        let ticks = if self.is_busy { Ticks::Always } else { Ticks::ByTraffic };
+        let mut options = Options { ticks, ..Options::default() };
         // Stores then pack their journals many times in a run, so that crashes interrupt it.
         options.message_store.journal_bytes = ByteSize::kib(32);
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
@@ -559,7 +560,7 @@ impl fmt::Display for Plan {
             self.topics,
             self.publishers.len(),
             self.producers.len(),
-            if self.is_busy { ", busy machines" } else { "" },
+            if self.is_busy { ", busy nodes" } else { "" },
             if self.moves_leader { ", uneven load" } else { "" },
             kinds.join(", "),
             if self.skewed_clocks { ", skewed clocks" } else { "" },

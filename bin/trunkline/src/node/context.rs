@@ -80,8 +80,8 @@ pub(super) fn node_context(
         network,
         traces,
         data_access,
-        batching: env.cpu_load.batching.clone(),
-        load: env.cpu_load.node_load(),
+        batching: env.batching.for_another_node(),
+        load: env.load.for_another_node(),
         map: cache.watch(),
     }
 }

@@ -15,7 +15,7 @@ use trunkline_types::{MutexExt as _, Role};
 
 use super::run_blocking;
 use crate::environment::Environment;
-use crate::environment::cpu_load::register_pressure;
+use crate::environment::pressure::register_pressure;
 use crate::listeners::clients::ClientRoutes;
 use crate::listeners::gateways;
 use crate::listeners::kafka::ReadyCheck;

@@ -163,6 +163,7 @@ impl StateMachine for OrderingMachine {
         }
         if let ApplyResult::Assigned { records } = result {
             self.metrics.records_ordered.inc_by(records);
+            self.ctx.batching.record_traffic(usize::try_from(records).unwrap_or(usize::MAX));
         }
         Bytes::from(result.encode())
     }

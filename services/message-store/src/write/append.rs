@@ -48,6 +48,8 @@ use crate::rpc_context::diverged::DivergedGroups;
 use crate::state::StoreState;
 use crate::write::large::LargePayloads;
 
+/// See [`Primary::sibling_late_until`].
+const SIBLING_LATE_FOR: Duration = Duration::from_secs(1);
 /// The maximum number of batches waiting for a result. Further ones are rejected.
 const WAITING_MAX: usize = 1 << 18;
 /// The maximum number of unsent results per stream. A stream that exceeds it is closed.
@@ -90,6 +92,8 @@ pub(crate) struct Primary {
     spans: PushSpans<PushId>,
     delays: Delays,
     wan_linger: WanLinger,
+    /// Until when `LOCAL` pushes count as waiting for their IDs, because an ID has come before the sibling's copy.
+    sibling_late_until: Duration,
 }
 
 impl Primary {
@@ -97,6 +101,7 @@ impl Primary {
         let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         Self {
             wan_linger: WanLinger::new(&ctx.batching),
+            sibling_late_until: Duration::ZERO,
             logs: OriginLogs::new(ctx.clone(), buckets),
             ctx,
             shutdown,
@@ -174,8 +179,13 @@ impl Primary {
         permit: OwnedSemaphorePermit,
     ) {
         let now = store.now();
+        self.ctx.batching.record_traffic(batches.len());
         let is_urgent = !store.layout.has_wan
+            || now < self.sibling_late_until
             || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
+        if is_urgent {
+            store.waiting_pushes.record_own(now);
+        }
         self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
         for append in batches {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
@@ -489,6 +499,9 @@ impl Primary {
             self.on_foreign_writes(store, runs.iter().filter(|run| !run.is_discarded()).map(|run| run.topic));
         }
         let results = self.step(log, |appends, results| appends.ordered(from, runs, &conflicts, results));
+        if results.iter().any(|result| matches!(result.progress, AppendProgress::Stored { .. })) {
+            self.sibling_late_until = store.now() + SIBLING_LATE_FOR;
+        }
         self.queue_results(store, log, results);
     }
 

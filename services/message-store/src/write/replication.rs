@@ -19,7 +19,7 @@ use trunkline_api::Message as _;
 use trunkline_api::admin_v1::ReplicationStatus;
 use trunkline_ordering::group::Predecessor;
 use trunkline_ordering::store::{LogNo, LogState};
-use trunkline_ports::{NodeContext, Pacer};
+use trunkline_ports::{Batching, NodeContext, Pacer};
 use trunkline_replication::{
     BatchCache, Follower, FollowerOutput, IncarnationTracker, LogOwner, Rollback, SkipClaim, Source,
     SourceChange, SourceOutput, Topology,
@@ -714,6 +714,7 @@ impl Replication {
                 self.source.on_sent(node, now);
                 self.source.pace_bulk(node, must_pause);
                 frame.backlog_paused = self.source.is_backlog_paused(node);
+                frame.background = !store.waiting_pushes.has_own(now);
                 connection.tx.send(frame);
             }
         }
@@ -831,7 +832,11 @@ impl Replication {
             let missing: u64 = self.follower.lag(store, store.now()).iter().map(|lag| lag.records).sum();
             self.missing_on_connect = self.missing_on_connect.max(missing);
         }
+        if !frame.background && !frame.records.is_empty() {
+            store.waiting_pushes.record_foreign(store.now());
+        }
         for records in frame.records {
+            self.ctx.batching.record_traffic(records.batches.len());
             self.accept_records(store, payloads, node, counter, records)?;
         }
         for skip in frame.skips {
@@ -909,7 +914,8 @@ impl Replication {
         if node == name.node && self.follower.is_awaited(store.topology(), name) {
             store.batcher.expedite();
         } else if accepted > 0 && !store.topology().is_local(node) {
-            store.batcher.on_remote_records(&self.ctx.batching);
+            let factor = if store.waiting_pushes.has_any(now) { 1 } else { Batching::BACKGROUND_FACTOR };
+            store.batcher.on_remote_records(&self.ctx.batching.slower(factor));
         }
         if let Some(SourceChange { previous }) =
             self.follower.on_records(store, node, log, accepted == 0, now)

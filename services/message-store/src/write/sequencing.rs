@@ -516,7 +516,7 @@ impl Sequencer {
             };
             if let Some(report) = state.next_report(&store.catalog) {
                 (session.last_group, session.after_report) = (group, true);
-                return Some(convert::report(group, report));
+                return Some(convert::report(group, report, !store.waiting_pushes.has_any(store.now())));
             }
         }
         None
@@ -544,7 +544,7 @@ impl Sequencer {
             };
             let state = groups.get_mut(&group)?;
             if let Some(report) = state.next_report(&store.catalog) {
-                return Some(convert::report(group, report));
+                return Some(convert::report(group, report, !store.waiting_pushes.has_any(store.now())));
             }
             session.periodic.pop_front();
             if state.reports.is_up_to_date() {

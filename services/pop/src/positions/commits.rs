@@ -131,6 +131,7 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
             }
             next = queue.recv(), if !batch.is_full() => {
                 let Some(next) = next else { return };
+                batching.record_traffic(1);
                 let now = Instant::now();
                 let spacing = SPACING_PER_CALL * u32::try_from(calls.len()).unwrap_or(u32::MAX);
                 if next.is_urgent && !batch.is_urgent && urgent_calls.follows_pause(batching, now) {

@@ -261,6 +261,7 @@ impl ReadSession {
                     if count == 0 {
                         return Ok(());
                     }
+                    self.ctx.batching.record_traffic(count);
                     reads.drain(..).for_each(|read| self.pending.add(read));
                 }
                 Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}

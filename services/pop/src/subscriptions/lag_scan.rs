@@ -4,7 +4,7 @@
 //! pop server scans by itself, so no exporter has to be elected or replaced. A scan makes these calls, normally
 //! within its datacenter:
 //!
-//! 1. It lists each ordering group for the numbers of partitions, and each position group. On a busy machine, a periodic
+//! 1. It lists each ordering group for the numbers of partitions, and each position group. On a busy server, a periodic
 //!    scan spreads that over a few seconds, so that it does not delay pushes and pops.
 //! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call. If a backlog has gaps, it
 //!    also asks for the number of removed IDs.
@@ -46,9 +46,9 @@ use snapshot::{ConsumerGroupLag, ConsumerGroupLags};
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
-/// The subscriptions per call on a busy machine. Such a page occupies a thread for a few milliseconds.
+/// The subscriptions per call on a busy server. Such a page occupies a thread for a few milliseconds.
 const BUSY_PAGE_SIZE: usize = 200;
-/// The subscriptions per second that a periodic scan lists on a busy machine, unless that takes longer than
+/// The subscriptions per second that a periodic scan lists on a busy server, unless that takes longer than
 /// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
 const BUSY_LIST_RATE: u64 = 10_000;
 const BUSY_LIST_SECONDS_MAX: u64 = 5;
@@ -65,7 +65,7 @@ const REUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
 const PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(600);
 /// The limit of that minimum, which 50,000 subscriptions reach.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The same two values while the machine is busy.
+/// The same two values while the server is busy.
 const BUSY_PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_millis(3);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(50);
 /// Multiplies the time for each subscription while the CPU is the bottleneck.
@@ -108,7 +108,7 @@ impl LagScans {
                     () = shutdown.stopped() => return,
                     () = request.notified() => {}
                     () = sleep(pause) => {
-                        scanner.pacer.set_rate(if scanner.shared.ctx.batching.is_busy() { busy_rate } else { u64::MAX });
+                        scanner.pacer.set_rate(if scanner.shared.ctx.batching.has_dense_traffic() { busy_rate } else { u64::MAX });
                     }
                 }
                 let snapshot = scanner.scan().await;
@@ -161,7 +161,7 @@ impl LagScans {
 fn pause_after(ctx: &NodeContext, count: u32, interval: Duration) -> Duration {
     let factor = if ctx.load.bottleneck() == Some(Resource::Cpu) { OVERLOAD_FACTOR } else { 1 };
     let busy_pause = BUSY_PAUSE_MAX.min(BUSY_PAUSE_PER_SUBSCRIPTION * factor * count);
-    if !ctx.batching.is_busy() || busy_pause <= interval {
+    if !ctx.batching.has_dense_traffic() || busy_pause <= interval {
         return interval.max(PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count));
     }
     // The jitter keeps servers that have started together from scanning together.
@@ -269,7 +269,7 @@ impl LagScanner {
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let is_paced = self.shared.ctx.batching.is_busy() && Instant::now() < paced_until;
+            let is_paced = self.shared.ctx.batching.has_dense_traffic() && Instant::now() < paced_until;
             let limit = if is_paced { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
             let until = paced_until.min(Instant::now()) + LIST_TIMEOUT;
             let page = self.shared.positions.list(group, ListFilter::default(), after, limit, until).await;

@@ -1,12 +1,13 @@
 //! The connection to one store: a single Append stream that all pushes share and that is reopened when it breaks.
 //!
 //! Each caller's batches are sent in the order in which they were queued. Appends that are already queued share a frame,
-//! and small ones a batch. On a busy server, concurrent single pushes wait for a tick. Results are matched to callers by tag.
+//! and small ones a batch. On a busy server, single pushes of independent callers wait for a tick. Results are matched to callers by tag.
 //! When the stream breaks, the outcome of records already put into a frame is unknown, and all other records are rejected
 //! as "not stored".
 
 mod frame;
 mod handover;
+mod linger;
 mod pending;
 
 use std::convert::Infallible;
@@ -31,6 +32,7 @@ use crate::request::batch::Batch;
 use crate::stores::append::{Append, AppendContent, AppendStreamId};
 use frame::Frame;
 pub(crate) use handover::Handover;
+use linger::Linger;
 use pending::PendingAppends;
 
 /// Maximum number of appends queued for a link's task. Admission control bounds their bytes.
@@ -39,8 +41,6 @@ const APPENDS_QUEUED_MAX: usize = 1_024;
 const LINGERING_MAX: usize = 8;
 /// See [`Batching::slower`].
 const LINGER_TICKS: u32 = 2;
-/// Pushes stop waiting for ticks after this many in a row were alone. A caller that sends one at a time would wait in vain.
-const UNSHARED_FRAMES_MAX: u32 = 4;
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The state of the connection to a store.
@@ -97,7 +97,7 @@ impl Link {
             foreign_writes: foreign_writes.clone(),
             state: state_tx,
             lingering: Vec::new(),
-            unshared_frames: UNSHARED_FRAMES_MAX,
+            linger: Linger::new(Instant::now()),
             pending: PendingAppends::default(),
             handover,
             streams_opened: 0,
@@ -181,8 +181,7 @@ struct LinkTask {
     throttle: Throttle,
     /// The appends that wait for the next tick.
     lingering: Vec<Queued>,
-    /// The number of frames since two appends were last in progress at the same time.
-    unshared_frames: u32,
+    linger: Linger,
     pending: PendingAppends,
     handover: Handover,
     streams_opened: u64,
@@ -237,19 +236,22 @@ impl LinkTask {
                 }
                 next = next_append => {
                     let next = next?;
-                    if next.is_some() && (is_lingering || !self.queue.is_empty() || !self.pending.is_empty()) {
-                        self.unshared_frames = 0;
+                    let (is_tick, now) = (next.is_none(), Instant::now());
+                    let mut may_linger = false;
+                    if let Some(next) = next {
+                        self.ctx.batching.record_traffic(1);
+                        let overlaps = is_lingering || !self.queue.is_empty() || !self.pending.is_empty();
+                        may_linger = self.linger.on_append(overlaps, now) && has_wan && self.may_linger(&next.append);
+                        self.lingering.push(next);
                     }
-                    let may_linger = has_wan && next.as_ref().is_some_and(|next| self.may_linger(&next.append));
-                    self.lingering.extend(next);
                     if !may_linger {
-                        self.unshared_frames = self.unshared_frames.saturating_add(1);
+                        self.linger.on_frame(is_tick, now);
                         let batches = self.build_frame(stream);
                         if !batches.is_empty() {
                             outbound.send(&AppendRequest { hello: None, batches }).await?;
                         }
                     } else if !is_lingering {
-                        tick.as_mut().reset(self.ctx.batching.slower(LINGER_TICKS).next_tick(Instant::now()));
+                        tick.as_mut().reset(self.ctx.batching.slower(LINGER_TICKS).next_tick(now));
                     }
                 }
             }
@@ -264,7 +266,6 @@ impl LinkTask {
             && append.push_stream == 0
             && append.level < AckLevel::Ordered
             && self.lingering.len() + 1 < LINGERING_MAX
-            && self.unshared_frames < UNSHARED_FRAMES_MAX
             && self.ctx.batching.is_busy()
     }
 
@@ -272,6 +273,9 @@ impl LinkTask {
         let resource = Resource::ALL.get(response.pressure_resource as usize).copied().unwrap_or_default();
         self.throttle.set_store_pressure(Pressure { resource, percent: response.pressure_percent });
         self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
+        if !response.results.is_empty() {
+            self.linger.on_results(Instant::now());
+        }
         self.handover.record(stream, &response.results);
         if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);

@@ -34,7 +34,7 @@ pub(super) struct SimulatedHost {
 
 impl Host for SimulatedHost {
     fn service_ports(&self, ctx: NodeContext, storage: Option<Arc<dyn Storage>>) -> ServicePorts {
-        ctx.batching.set_load(self.options.load_percent);
+        self.options.ticks.apply_to(&ctx.batching);
         let ctx = self.hooks.ctx(ctx);
         let storage = storage.map(|storage| self.hooks.storage(&ctx.identity, storage));
         ServicePorts { ctx, storage, webhooks: self.options.webhooks.clone(), metrics: Registry::default() }

@@ -23,7 +23,7 @@ use super::setup::Setup;
 use crate::check::OVERLOAD_IS_SHED;
 use crate::cluster::Cluster;
 use crate::oracle::Violation;
-use crate::services::{Options, PortHooks};
+use crate::services::{Options, PortHooks, Ticks};
 use crate::simulation::World;
 
 /// The highest number of pushes per second, with as many pops, that the bottleneck carries without a rejection.
@@ -157,7 +157,8 @@ pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<St
 impl Run {
     async fn start(world: World, script: Script, hooks: Arc<dyn PortHooks>) -> Self {
         let (map, [cpu, disk, wan]) = (script.map(), script.speeds());
-        let (mut options, mut consumers) = (Options::default(), 1);
+        // The load is scaled down with the machine, so its rate alone would not make every node busy.
+        let (mut options, mut consumers) = (Options { ticks: Ticks::Always, ..Options::default() }, 1);
         if script == Script::Backlog {
             (options.message_store.record_cache_bytes, consumers) = (ByteSize::mib(2), 3);
         }

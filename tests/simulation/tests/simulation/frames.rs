@@ -1,4 +1,4 @@
-//! Counts the frames that nodes exchange per message. Each frame costs a wake-up, system calls and HTTP/2
+//! Counts the frames that nodes exchange per message, and their fsyncs. Each frame costs a wake-up, system calls and HTTP/2
 //! processing on both sides, and at the planned peak frames account for most of the CPU time
 //! (docs/benchmarks/README.md). Run with `-- --nocapture` to print the table.
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::{interval, sleep};
 use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::services::{NoHooks, Options};
+use trunkline_simulation::services::{NoHooks, Options, Ticks};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::Role;
@@ -126,10 +126,10 @@ fn total(label: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
     total
 }
 
-/// Starts a cluster on fully loaded machines, and returns it with its idle frame rate per second.
+/// Starts a cluster of busy nodes, and returns it with its idle frame rate per second.
 async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
-    let options = Options { load_percent: 100, ..Options::default() };
+    let options = Options { ticks: Ticks::Always, ..Options::default() };
     let cluster = Cluster::start_with(world, &map, Arc::new(NoHooks), options).await;
     sleep(WARM_UP).await;
     let idle = total("frames per second in an idle cluster", &rates(world, STANDBY_INTERVAL).await, 1.0);
@@ -197,6 +197,39 @@ async fn count_polled(world: World) {
     let pops = f64::from(POLLED_SUBSCRIPTIONS) / POLL_INTERVAL.as_secs_f64();
     let per_pop = total("frames for each pop, with the idle ones", &busy, pops) - idle / pops;
     assert!(per_pop <= FRAMES_PER_POP_MAX, "{per_pop:.1} frames for each pop");
+}
+
+/// Pushes at the required peak, with nine voters per group and the ticks of production, on machines of unlimited speed.
+async fn count_fsyncs(world: World) {
+    let map = MapBuilder::three_datacenters().nodes(Role::MessageId, 3).nodes(Role::SubscriptionPosition, 3);
+    let options = Options { ticks: Ticks::ByTraffic, ..Options::default() };
+    let map = map.voters(3).groups(1, 1).build();
+    let cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
+    let (clients, process) = (cluster.clients_everywhere(), cluster.clients().process());
+    for number in 0..TOPICS {
+        clients[0].create_topic(&topic(number)).await.expect("no fault is active");
+    }
+    let start = |client| process.spawn("publisher", publish(client, process.clone())).abort_on_drop();
+    let _publishers = Vec::from_iter(clients.into_iter().map(start));
+    sleep(WARM_UP).await;
+    let fsyncs = || {
+        [Role::MessageStore, Role::MessageId]
+            .map(|role| map.nodes_of(role).map(|node| cluster.disk(&node.name).syncs()).sum::<u64>())
+    };
+    let before = fsyncs();
+    sleep(MEASURED).await;
+    let after = fsyncs();
+    let [stores, voters] = [0, 1].map(|role| (after[role] - before[role]) / MEASURED.as_secs());
+    assert!(voters <= 9 * 20, "{voters} fsyncs per second on nine voters");
+    assert!(
+        stores + voters <= 723 * 9 / 10,
+        "{stores} fsyncs per second on the stores, and {voters} on the voters"
+    );
+}
+
+#[test]
+fn fsyncs_per_message_are_bounded() {
+    Simulation::check(1, count_fsyncs);
 }
 
 #[test]

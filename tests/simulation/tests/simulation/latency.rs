@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, interval, sleep};
 use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::services::{NoHooks, Options};
+use trunkline_simulation::services::{NoHooks, Options, Ticks};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::{ClusterMap, MutexExt as _, Role, TopicName};
@@ -168,10 +168,10 @@ async fn measured(world: World) {
     }
 }
 
-/// Pushes one message at a time on fully loaded machines, so that its work follows a pause at every step.
+/// Pushes one message at a time on busy nodes, so that its work follows a pause at every step.
 async fn sparse_on_busy_machines(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
-    let options = Options { load_percent: 100, ..Options::default() };
+    let options = Options { ticks: Ticks::Always, ..Options::default() };
     let cluster = Cluster::start_with(&world, &map, Arc::new(NoHooks), options).await;
     sleep(BALANCING + WARM_UP).await;
     let topic = Topic::new(&map, "topic".to_owned());

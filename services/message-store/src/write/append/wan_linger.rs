@@ -63,18 +63,18 @@ mod tests {
         let (batching, origin) = (Batching::default(), Instant::now());
         batching.record_round_trip(Duration::from_millis(70));
         let mut linger = WanLinger::new(&batching);
-        for (case, load, ms, bytes, is_urgent, lingers) in [
-            ("after a pause", 100, 1, 1, false, false),
-            ("idle", 0, 2, 1, false, false),
-            ("busy", 100, 3, 1, false, true),
-            ("before the tick", 100, 63, 1, false, true),
-            ("at the tick", 100, 64, 1, false, false),
-            ("urgent", 100, 65, 1, true, false),
-            ("small", 100, 66, BYTES_MAX - 1, false, true),
-            ("large", 100, 67, 1, false, false),
+        for (case, is_dense, ms, bytes, is_urgent, lingers) in [
+            ("after a pause", true, 1, 1, false, false),
+            ("idle", false, 2, 1, false, false),
+            ("busy", true, 3, 1, false, true),
+            ("before the tick", true, 63, 1, false, true),
+            ("at the tick", true, 64, 1, false, false),
+            ("urgent", true, 65, 1, true, false),
+            ("small", true, 66, BYTES_MAX - 1, false, true),
+            ("large", true, 67, 1, false, false),
         ] {
             let now = origin + Duration::from_millis(ms);
-            batching.set_load(load);
+            batching.set_dense_from(if is_dense { 0 } else { u32::MAX });
             linger.add(bytes, is_urgent, now);
             assert_eq!(linger.poll(now), lingers, "{case}");
         }

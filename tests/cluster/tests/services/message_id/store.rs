@@ -100,7 +100,14 @@ impl ScriptedStore {
     }
 
     pub(super) async fn report(&mut self, first: bool, logs: Vec<LogReport>) {
-        self.send(Says::Report(Report { group: self.group, session: self.session, first, logs })).await;
+        self.send(Says::Report(Report {
+            group: self.group,
+            session: self.session,
+            first,
+            logs,
+            background: false,
+        }))
+        .await;
     }
 
     pub(super) async fn restart_reports(&mut self, logs: Vec<LogReport>) {

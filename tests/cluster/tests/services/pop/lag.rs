@@ -121,7 +121,7 @@ async fn busy_server_spreads_the_periodic_scan_over_time() {
         began.elapsed()
     };
     let idle = time_until_exported(900).await;
-    cluster.pops["nyc"].ctx.batching.set_load(100);
+    cluster.pops["nyc"].ctx.batching.set_dense_from(0);
     let busy = time_until_exported(1_800).await;
     assert!(busy >= idle + Duration::from_millis(30), "{busy:?} when busy, {idle:?} when idle");
 }

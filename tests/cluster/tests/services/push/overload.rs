@@ -54,16 +54,35 @@ async fn stream_slows_down_and_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_pushes_wait_for_a_tick_only_if_concurrent_on_a_busy_server() {
-    let cluster = Cluster::start().await;
+async fn single_pushes_wait_for_a_tick_only_on_a_busy_server() {
+    let cluster = &Cluster::start().await;
     cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
-    for (load, callers, expected_ms) in [(100, 1, 0..100), (0, 2, 0..100), (100, 2, 280..400)] {
-        cluster.server.ctx.batching.set_load(load);
-        let started = Instant::now();
-        for _ in 0..10 {
+    for (dense_from, expected_ms) in [(u32::MAX, 0..10), (0, 10..32)] {
+        cluster.server.ctx.batching.set_dense_from(dense_from);
+        let pushes = (0..100).map(|number| async move {
+            sleep(Duration::from_millis(8 * number)).await;
+            let started = Instant::now();
+            cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
+            started.elapsed().as_millis()
+        });
+        let mean_ms = join_all(pushes).await.iter().sum::<u128>() / 100;
+        assert!(expected_ms.contains(&mean_ms), "{mean_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_wait_for_their_results_soon_stop_waiting_for_ticks() {
+    for callers in [1, 2, 5] {
+        let cluster = Cluster::start().await;
+        cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed");
+        cluster.server.ctx.batching.set_dense_from(0);
+        let mut waits = 0;
+        for _ in 0..30 {
+            let started = Instant::now();
             let pushes = (0..callers).map(|_| cluster.push("a", AckLevel::Local, TIMEOUT));
             assert!(join_all(pushes).await.iter().all(Result::is_ok));
+            waits += u32::from(started.elapsed() > Duration::from_millis(16));
         }
-        assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+        assert!(waits <= 3, "{callers} callers wait {waits} times");
     }
 }

@@ -1,0 +1,96 @@
+//! Decides when a leader proposes its next assignment. Each one costs an fsync on every voter, however few records it has.
+
+use tokio::time::Instant;
+use trunkline_ports::{Batching, FlushSchedule};
+use trunkline_types::limits::BACKGROUND_LINGER;
+
+/// The pace of the assignments of one term. `Id` identifies a proposal.
+///
+/// With a WAN, they follow the node's ticks, and are less frequent while no push waits for its ID. Without one, each
+/// assignment waits for the completion of the previous one.
+#[derive(Debug)]
+pub(super) struct AssignmentPace<Id> {
+    batching: Batching,
+    schedule: FlushSchedule,
+    /// When the waiting records are due by `schedule`.
+    due: Option<Instant>,
+    /// Whether a push may wait for one of those records.
+    is_awaited: bool,
+    /// The assignment that the next one waits for, and the end of that wait. A proposal can be lost or slow.
+    previous: Option<(Id, Instant)>,
+}
+
+impl<Id: Copy + Eq> AssignmentPace<Id> {
+    pub(super) fn new(batching: &Batching) -> Self {
+        let schedule = FlushSchedule::default();
+        Self { batching: batching.clone(), schedule, due: None, is_awaited: false, previous: None }
+    }
+
+    /// Notes a report of records for which a push may wait.
+    pub(super) fn on_awaited_records(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.is_awaited, true) {
+            self.due = self.due.map(|due| due.min(self.schedule.flush_at(&self.batching, now)));
+        }
+    }
+
+    /// Returns when to assign the waiting records. Once that time has come, the caller must try to assign them.
+    pub(super) fn poll(&mut self, now: Instant) -> Instant {
+        let factor = if self.is_awaited { 1 } else { Batching::BACKGROUND_FACTOR };
+        let due = self.due.unwrap_or_else(|| self.schedule.flush_at(&self.batching.slower(factor), now));
+        let at = self.previous.map_or(due, |(_, until)| until.max(due));
+        self.due = Some(due).filter(|_| now < at);
+        at
+    }
+
+    /// Notes that no record waits any longer, or that none of them can be assigned yet.
+    pub(super) fn on_nothing_to_assign(&mut self) {
+        (self.due, self.is_awaited) = (None, false);
+    }
+
+    /// Notes an assignment. `is_near` is whether the voters are so close to each other that the next one waits for it.
+    pub(super) fn on_proposed(&mut self, id: Id, is_near: bool, now: Instant) {
+        self.schedule.record_flush(now);
+        self.previous = is_near.then_some((id, now + BACKGROUND_LINGER));
+    }
+
+    /// Notes that a proposal has been committed, or has failed.
+    pub(super) fn on_completed(&mut self, id: Id) {
+        self.previous.take_if(|(previous, _)| *previous == id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn assignment_waits_for_the_previous_one_but_not_for_good() {
+        let (mut pace, now) = (AssignmentPace::new(&Batching::default()), Instant::now());
+        pace.on_proposed(2, true, now);
+        pace.on_completed(1);
+        assert_eq!(pace.poll(now), now + BACKGROUND_LINGER);
+        pace.on_completed(2);
+        assert_eq!(pace.poll(now), now);
+        pace.on_proposed(3, false, now);
+        assert_eq!(pace.poll(now), now, "across a WAN, assignments overlap");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_push_brings_the_assignment_forward() {
+        let (batching, origin) = (Batching::default(), Instant::now());
+        batching.set_dense_from(0);
+        batching.record_round_trip(Duration::from_millis(70));
+        let (mut pace, at) = (AssignmentPace::new(&batching), |ms| origin + Duration::from_millis(ms));
+        assert_eq!(pace.poll(at(1)), at(1), "after a pause");
+        pace.on_proposed(1, false, at(1));
+        assert_eq!(pace.poll(at(2)), at(64));
+        pace.on_awaited_records(at(3));
+        assert_eq!(pace.poll(at(3)), at(16));
+        pace.on_nothing_to_assign();
+        assert_eq!(pace.poll(at(17)), at(64));
+        pace.on_awaited_records(at(30));
+        assert_eq!(pace.poll(at(30)), at(30), "after a pause of the shorter interval");
+    }
+}
