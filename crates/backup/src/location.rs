@@ -1,5 +1,7 @@
 //! Access to the objects under one URL or directory.
 
+mod retries;
+
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::PathBuf;
@@ -15,12 +17,16 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
 use url::Url;
 
+use self::retries::{Attempt, Retries};
 use crate::error::Error;
 use crate::format::{ObjectReference, sha256};
 use crate::keys::{AGE_PREFIX, Keys};
 
-/// The timeout of one request. It must allow for a payload of 100 MB on a slow link.
+/// The client library's timeout of one request. It must allow for a payload of 100 MB on a slow link. [`Retries`] detects a
+/// hanging request earlier.
 const REQUEST_TIMEOUT: &str = "10m";
+/// The number of objects that are deleted together, and again after a temporary error.
+const DELETE_PAGE_OBJECTS: usize = 1_000;
 /// The prefixes of the environment variables that configure an object store.
 const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "GOOGLE_", "AZURE_", "IDENTITY_ENDPOINT"];
 /// The first object of a location. It lists the recipients of all objects, or none if they are not encrypted.
@@ -32,6 +38,7 @@ const UNDECRYPTABLE: &str = "the object cannot be decrypted like the rest of the
 pub struct Location {
     name: String,
     store: Arc<dyn ObjectStore>,
+    retries: Arc<Retries>,
     /// Set if the location is a directory.
     directory: Option<PathBuf>,
     /// Set if the objects are encrypted.
@@ -70,7 +77,7 @@ impl Location {
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
-        Self { name: name.to_owned(), store, directory: None, keys: None }
+        Self { name: name.to_owned(), store, retries: Arc::default(), directory: None, keys: None }
     }
 
     /// Encrypts and decrypts all objects with `keys`.
@@ -132,7 +139,9 @@ impl Location {
                 source: format!("cannot create {}: {error}", parent.display()).into(),
             })?;
         }
-        self.store.put_opts(&name.into(), content.into(), mode.into()).await?;
+        let path = Path::from(name);
+        let put = || self.store.put_opts(&path, content.clone().into(), mode.clone().into());
+        self.retries.run(|attempt| attempt.request(put())).await?;
         if let Some(file) = file {
             // Some network file systems have no modes.
             let _ = fs::set_permissions(file, Permissions::from_mode(0o600));
@@ -158,7 +167,8 @@ impl Location {
         serde_json::from_slice(&content).map_err(|problem| Error::damaged(RECIPIENTS_OBJECT, problem))
     }
 
-    /// Writes the result of [`Self::encrypt`], unless the object exists. Returns whether this request wrote it.
+    /// Writes the result of [`Self::encrypt`], unless the object exists. Returns whether this call is known to have
+    /// written it. After a lost response, it finds its own object and returns `false`.
     pub(crate) async fn create(&self, name: &str, stored: Bytes) -> Result<bool, Error> {
         match self.write(name, stored, PutMode::Create).await {
             Ok(()) => Ok(true),
@@ -169,8 +179,10 @@ impl Location {
 
     /// Returns an object without checking or decrypting it, or `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
-        match self.store.get(&name.into()).await {
-            Ok(object) => Ok(Some(object.bytes().await?)),
+        let path = &Path::from(name);
+        let get = move || async move { self.store.get(path).await?.bytes().await };
+        match self.retries.run(|attempt| attempt.request(get())).await {
+            Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -228,22 +240,39 @@ impl Location {
 
     /// Returns the objects under `directory`. The listing may lack recent objects.
     pub(crate) async fn list(&self, directory: &str) -> Result<Vec<ObjectReference>, Error> {
-        let objects = self.store.list(Some(&directory.into()));
-        let objects = objects.map_ok(|meta| ObjectReference { name: meta.location.into(), bytes: meta.size });
-        Ok(objects.try_collect().await?)
+        let prefix = &Path::from(directory);
+        let listed = self.retries.run(move |attempt| async move {
+            let (mut listing, mut objects) = (self.store.list(Some(prefix)), Vec::new());
+            while let Some(meta) = attempt.request(listing.try_next()).await? {
+                objects.push(ObjectReference { name: meta.location.into(), bytes: meta.size });
+            }
+            Ok(objects)
+        });
+        Ok(listed.await?)
     }
 
     /// Deletes objects. Those that are already missing are ignored.
     pub(crate) async fn delete(&self, objects: Vec<ObjectReference>) -> Result<(), Error> {
-        let paths = stream::iter(objects).map(|object| Ok(Path::from(object.name)));
-        let mut results = self.store.delete_stream(paths.boxed());
-        while let Some(result) = results.next().await {
-            match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+        for page in objects.chunks(DELETE_PAGE_OBJECTS) {
+            self.retries.run(|attempt| self.delete_page(attempt, page)).await?;
         }
         Ok(())
+    }
+
+    async fn delete_page(
+        &self,
+        attempt: Attempt<'_>,
+        objects: &[ObjectReference],
+    ) -> object_store::Result<()> {
+        let paths = Vec::from_iter(objects.iter().map(|object| Ok(Path::from(object.name.as_str()))));
+        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        loop {
+            match attempt.request(results.try_next()).await {
+                Ok(Some(_)) | Err(object_store::Error::NotFound { .. }) => {}
+                Ok(None) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 
