@@ -1,9 +1,10 @@
 //! Access to the objects under one URL or directory.
 
+mod directory;
 mod retries;
 
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
@@ -129,15 +130,18 @@ impl Location {
         }
     }
 
+    /// Returns the path of an object if the location is a directory.
+    fn file(&self, name: &str) -> Option<PathBuf> {
+        self.directory.as_ref().map(|directory| directory.join(name))
+    }
+
     /// Writes an object. In a directory, only the owner can read it.
     async fn write(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
-        let file = self.directory.as_ref().map(|directory| directory.join(name));
+        let file = self.file(name);
         // The store creates files and directories with the default modes.
-        if let Some(parent) = file.as_ref().and_then(|file| file.parent()) {
-            create_private_directory(parent).map_err(|error| object_store::Error::Generic {
-                store: "LocalFileSystem",
-                source: format!("cannot create {}: {error}", parent.display()).into(),
-            })?;
+        if let Some(file) = &file {
+            directory::create_parent(file)
+                .map_err(|error| file_error("create the folder of", file, &error))?;
         }
         let path = Path::from(name);
         let put = || self.store.put_opts(&path, content.clone().into(), mode.clone().into());
@@ -170,6 +174,11 @@ impl Location {
     /// Writes the result of [`Self::encrypt`], unless the object exists. Returns whether this call is known to have
     /// written it. After a lost response, it finds its own object and returns `false`.
     pub(crate) async fn create(&self, name: &str, stored: Bytes) -> Result<bool, Error> {
+        if let Some(file) = self.file(name) {
+            return Ok(
+                directory::create_new(&file, &stored).map_err(|error| file_error("create", &file, &error))?
+            );
+        }
         match self.write(name, stored, PutMode::Create).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
@@ -251,6 +260,26 @@ impl Location {
         Ok(listed.await?)
     }
 
+    /// Returns the files that killed runs with a number up to `number` have left in a directory. No listing has them.
+    pub(crate) fn list_unfinished(&self, number: u64) -> Result<Vec<ObjectReference>, Error> {
+        let Some(root) = &self.directory else { return Ok(Vec::new()) };
+        let mut files = directory::list_unfinished(root).map_err(|error| file_error("list", root, &error))?;
+        files.retain(|file| {
+            let manifest = file.name.strip_prefix("manifests/").and_then(|name| name.split_once(".json#"));
+            let written = file.number().or_else(|| manifest?.0.parse().ok());
+            written.map_or(file.name.starts_with(RECIPIENTS_OBJECT), |written| written <= number)
+        });
+        Ok(files)
+    }
+
+    /// Deletes the result of [`Self::list_unfinished`].
+    pub(crate) fn delete_unfinished(&self, files: &[ObjectReference]) -> Result<(), Error> {
+        for file in files.iter().filter_map(|file| self.file(&file.name)) {
+            directory::remove(&file).map_err(|error| file_error("delete", &file, &error))?;
+        }
+        Ok(())
+    }
+
     /// Deletes objects. Those that are already missing are ignored.
     pub(crate) async fn delete(&self, objects: Vec<ObjectReference>) -> Result<(), Error> {
         for page in objects.chunks(DELETE_PAGE_OBJECTS) {
@@ -276,11 +305,9 @@ impl Location {
     }
 }
 
-/// Durably creates a directory and its missing ancestors, which only the owner can enter.
-fn create_private_directory(directory: &std::path::Path) -> io::Result<()> {
-    let missing: Vec<_> = directory.ancestors().take_while(|path| !path.exists()).collect();
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    missing.iter().filter_map(|path| path.parent()).try_for_each(|parent| File::open(parent)?.sync_all())
+fn file_error(action: &str, path: &std::path::Path, error: &io::Error) -> object_store::Error {
+    let source = format!("cannot {action} {}: {error}", path.display()).into();
+    object_store::Error::Generic { store: "LocalFileSystem", source }
 }
 
 fn to_url(location: &str) -> Result<Url, Box<dyn std::error::Error>> {

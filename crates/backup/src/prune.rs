@@ -81,8 +81,11 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneR
     unused.retain(|object| {
         object.number().is_some_and(|written| written <= number) && !referenced.contains(&object.name)
     });
-    let (objects, bytes) = (unused.len() as u64, unused.iter().map(|object| object.bytes).sum());
+    let unfinished = location.list_unfinished(number)?;
+    let objects = (unused.len() + unfinished.len()) as u64;
+    let bytes = unused.iter().chain(&unfinished).map(|object| object.bytes).sum();
     if !options.dry_run {
+        location.delete_unfinished(&unfinished)?;
         location.delete(unused).await?;
     }
     Ok(PruneReport { retained, removed, objects, bytes })

@@ -110,6 +110,26 @@ async fn directory_round_trip() {
 }
 
 #[tokio::test]
+async fn prune_deletes_the_unfinished_files_of_runs_that_cannot_commit() {
+    let directory = tempfile::tempdir().unwrap();
+    let (cluster, location) = (source(), Location::open(directory.path().to_str().unwrap()).unwrap());
+    back_up(&cluster, &location).await.unwrap();
+    let files = [1, 2].map(|number| {
+        let names =
+            [format!("data/{number:020}/{:064}.messages#1", 0), format!("manifests/{number:020}.json#7")];
+        names.map(|name| directory.path().join(name))
+    });
+    for file in files.as_flattened() {
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, "secret").unwrap();
+    }
+    let report = prune(&location, &KEEP_ONE).await.unwrap();
+    assert_eq!((report.objects, report.bytes), (2, 12));
+    assert_eq!(files.map(|files| files.map(|file| file.exists())), [[false; 2], [true; 2]]);
+    assert_eq!(restored(&location, None).await, cluster.contents());
+}
+
+#[tokio::test]
 async fn second_backup_copies_only_new_messages() {
     let (cluster, store, location) = backed_up().await;
     let before = cluster.contents();
