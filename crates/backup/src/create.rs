@@ -61,6 +61,10 @@ const OBJECT_BYTES_MAX: usize = 16 << 20;
 const OBJECT_MESSAGES_MAX: usize = 50_000;
 /// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
 const ENTRY_BYTES: usize = 64;
+/// A message object also ends once its large payloads have this size, because only whole objects are resumed.
+const OBJECT_PAYLOAD_BYTES_MAX: u64 = 64 << 20;
+/// A progress object lists all objects of its partition so far. It is written after this multiple of its size.
+const BYTES_PER_PROGRESS_BYTE: u64 = 200;
 
 /// The options of [`create`].
 #[derive(Clone, Debug)]
@@ -88,7 +92,7 @@ impl Default for CreateOptions {
 /// The caller must check [`Backup::missing`].
 ///
 /// Omits the cluster's own topics, topics whose restore is incomplete, and topics that are deleted meanwhile. If the
-/// call fails or is dropped, the earlier backups stay valid, and the next call reuses the partitions that it finished.
+/// call fails or is dropped, the earlier backups stay valid, and the next call reuses the messages that it has written.
 ///
 /// # Errors
 /// - [`Error::OtherCluster`], [`Error::OtherRecipients`], [`Error::RecipientsLost`] and [`Error::NoCreateOnly`] if the
@@ -125,7 +129,7 @@ pub async fn create(
             );
         }
     }
-    bases.extend(finished_partitions(location, number, cluster_id, options.full).await?);
+    bases.extend(interrupted_partitions(location, number, cluster_id, options.full).await?);
 
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
@@ -185,9 +189,9 @@ fn key(topic: &v1::TopicReference) -> PartitionKey {
     (topic.topic_id, topic.partition)
 }
 
-/// Returns the most complete index of each partition that an interrupted run with the same number has written.
+/// Returns the most complete index or progress object of each partition that an interrupted run with the same number has written.
 /// An index is written after its objects, and no prune deletes them before that number is taken.
-async fn finished_partitions(
+async fn interrupted_partitions(
     location: &Location,
     number: u64,
     cluster_id: u64,
@@ -195,17 +199,21 @@ async fn finished_partitions(
 ) -> Result<BTreeMap<PartitionKey, ObjectReference>, Error> {
     let mut found = Vec::new();
     let objects = location.list(&format!("data/{number:020}")).await?;
-    for object in objects.into_iter().filter(|object| object.name.ends_with(".topic")) {
+    let is_index =
+        |object: &ObjectReference| object.name.ends_with(".topic") || object.name.ends_with(".progress");
+    for object in objects.into_iter().filter(is_index) {
         let index: TopicIndex = match location.decode(&object).await {
             Err(Error::Damaged(_)) => continue,
             other => other?,
         };
         let is_full = index.objects().all(|object| object.number() == Some(number));
         if index.cluster_id == cluster_id && (is_full || !full) {
-            found.push((index.last_id, (index.topic.topic_id, index.partition), object));
+            // Objects from before a compaction cannot be reused.
+            let progress = (index.removed_ids, first_uncopied(&index), index.last_id);
+            found.push((progress, (index.topic.topic_id, index.partition), object));
         }
     }
-    found.sort_by_key(|(last_id, ..)| *last_id);
+    found.sort_by_key(|(progress, ..)| *progress);
     Ok(found.into_iter().map(|(_, key, object)| (key, object)).collect())
 }
 
@@ -563,6 +571,8 @@ impl<C: Cluster> Run<'_, C> {
             .after_compaction(draft.compaction)
             .continuing(index.ranges.last().map(|_| index.compacted_below));
         let (mut batch, mut is_complete) = (Batch::default(), true);
+        // The size of the objects that no progress object lists yet.
+        let mut unlisted_bytes = 0;
         while let Some(item) = reader.next().await? {
             match item {
                 Item::Expired(expired) => {
@@ -585,7 +595,14 @@ impl<C: Cluster> Run<'_, C> {
                         index.excluded_from = id_of(&message);
                     }
                     let content = payload.as_ref().map(|payload| payload.content.clone());
-                    index.ranges.extend(self.add(&mut batch, *message, content).await?);
+                    let Some(range) = self.add(&mut batch, *message, content).await? else { continue };
+                    unlisted_bytes += range.object.bytes + total_bytes(&range.payloads);
+                    index.ranges.push(range);
+                    let progress = progress_of(index, reader.compacted_below());
+                    if unlisted_bytes >= BYTES_PER_PROGRESS_BYTE * progress.encoded_len() as u64 {
+                        self.put("progress", progress.encode_to_vec().into()).await?;
+                        unlisted_bytes = 0;
+                    }
                 }
             }
         }
@@ -655,7 +672,10 @@ impl<C: Cluster> Run<'_, C> {
         payload: Option<Bytes>,
     ) -> Result<Option<MessageRange>, Error> {
         let (bytes, mut written) = (message.encoded_len() + ENTRY_BYTES * entry_count(&message), None);
-        if batch.bytes + bytes > OBJECT_BYTES_MAX || batch.messages.len() == OBJECT_MESSAGES_MAX {
+        if batch.bytes + bytes > OBJECT_BYTES_MAX
+            || batch.messages.len() == OBJECT_MESSAGES_MAX
+            || total_bytes(&batch.payloads) >= OBJECT_PAYLOAD_BYTES_MAX
+        {
             written = self.put_batch(mem::take(batch)).await?;
         }
         if let Some(payload) = payload {
@@ -749,6 +769,27 @@ fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64
 /// Returns the ID after the messages in the objects of `index`.
 fn first_uncopied(index: &TopicIndex) -> u64 {
     index.ranges.last().map_or(index.first_id, |range| range.last_id + 1)
+}
+
+fn total_bytes(payloads: &BTreeMap<u64, ObjectReference>) -> u64 {
+    payloads.values().map(|payload| payload.bytes).sum()
+}
+
+/// Returns the part of an unfinished `index` that [`reuse`] needs.
+fn progress_of(index: &TopicIndex, compacted_below: u64) -> TopicIndex {
+    let TopicIndex { cluster_id, partition, first_id, last_id, removed_ids, excluded_from, .. } = *index;
+    TopicIndex {
+        cluster_id,
+        topic: v1::Topic { options: None, ..index.topic.clone() },
+        partition,
+        first_id,
+        last_id,
+        ranges: index.ranges.clone(),
+        compacted_below,
+        removed_ids,
+        excluded_from,
+        ..TopicIndex::default()
+    }
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired

@@ -15,6 +15,7 @@
 //! data/<N>/<sha256>.topic      a partition's index, which refers to the two kinds below
 //! data/<N>/<sha256>.messages   consecutive messages of one partition
 //! data/<N>/<sha256>.payload    one large payload
+//! data/<N>/<sha256>.progress   the objects of an unfinished partition, from which the next run resumes
 //! ```
 //!
 //! A run that starts from manifest N − 1 writes only under `data/<N>/`, and commits by creating manifest N. If

@@ -237,6 +237,30 @@ async fn interrupted_backup_keeps_previous() {
 }
 
 #[tokio::test]
+async fn interrupted_backup_resumes_within_a_partition() {
+    let (cluster, store) = (FakeCluster::new(1), Store::default());
+    let location = store.location();
+    for _ in 0..22 {
+        cluster.topic("orders").push(&vec![1; PAYLOAD_INLINE_BYTES_MAX], false);
+    }
+    // The first object has been written when this payload is needed.
+    cluster.topic("orders").push(b"large", true);
+    cluster
+        .before_calls(|_, method| if method == "fetch" { Err(Status::unavailable("cut")) } else { Ok(()) });
+    assert!(matches!(back_up(&cluster, &location).await, Err(Error::Cluster(_))));
+
+    cluster.before_calls(|_, _| Ok(()));
+    cluster.messages_read.set(0);
+    cluster.topic("orders").trim(3);
+    let backup = back_up(&cluster, &location).await.unwrap();
+    assert_eq!(cluster.messages_read.get(), 8, "the first object has 15 messages");
+    prune(&location, &KEEP_ONE).await.unwrap();
+    let objects = location.list("data").await.unwrap();
+    assert_eq!(objects.iter().map(|object| object.bytes).sum::<u64>(), backup.bytes);
+    assert!(restored(&location, None).await == cluster.contents());
+}
+
+#[tokio::test]
 async fn interrupted_prune_keeps_retained() {
     let (cluster, original, location) = backed_up().await;
     push(&cluster, "orders", 5);
