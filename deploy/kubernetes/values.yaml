@@ -64,6 +64,7 @@ network:
   # The DNS domain that has the nodes of all datacenters, for example nyc-message-id-1.trunkline.example.
   domain: trunkline.example
   # The network of all nodes and clients. The load balancers and network policies reject other addresses.
+  # With an IPv6 network, the pods listen on IPv6.
   cidr: 10.0.0.0/8
   # The namespaces of all datacenters that share this Kubernetes cluster. They need no records in `domain`.
   namespaces: []

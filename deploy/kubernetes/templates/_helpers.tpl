@@ -155,14 +155,15 @@ volumeMounts:
 {{- end }}
 {{- $seeds = uniq $seeds }}
 {{- end }}
+{{- $any := ternary "[::]" "0.0.0.0" (contains ":" $root.Values.network.cidr) }}
 {{- $config := dict
   "cluster" (dict "name" $root.Values.cluster.name "seeds" $seeds)
   "node" (dict "datacenter" $datacenter "data-dir" "/var/lib/trunkline")
   "tls" (dict "ca" "/etc/trunkline-certs/ca.pem" "cert" "/etc/trunkline-certs/tls.crt" "key" "/etc/trunkline-certs/tls.key")
   "auth" (dict "jwks-file" "/etc/trunkline-certs/jwks.json")
-  "listen" (dict $role (printf "0.0.0.0:%v" $node.port) "admin" "0.0.0.0:7120") }}
+  "listen" (dict $role (printf "%s:%v" $any $node.port) "admin" (printf "%s:7120" $any)) }}
 {{- if $node.clients }}
-{{- $_ := set $config.listen "clients" "0.0.0.0:7101" }}
+{{- $_ := set $config.listen "clients" (printf "%s:7101" $any) }}
 {{- /* The network policies admit clients only through the edge proxy, which sets this header. */}}
 {{- $_ := set $config.auth "trust-forwarded-for" true }}
 {{- else if eq $role "probe" }}
@@ -175,10 +176,10 @@ volumeMounts:
 {{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints)) }}
 {{- end }}
 {{- with $node.pushPort }}
-{{- $_ := set $config.listen "push" (printf "0.0.0.0:%v" .) }}
+{{- $_ := set $config.listen "push" (printf "%s:%v" $any .) }}
 {{- $_ := set $config.node "health-role" $role }}
 {{- if $root.Values.kafka.enabled }}
-{{- $_ := set $config.listen "kafka" "0.0.0.0:9092" }}
+{{- $_ := set $config.listen "kafka" (printf "%s:9092" $any) }}
 {{- $_ := set $config "kafka" (dict "brokers" (join "," $brokers)) }}
 {{- end }}
 {{- end }}

@@ -3,6 +3,9 @@
 {{- $cluster := .Values.cluster }}
 {{- $names := list }}
 {{- range $cluster.datacenters }}
+{{- if has .name $names }}
+{{- fail (printf "cluster.datacenters lists %s twice" .name) }}
+{{- end }}
 {{- $names = append $names .name }}
 {{- end }}
 {{- range $index, $from := $cluster.datacenters }}

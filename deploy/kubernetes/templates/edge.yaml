@@ -4,6 +4,9 @@
 {{- $slots := max $roles.push.replicas $roles.pop.replicas (get $roles "message-id").replicas 4 | mul 2 }}
 {{- $config := regexReplaceAll "(server-template \\S+) \\d+" (.Files.Get "files/edge.cfg") (printf "${1} %d" $slots) }}
 {{- $config = replace ":9092-9095" (printf ":9092-%s" (include "trunkline.lastKafkaPort" .)) $config }}
+{{- if contains ":" .Values.network.cidr }}
+{{- $config = replace "bind :" "bind [::]:" $config | replace "resolve-prefer ipv4" "resolve-prefer ipv6" }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "trunkline.metadata" (list . "edge") | nindent 2 }}

@@ -1,6 +1,8 @@
 {{- range $role, $node := include "trunkline.nodes" . | fromYaml }}
 {{- $values := get $.Values.roles $role }}
 {{- $config := include "trunkline.config" (list $ $role) | trim }}
+{{- /* A pod without a name advertises its address, which needs brackets in IPv6. */}}
+{{- $host := ternary "[$(HOST)]" "$(HOST)" (and (not $node.named) (contains ":" $.Values.network.cidr)) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -53,7 +55,7 @@ spec:
           env:
             - { name: TRUNKLINE_NODE__NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: HOST, valueFrom: { fieldRef: { fieldPath: {{ if $node.named }}metadata.name{{ else }}status.podIP{{ end }} } } }
-            - { name: TRUNKLINE_ADVERTISE__{{ $role | upper | replace "-" "_" }}, value: "$(HOST):{{ $node.port }}" }
+            - { name: TRUNKLINE_ADVERTISE__{{ $role | upper | replace "-" "_" }}, value: "{{ $host }}:{{ $node.port }}" }
             {{- with $node.pushPort }}
             - { name: TRUNKLINE_ADVERTISE__PUSH, value: "$(HOST):{{ . }}" }
             {{- end }}

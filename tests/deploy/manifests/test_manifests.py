@@ -94,6 +94,8 @@ class Manifests(unittest.TestCase):
             ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
             ("cluster: { retired: [nyc-message-store-2] }", "cluster.retired lists nyc-message-store-2"),
             ("backup: { url: /backups }", "/backup/url"),
+            ('backup: { url: "https://example.com/backups" }', "/backup/url"),
+            ("cluster: { datacenters: [{ name: nyc }, { name: nyc }] }", "lists nyc twice"),
             ("backup: { recipients: [AGE-SECRET-KEY-1] }", "/backup/recipients"),
             ('backup: { recipients: [age1x], keySecretName: "" }', "backup.recipients needs backup.keySecretName"),
             ("backup: { datacenter: lax }", 'backup.datacenter is "lax"'),
@@ -104,6 +106,14 @@ class Manifests(unittest.TestCase):
                 rendered = helm_template("nyc", values)
                 self.assertNotEqual(rendered.returncode, 0)
                 self.assertIn(expected, rendered.stderr)
+
+    def test_ipv6_network_is_used_by_all_listeners(self):
+        nyc = render("nyc", 'network: { cidr: "fd00::/8" }')
+        for _, pod, container in nyc.workloads():
+            if container["name"] == "node":
+                self.assertEqual({address.rsplit(":", 1)[0] for address in nyc.config(pod, container)["listen"].values()}, {"[::]"})
+        self.assertIn({"name": "TRUNKLINE_ADVERTISE__PUSH", "value": "[$(HOST)]:7102"}, workload(nyc, "push")[2]["env"])
+        self.assertEqual(set(re.findall(r"^ *bind (\S*):", nyc.files(workload(nyc, "edge")[1])["edge.cfg"], re.MULTILINE)), {"[::]"})
 
     def test_load_balancers_need_annotations(self):
         for values, is_valid in (("{}", False), ("{ edge: false, nodes: true }", False), ("{ edge: false }", True)):
