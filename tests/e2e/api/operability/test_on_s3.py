@@ -1,7 +1,9 @@
 """Backups on a real S3 server, SeaweedFS from conda-forge."""
 
+import http.server
 import json
 import subprocess
+import threading
 import uuid
 
 import pytest
@@ -55,3 +57,24 @@ def test_concurrent_backups_never_share_a_number(location, dev):
 def test_wrong_secret_is_reported(location, dev):
     failed = dev.cli("backup", "create", "--no-encryption", "--to", location, env={"AWS_SECRET_ACCESS_KEY": "wrong"}, check=False)
     assert failed.returncode == 1 and "403" in failed.stderr, failed.stderr
+
+
+def test_command_retries_longer_than_the_client_library(dev):
+    # The library gives up after 11 attempts.
+    statuses = iter([503] * 12)
+
+    class EmptyBucket(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            body = b"<ListBucketResult></ListBucketResult>"
+            self.send_response(next(statuses, 200 if "list-type" in self.path else 404))
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    with http.server.HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        env = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": REGION, "AWS_ALLOW_HTTP": "true"}
+        env |= {"AWS_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "NO_PROXY": "127.0.0.1"}
+        done = dev.cli("backup", "verify", "--from", "s3://backups/prefix", env=env, check=False)
+        server.shutdown()
+    assert "holds no backup" in done.stderr, done.stderr
