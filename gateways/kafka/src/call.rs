@@ -4,6 +4,7 @@
 //! except that of Metadata.
 
 pub(crate) mod forwarding;
+pub(crate) mod listings;
 pub(crate) mod read_ahead;
 pub(crate) mod resources;
 
@@ -22,6 +23,7 @@ use trunkline_types::MutexExt as _;
 use trunkline_types::access::Permission;
 
 use crate::call::forwarding::{AdminEndpoint, Token};
+use crate::call::listings::Listings;
 use crate::call::read_ahead::ReadAhead;
 use crate::error::{Failure, Operation};
 
@@ -37,6 +39,7 @@ pub(crate) struct Backend {
     pub(crate) process: Process,
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) read_ahead: ReadAhead,
+    pub(crate) listings: Listings,
     /// The memory of the share sessions.
     pub(crate) share_memory: Budget,
     /// Unset if the gateway refuses the requests for ACLs.
@@ -96,12 +99,14 @@ pub(crate) struct Call {
 }
 
 /// The facts about a request that its connection needs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Outcome {
     /// The error for the audit log: the first denial, or else the first error.
     pub(crate) error: Option<Status>,
     /// The time for which the connection reads no further request (KIP-219).
     pub(crate) throttle: Duration,
+    /// Whether [`Listings`] counts the memory of the response, in place of the connection.
+    pub(crate) is_response_counted: bool,
 }
 
 impl Call {
@@ -183,6 +188,11 @@ impl Call {
         self.backend.router.allows(&self.context.caller, permission, name)
     }
 
+    /// Returns the client's principal as the owner in a [`Budget`].
+    pub(crate) fn budget_owner(&self) -> u64 {
+        self.context.caller.principal_tag().map_or(0, u64::from)
+    }
+
     /// Converts an error that the response will report, and keeps it for the audit log.
     pub(crate) fn fail(&self, error: &Status, operation: Operation) -> Failure {
         let is_denial = |error: &Status| error.code() == Code::PermissionDenied;
@@ -253,6 +263,7 @@ impl Call {
             pauses,
             read_ahead,
             admin,
+            listings: Listings::default(),
             share_memory: Budget::new(1 << 20),
         };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())

@@ -16,6 +16,7 @@ use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use crate::call::Backend;
 use crate::call::forwarding::AdminEndpoint;
+use crate::call::listings::Listings;
 use crate::call::read_ahead::ReadAhead;
 use crate::connection::{self, Service};
 use crate::gateway::dispatch::ConnectionHandlers;
@@ -71,6 +72,7 @@ impl Gateway {
             process: ctx.process.clone(),
             pauses,
             read_ahead: ReadAhead::default(),
+            listings: Listings::default(),
             share_memory: Budget::new(SHARE_SESSION_BYTES_MAX),
             admin: OnceLock::new(),
         });

@@ -15,7 +15,7 @@
 //! | `fetch`, `metadata` | Serve reads, and describe the brokers and topics. |
 //! | `topics` | Looks up topics, and converts their IDs and settings. |
 //! | `connection` | Reads, authenticates and admits the requests of one connection. |
-//! | `call` | Holds the context of one request, through which handlers call the public APIs. |
+//! | `call` | Holds the context of one request, through which handlers call the public APIs. Shares equal listings. |
 
 mod admin;
 mod call;

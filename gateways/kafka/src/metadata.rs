@@ -20,6 +20,8 @@ use crate::topics::{self, LOOKUP_TIMEOUT, TopicSummary, Topics, check_new_name};
 
 /// The first version that can ask for a topic by its ID.
 const TOPIC_ID_VERSION: i16 = 12;
+/// A request that names this many topics is as expensive as a listing.
+const LISTING_TOPICS_MIN: usize = 1_000;
 /// The codes of Kafka's ACL operations that each permission allows (KIP-430). Those that show the topic include DESCRIBE (8)
 /// and DESCRIBE_CONFIGS (10).
 const OPERATIONS: [(Permission, &[u8]); 5] = [
@@ -29,6 +31,14 @@ const OPERATIONS: [(Permission, &[u8]); 5] = [
     (Permission::Push, &[4, 8, 10]),
     (Permission::Manage, &[5, 6, 7, 8, 10, 11]),
 ];
+
+/// Returns whether `request` asks for all topics, or for very many.
+pub(crate) fn is_listing(call: &Call, request: &MetadataRequest) -> bool {
+    request
+        .topics
+        .as_ref()
+        .is_none_or(|names| names.len() >= LISTING_TOPICS_MIN || (call.version == 0 && names.is_empty()))
+}
 
 /// `fallback_id` is the ID of this broker, if it is cut off and the client seems to reach no other.
 ///

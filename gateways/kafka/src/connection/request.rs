@@ -66,7 +66,7 @@ impl AdmittedRequest {
 
         let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
 
-        let Outcome { error, throttle } = call.finish();
+        let Outcome { error, throttle, is_response_counted } = call.finish();
         // The next `Produce` waits in its handler, where it notices if the client gives up.
         if !throttle.is_zero() && api != ApiKey::Produce {
             let mut until = session.throttled_until();
@@ -84,6 +84,7 @@ impl AdmittedRequest {
             }
             let chunks = response.encode(head.version, head.correlation_id);
             if limits(api).backpressure == Backpressure::Discard
+                && !is_response_counted
                 && chunks.iter().map(Bytes::len).sum::<usize>() > SMALL_RESPONSE_BYTES_MAX
                 && meter.headroom() == 0
             {
@@ -97,7 +98,8 @@ impl AdmittedRequest {
         if service.handlers.must_close() && service.view.borrow().is_leader {
             session.stop(&write_failed());
         }
-        let _memory = meter.reserve(chunks.iter().flatten().map(Bytes::len).sum());
+        let bytes = chunks.iter().flatten().map(Bytes::len).sum();
+        let _memory = if is_response_counted { None } else { meter.reserve(bytes) };
         drop(memory);
         Reply { chunks, _permit: permit, _call: Some(in_flight), _memory }
     }

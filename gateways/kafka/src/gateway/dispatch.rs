@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use trunkline_api::Status;
 use trunkline_api::v1::GroupType;
-use trunkline_kafka_wire::messages::{EndTxnResponse, ProduceRequest};
+use trunkline_kafka_wire::messages::{EndTxnResponse, MetadataRequest, ProduceRequest};
 use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A, ErrorCode};
 
 use crate::admin::{self, acls, configs, reassignments};
@@ -52,9 +52,22 @@ impl ConnectionHandlers {
         }
     }
 
+    async fn metadata(&self, call: &Call, request: MetadataRequest) -> Result<A, Status> {
+        let fallback_id = self.fallback.offer(call.view.fallback_id);
+        // A client that cannot reach the leader gets a response of its own.
+        if metadata::is_listing(call, &request) && fallback_id.is_none() && !self.stray.is_stuck() {
+            let list = |request| async move {
+                metadata::metadata(call, &self.topics, None, request).await.map(A::Metadata)
+            };
+            return call.backend.listings.share(call, request, list).await;
+        }
+        let response = metadata::metadata(call, &self.topics, fallback_id, request).await?;
+        Ok(A::Metadata(self.stray.apply(&call.view, response)))
+    }
+
     #[expect(clippy::too_many_lines, reason = "one arm for each API")]
     async fn dispatch(&self, call: &Call, request: Q) -> Result<A, Status> {
-        let topics = &*self.topics;
+        let (topics, listings) = (&*self.topics, &call.backend.listings);
         let _write = is_transactional_write(&request).then(|| self.writes.clone());
         if follows_commits(&request) {
             self.commits.wait_for_earlier().await;
@@ -68,11 +81,7 @@ impl ConnectionHandlers {
                 A::Fetch(fetch::fetch(call, request, self.coordinator_lookups.notified()).await)
             }
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
-            Q::Metadata(request) => {
-                let fallback_id = self.fallback.offer(call.view.fallback_id);
-                let response = metadata::metadata(call, topics, fallback_id, request).await?;
-                A::Metadata(self.stray.apply(&call.view, response))
-            }
+            Q::Metadata(request) => self.metadata(call, request).await?,
             Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),
             Q::DeleteTopics(request) => A::DeleteTopics(admin::delete_topics(call, topics, request).await),
             Q::CreatePartitions(request) => {
@@ -80,7 +89,10 @@ impl ConnectionHandlers {
             }
             Q::DeleteRecords(request) => A::DeleteRecords(admin::delete_records(call, topics, request).await),
             Q::DescribeLogDirs(request) => {
-                A::DescribeLogDirs(admin::describe_log_dirs(call, topics, request).await)
+                let list = |request| async move {
+                    Ok(A::DescribeLogDirs(admin::describe_log_dirs(call, topics, request).await))
+                };
+                listings.share(call, request, list).await?
             }
             Q::DescribeConfigs(request) => {
                 A::DescribeConfigs(configs::describe_configs(call, topics, request).await)
@@ -92,6 +104,12 @@ impl ConnectionHandlers {
             Q::DescribeAcls(filter) => A::DescribeAcls(acls::describe_acls(call, filter).await),
             Q::CreateAcls(request) => A::CreateAcls(acls::create_acls(call, request).await),
             Q::DeleteAcls(request) => A::DeleteAcls(acls::delete_acls(call, request).await),
+            Q::ElectLeaders(request) if request.topics.is_none() => {
+                let list = |request| async move {
+                    Ok(A::ElectLeaders(reassignments::elect_leaders(call, topics, request).await))
+                };
+                listings.share(call, request, list).await?
+            }
             Q::ElectLeaders(request) => {
                 A::ElectLeaders(reassignments::elect_leaders(call, topics, request).await)
             }
@@ -110,7 +128,11 @@ impl ConnectionHandlers {
             Q::OffsetCommit(request) => A::OffsetCommit(self.commits.offset_commit(call, request).await),
             Q::OffsetFetch(request) => A::OffsetFetch(groups::offset_fetch(call, topics, request).await),
             Q::OffsetDelete(request) => A::OffsetDelete(groups::offset_delete(call, request).await),
-            Q::ListGroups(request) => A::ListGroups(groups::list_groups(call, request).await),
+            Q::ListGroups(request) => {
+                let list =
+                    |request| async move { Ok(A::ListGroups(groups::list_groups(call, request).await)) };
+                listings.share(call, request, list).await?
+            }
             Q::DescribeGroups(request) => A::DescribeGroups(groups::describe_groups(call, request).await),
             Q::DeleteGroups(request) => A::DeleteGroups(groups::delete_groups(call, request).await),
             Q::ConsumerGroupHeartbeat(request) => {
@@ -153,7 +175,10 @@ impl ConnectionHandlers {
             }
             Q::EndTxn(request) => A::EndTxn(transactions::end(call, request).await),
             Q::ListTransactions(request) => {
-                A::ListTransactions(transactions::list_transactions(call, request).await)
+                let list = |request| async move {
+                    Ok(A::ListTransactions(transactions::list_transactions(call, request).await))
+                };
+                listings.share(call, request, list).await?
             }
             Q::DescribeTransactions(request) => {
                 A::DescribeTransactions(transactions::describe_transactions(call, request).await)

@@ -295,9 +295,14 @@ impl StrayRequests {
         });
     }
 
+    /// Returns whether [`Self::apply`] may change the next response.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.0.locked().is_some_and(|(first, last)| last - first >= STUCK_AFTER)
+    }
+
     /// Removes the leaders from `response`, as during an election in Kafka, if the client is stuck.
     pub(crate) fn apply(&self, view: &ClusterView, mut response: MetadataResponse) -> MetadataResponse {
-        let is_stuck = self.0.locked().take_if(|(first, last)| *last - *first >= STUCK_AFTER).is_some();
+        let is_stuck = self.is_stuck() && self.0.locked().take().is_some();
         if is_stuck && !view.accepts_writes() {
             for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 (partition.error_code, partition.leader_id) = (ErrorCode::LEADER_NOT_AVAILABLE, -1);
