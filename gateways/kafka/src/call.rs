@@ -40,6 +40,8 @@ pub(crate) struct Backend {
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) read_ahead: ReadAhead,
     pub(crate) listings: Listings,
+    /// The memory of the fetch sessions.
+    pub(crate) fetch_memory: Budget,
     /// The memory of the share sessions.
     pub(crate) share_memory: Budget,
     /// Unset if the gateway refuses the requests for ACLs.
@@ -264,6 +266,7 @@ impl Call {
             read_ahead,
             admin,
             listings: Listings::default(),
+            fetch_memory: Budget::new(1 << 20),
             share_memory: Budget::new(1 << 20),
         };
         Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())

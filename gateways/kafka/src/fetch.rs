@@ -1,9 +1,9 @@
 //! Fetch. Stored batches already have Kafka's format, so only their base offset and leader epoch are replaced.
 //!
-//! The gateway creates no fetch sessions (KIP-227), so every request names all its partitions. It lists no aborted
-//! transactions, because the stores leave out their records for a `read_committed` client.
+//! The gateway lists no aborted transactions, because the stores leave out their records for a `read_committed` client.
 
 pub(crate) mod offsets;
+pub(crate) mod sessions;
 
 #[cfg(test)]
 mod tests;
@@ -20,12 +20,14 @@ use trunkline_api::batch::{
 use trunkline_api::v1::{self, log_service, pop_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
-use trunkline_kafka_wire::{ErrorCode, Records, Topic};
+use trunkline_kafka_wire::{ApiKey, ErrorCode, Records, Topic};
 use trunkline_rpc::{CallContext, Reservation};
 use trunkline_types::limits::{DEADLINE_DEFAULT, LOG_PARTITIONS_MAX, NAME_BYTES_MAX, OVERLOAD_RETRY};
 
 use crate::call::{Call, millis};
 use crate::error::Operation;
+use crate::topics::LOOKUP_TIMEOUT;
+use crate::topics::ids::set_names;
 
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The first version whose clients read Zstandard (KIP-110).
@@ -37,14 +39,15 @@ const PREFIX_BYTES: usize = 16;
 /// A topic's name, and one of its entries in the request.
 type Entry<'a> = (&'a str, &'a FetchPartition);
 
-/// Serves `request`. It stops waiting for new records when `hurry` resolves.
-pub(crate) async fn fetch(call: &Call, mut request: FetchRequest, hurry: impl Future) -> FetchResponse {
-    // Other epochs belong to requests that name only the changes to a session.
-    if !matches!(request.session_epoch, -1 | 0) {
-        return FetchResponse {
-            error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND,
-            ..FetchResponse::default()
-        };
+/// Serves a `request` that names all its partitions. It stops waiting for new records when `hurry` resolves.
+async fn fetch(call: &Call, mut request: FetchRequest, hurry: impl Future) -> FetchResponse {
+    let mut rejected = Vec::new();
+    if ApiKey::Fetch.has_topic_ids(call.version) {
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        rejected = set_names(call, &mut request.topics, |one| one.index, Operation::Read, deadline).await;
+    }
+    if !rejected.is_empty() {
+        request.max_wait_ms = 0;
     }
     drop_repeats(&mut request.topics, |partition| partition.index);
     let mut entries = Vec::new();
@@ -60,6 +63,8 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest, hurry: impl Fu
             if index + 1 == parts { millis(request.max_wait_ms).min(WAIT_MAX) } else { Duration::ZERO };
         let code = match reader.read(part, wait, hurry.as_mut()).await {
             Ok(()) => continue,
+            // The quota has been charged for the earlier parts, so they must be returned.
+            Err(error) if index > 0 && status::throttle_delay(&error).is_some() => ErrorCode::NONE,
             // As in Kafka, a client that has exceeded its quota gets no partitions.
             Err(error) if status::throttle_delay(&error).is_some() => {
                 return FetchResponse {
@@ -78,7 +83,10 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest, hurry: impl Fu
             partitions.map(|(partition, result)| FetchResult { index: partition.index, ..result });
         Topic { name: topic.name.clone(), id: topic.id, partitions: partitions.collect() }
     };
-    let topics = request.topics.iter().map(answer).collect();
+    let mut topics = Vec::from_iter(request.topics.iter().map(answer));
+    for (topic, code) in rejected {
+        topics.push(topic.map(|_, index| FetchResult { index, ..failed(code) }));
+    }
     FetchResponse { throttle_time_ms: call.throttle_time_ms(), topics, ..FetchResponse::default() }
 }
 
@@ -113,6 +121,17 @@ pub(crate) fn not_leader() -> Status {
     status::unavailable(status::reason::REFUSED, "another datacenter is the leader for this client")
 }
 
+fn size(bytes: i32) -> u64 {
+    u64::try_from(bytes).unwrap_or(0)
+}
+
+fn partition_read((name, entry): Entry<'_>) -> v1::PartitionRead {
+    let (topic, partition) = native_partition(name, entry.index);
+    // A negative offset is out of range.
+    let from = u64::try_from(entry.fetch_offset).map_or(u64::MAX, |offset| offset + 1);
+    v1::PartitionRead { topic, partition, from, max_bytes: size(entry.max_bytes) }
+}
+
 fn failed(error_code: ErrorCode) -> FetchResult {
     FetchResult { error_code, ..FetchResult::default() }
 }
@@ -142,17 +161,10 @@ impl Reader<'_> {
         if !call.view.is_leader {
             return Err(not_leader());
         }
-        let size = |bytes: i32| u64::try_from(bytes).unwrap_or(0);
-        let partition = |&(name, entry): &Entry<'_>| {
-            let (topic, partition) = native_partition(name, entry.index);
-            // A negative offset is out of range.
-            let from = u64::try_from(entry.fetch_offset).map_or(u64::MAX, |offset| offset + 1);
-            v1::PartitionRead { topic, partition, from, max_bytes: size(entry.max_bytes) }
-        };
         let bytes = self.bytes;
         let read = |wait: Duration| {
             let read = v1::ReadBatchesRequest {
-                partitions: entries.iter().map(partition).collect(),
+                partitions: entries.iter().copied().map(partition_read).collect(),
                 max_bytes: size(request.max_bytes).saturating_sub(bytes),
                 min_bytes: size(request.min_bytes).saturating_sub(bytes),
                 wait: wait.try_into().ok(),

@@ -26,6 +26,8 @@ use crate::options::{Brokers, Options};
 use crate::produce::SlowProducers;
 use crate::topics::Topics;
 
+/// The memory of one gateway for fetch sessions. Principals share it.
+const FETCH_SESSION_BYTES_MAX: usize = 256 << 20;
 /// The memory of one gateway for share sessions. Principals share it.
 const SHARE_SESSION_BYTES_MAX: usize = 256 << 20;
 
@@ -73,6 +75,7 @@ impl Gateway {
             pauses,
             read_ahead: ReadAhead::default(),
             listings: Listings::default(),
+            fetch_memory: Budget::new(FETCH_SESSION_BYTES_MAX),
             share_memory: Budget::new(SHARE_SESSION_BYTES_MAX),
             admin: OnceLock::new(),
         });

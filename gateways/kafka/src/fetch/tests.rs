@@ -2,11 +2,15 @@
 
 use std::future::{pending, ready};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use tokio::sync::watch;
 use trunkline_api::batch::{BatchError, RecordBatch, header_timestamp_ms};
 use trunkline_api::v1::pop_service;
 use trunkline_rpc::{Receiver, Responder, Router};
+use trunkline_testkit::SimulatedProcess;
 
+use super::sessions::FetchSessions;
 use super::*;
 use crate::call::ClusterView;
 
@@ -120,10 +124,130 @@ async fn throttled_client_gets_no_partitions() {
 }
 
 #[tokio::test]
-async fn sessions_and_followers_are_rejected() {
+async fn follower_serves_no_partition() {
     let mut call = call(11, vec![Vec::new()]);
-    let response = fetch(&call, FetchRequest { session_id: 7, session_epoch: 1, ..request(&[4]) }).await;
-    assert_eq!(response.error_code, ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
     call.view = Arc::new(ClusterView { is_leader: false, ..ClusterView::clone(&call.view) });
     assert_eq!(results(&call, &[4]).await, [failed(ErrorCode::NOT_LEADER_OR_FOLLOWER)]);
+}
+
+/// A client with a fetch session. The partitions in `filled` have one record, and a response has room for one.
+struct Consumer {
+    call: Call,
+    sessions: FetchSessions,
+    filled: watch::Sender<Vec<u32>>,
+    /// The number of `ReadBatches` calls.
+    reads: Arc<AtomicUsize>,
+    id: i32,
+    epoch: i32,
+    _process: SimulatedProcess,
+}
+
+impl Consumer {
+    fn new() -> Self {
+        let (filled, reads) = (watch::Sender::new(Vec::<u32>::new()), Arc::new(AtomicUsize::new(0)));
+        let (log, counter) = (filled.subscribe(), reads.clone());
+        let read = move |_, request: v1::ReadBatchesRequest| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            read_filled(log.clone(), request)
+        };
+        let mut call = Call::for_test(Router::new().unary(log_service::READ_BATCHES, read), 11);
+        let process = SimulatedProcess::standalone(1);
+        Arc::get_mut(&mut call.backend).unwrap().process = process.process();
+        Self { call, sessions: FetchSessions::default(), filled, reads, id: 0, epoch: 0, _process: process }
+    }
+
+    async fn send(&mut self, changes: FetchRequest) -> FetchResponse {
+        let request = FetchRequest {
+            session_id: self.id,
+            session_epoch: self.epoch,
+            max_wait_ms: 500,
+            min_bytes: 1,
+            ..changes
+        };
+        let response = self.sessions.fetch(&self.call, request, pending::<()>()).await;
+        if response.error_code == ErrorCode::NONE {
+            (self.id, self.epoch) = (response.session_id, self.epoch + 1);
+        }
+        response
+    }
+
+    /// Returns the partitions of the response, and whether each has records.
+    async fn poll(&mut self, changes: FetchRequest) -> Vec<(i32, bool)> {
+        let results = self.send(changes).await.topics.into_iter().flat_map(|topic| topic.partitions);
+        results.map(|result| (result.index, !result.records.0.is_empty())).collect()
+    }
+}
+
+async fn read_filled(
+    mut filled: watch::Receiver<Vec<u32>>,
+    request: v1::ReadBatchesRequest,
+) -> Result<v1::ReadBatchesResponse, Status> {
+    let is_unread =
+        |filled: &[u32], read: &v1::PartitionRead| read.from == 1 && filled.contains(&read.partition);
+    let until = Instant::now() + Duration::try_from(request.wait.unwrap()).unwrap();
+    while !request.partitions.iter().any(|read| is_unread(&filled.borrow(), read)) && Instant::now() < until {
+        let _ = timeout_at(until, filled.changed()).await;
+    }
+    let (filled, mut has_room, mut results) = (filled.borrow().clone(), !request.bounds_only, Vec::new());
+    for read in &request.partitions {
+        let watermark = filled.contains(&read.partition).into();
+        let mut result = v1::PartitionBatches { watermark, earliest: 1, ..Default::default() };
+        if is_unread(&filled, read) && std::mem::take(&mut has_room) {
+            result.batches.push(batch(1, b"", v1::Compression::Unspecified));
+        }
+        results.push(result);
+    }
+    Ok(v1::ReadBatchesResponse { results, throttle: None })
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_returns_changes_and_serves_partitions_in_turn() {
+    let (mut consumer, unchanged) = (Consumer::new(), FetchRequest::default);
+    assert_eq!(consumer.poll(request(&[0, 0, 0])).await, [(0, false), (1, false), (2, false)]);
+    assert!(consumer.poll(unchanged()).await.is_empty());
+    consumer.filled.send_replace(vec![0, 2]);
+    assert_eq!(consumer.poll(unchanged()).await, [(0, true), (2, false)]);
+    assert_eq!(consumer.poll(unchanged()).await, [(2, true)]);
+    let forgotten_topics = vec![Topic::new("t", vec![2])];
+    assert!(consumer.poll(FetchRequest { forgotten_topics, ..request(&[1]) }).await.is_empty());
+    assert_ne!(consumer.id, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_session_reads_nothing_until_a_record_arrives() {
+    let mut consumer = Consumer::new();
+    assert_eq!(consumer.poll(request(&[0; 100])).await.len(), 100);
+    for _ in 0..20 {
+        assert!(consumer.poll(FetchRequest::default()).await.is_empty());
+    }
+    assert_eq!(consumer.reads.load(Ordering::Relaxed), 2, "the first read, and the watch");
+    consumer.filled.send_replace(vec![70]);
+    assert_eq!(consumer.poll(FetchRequest::default()).await, [(70, true)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_checks_its_epoch_and_frees_its_memory() {
+    let mut consumer = Consumer::new();
+    consumer.send(request(&[0])).await;
+    let id = consumer.id;
+    for (epoch, version, expected) in [
+        (2, 11, ErrorCode::INVALID_FETCH_SESSION_EPOCH),
+        (1, 13, ErrorCode::FETCH_SESSION_TOPIC_ID_ERROR),
+        (-1, 11, ErrorCode::NONE),
+        (1, 11, ErrorCode::FETCH_SESSION_ID_NOT_FOUND),
+    ] {
+        (consumer.id, consumer.epoch, consumer.call.version) = (id, epoch, version);
+        let response = consumer.send(FetchRequest::default()).await;
+        assert_eq!((response.error_code, response.session_id), (expected, 0));
+    }
+    assert_eq!(consumer.call.backend.fetch_memory.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_without_room_for_a_session_sends_full_requests() {
+    let mut consumer = Consumer::new();
+    assert_eq!((consumer.poll(request(&[0; 3_000])).await.len(), consumer.id), (3_000, 0));
+    consumer.epoch = 0;
+    consumer.send(request(&[0])).await;
+    assert_eq!(consumer.send(request(&[0; 3_000])).await.error_code, ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
 }

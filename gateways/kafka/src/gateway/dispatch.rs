@@ -12,7 +12,8 @@ use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A, ErrorCode};
 use crate::admin::{self, acls, configs, reassignments};
 use crate::call::Call;
 use crate::connection::Handlers;
-use crate::fetch::{self, offsets};
+use crate::fetch::offsets;
+use crate::fetch::sessions::FetchSessions;
 use crate::gateway::locator::{Fallback, StrayRequests};
 use crate::groups::share::{self, ShareSession};
 use crate::groups::{self, CommitQueue};
@@ -26,6 +27,7 @@ pub(crate) struct ConnectionHandlers {
     topics: Arc<Topics>,
     ids: IdResolver,
     producer: Producer,
+    fetches: FetchSessions,
     commits: CommitQueue,
     share: ShareSession,
     /// Ends the wait of the fetches that a FindCoordinator is queued behind. If a lookup takes over 100 ms, a repeated commit
@@ -43,6 +45,7 @@ impl ConnectionHandlers {
             topics,
             ids: IdResolver::default(),
             producer: Producer::new(slow_producers),
+            fetches: FetchSessions::default(),
             commits: CommitQueue::default(),
             share: ShareSession::default(),
             coordinator_lookups: Notify::new(),
@@ -78,7 +81,7 @@ impl ConnectionHandlers {
         Ok(match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
             Q::Fetch(request) => {
-                A::Fetch(fetch::fetch(call, request, self.coordinator_lookups.notified()).await)
+                A::Fetch(self.fetches.fetch(call, request, self.coordinator_lookups.notified()).await)
             }
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => self.metadata(call, request).await?,

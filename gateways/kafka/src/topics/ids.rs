@@ -10,7 +10,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use trunkline_api::v1::{ListTopicsRequest, topic_service};
 use trunkline_api::{Code, Status, status};
-use trunkline_kafka_wire::messages::{FetchResult, PartitionResult, ProduceRequest, ProduceResult};
+use trunkline_kafka_wire::messages::{PartitionResult, ProduceRequest, ProduceResult};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Topic, Uuid};
 use trunkline_types::{TopicId, hash64};
 
@@ -113,7 +113,7 @@ pub(crate) fn is_temporary(code: ErrorCode) -> bool {
     !matches!(code, ErrorCode::UNKNOWN_TOPIC_ID | ErrorCode::TOPIC_AUTHORIZATION_FAILED)
 }
 
-/// Sets the names of the topics in one connection's writes, fetches and commits.
+/// Sets the names of the topics in one connection's writes and commits.
 #[derive(Debug, Default)]
 pub(crate) struct IdResolver {
     /// The topics that may exist, and of which a batch was rejected. No later batch may overtake it. The lock is fair, and
@@ -137,14 +137,6 @@ impl IdResolver {
                 let rejected =
                     set_names(call, &mut request.topics, |one| one.index, Operation::Read, deadline).await;
                 self.keep_order(&mut stopped, request, rejected)
-            }
-            AnyRequest::Fetch(request) if ApiKey::Fetch.has_topic_ids(call.version) => {
-                let rejected =
-                    set_names(call, &mut request.topics, |one| one.index, Operation::Read, deadline).await;
-                if !rejected.is_empty() {
-                    request.max_wait_ms = 0;
-                }
-                rejected
             }
             AnyRequest::OffsetCommit(request) if ApiKey::OffsetCommit.has_topic_ids(call.version) => {
                 set_names(call, &mut request.topics, |one| one.index, Operation::Group, deadline).await
@@ -194,9 +186,6 @@ pub(crate) fn add_rejected(mut response: AnyResponse, rejected: Rejected) -> Any
                 error_code,
                 ..Default::default()
             })),
-            AnyResponse::Fetch(all) => {
-                all.topics.push(topic.map(|_, index| FetchResult { index, error_code, ..Default::default() }))
-            }
             AnyResponse::OffsetCommit(all) => {
                 all.topics.push(topic.map(|_, index| PartitionResult { index, error_code }))
             }

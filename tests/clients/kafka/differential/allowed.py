@@ -44,7 +44,7 @@ ALLOWED = {
     "old epoch": Difference("Produce", "old epoch"),
     "regrouped retry": Difference("Produce", "more records"),
     "large record": Difference("Produce", "limit a batch"),
-    "fetch sessions": Difference("Fetch", "session"),
+    "session ID": Difference("Fetch", "session", ("/session_id",), lambda kafka, ours, request: 0 not in (kafka, ours)),
     "start in a batch": Difference("Fetch", "exactly at the offset", ("*/records",), starts_at_the_offset),
     "epoch of an offset": Difference("ListOffsets", "epoch", ("*/leader_epoch",), ours_is(-1)),
     "deleted record by time": Difference("ListOffsets", "deleted"),

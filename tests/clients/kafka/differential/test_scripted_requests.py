@@ -182,7 +182,7 @@ def test_large_records(pair, topic):
 def test_fetch_sessions(pair, topic):
     pair.create(topic)
     request = {"replica_id": -1, "topics": [{"topic": topic, "partitions": [{"partition": 0, "partition_max_bytes": 1000}]}]}
-    assert pair.Fetch(session_epoch=0, differs="fetch sessions", **request).session_id == 0
+    assert pair.Fetch(session_epoch=0, **request).session_id != 0
     pair.Fetch(session_id=12345, session_epoch=1, **request)
 
 

@@ -106,3 +106,24 @@ def test_topic_that_is_created_again_has_another_id(shared, broker, nyc, topic):
     assert errors(broker, new) == {"NONE"}
     deletions = [broker.DeleteTopics(topics=[{"topic_id": one}]).responses[0] for one in (old, new)]
     assert [(one.name, one.error_code) for one in deletions] == [(None, "UNKNOWN_TOPIC_ID"), (topic, "NONE")]
+
+
+@pytest.mark.parametrize("version", [12, 13])
+def test_idle_fetch_session_gets_only_the_partition_with_a_new_record(broker, topic, version):
+    assert broker.create(topic, 40) == "NONE"
+    fields = {"version": version, "replica_id": -1, "max_wait_ms": 50, "min_bytes": 1}
+    entries = [{"partition": index, "fetch_offset": 0, "partition_max_bytes": 1000} for index in range(40)]
+    topics = [{"topic": topic, "partitions": entries, **broker.identify(topic, "Fetch", fields)}]
+    full = broker.Fetch(session_epoch=0, topics=topics, **fields)
+    assert full.session_id != 0 and len(full.responses[0].partitions) == 40
+    epochs = itertools.count(1)
+
+    def changes():
+        response = broker.Fetch(session_id=full.session_id, session_epoch=next(epochs), topics=[], **fields)
+        assert (response.error_code, response.session_id) == ("NONE", full.session_id)
+        return [partition for one in response.responses for partition in one.partitions]
+
+    wait_until(lambda: not changes())
+    broker.write(topic, Record(b"new"), partition=33)
+    [changed] = wait_until(lambda: [partition for partition in changes() if partition.records])
+    assert (changed.partition_index, values(changed.records)) == (33, [b"new"])
