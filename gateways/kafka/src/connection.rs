@@ -47,8 +47,10 @@ mod tests;
 const IN_FLIGHT_MAX: u16 = 1_024;
 /// The reader yields to the other stages after this many requests.
 const UNSTARTED_MAX: usize = 16;
-/// Maximum number of responses between two flushes, and of chunks in one write.
+/// Maximum number of responses between two flushes.
 const WRITE_BATCH_MAX: usize = 64;
+/// Maximum number of chunks in one write, which is the limit of Linux. A fetch has two for each batch.
+const WRITE_CHUNKS_MAX: usize = 1_024;
 /// How long a closing connection waits for a fetch or a join, for any request of a client that must move, and for the
 /// client to close its side.
 const GRACE: Duration = Duration::from_secs(1);
@@ -280,7 +282,7 @@ async fn write_replies(
 /// Writes and flushes `slices`. Fails if the client reads nothing for [`DEADLINE_MAX`].
 async fn write_all(output: &mut (impl AsyncWrite + Unpin), mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
     while !slices.is_empty() {
-        let count = slices.len().min(WRITE_BATCH_MAX);
+        let count = slices.len().min(WRITE_CHUNKS_MAX);
         let written = timeout(DEADLINE_MAX, output.write_vectored(&slices[..count])).await??;
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());

@@ -29,7 +29,7 @@ use super::{IN_FLIGHT_MAX, PendingReply, Reply, Session, socket_error, write_fai
 
 /// A connection without requests is closed after this long, like with Kafka's `connections.max.idle.ms`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The size of the read buffer, and the memory that a request gets before its bytes have arrived.
+/// The size of the read buffer, and the memory that a first request gets before its bytes have arrived.
 const BUFFER_BYTES: usize = 8 << 10;
 /// The factor by which the buffer of a request grows. Each step can copy the buffer.
 const GROWTH_FACTOR: usize = 16;
@@ -43,6 +43,8 @@ pub(super) struct Reader<R> {
     input: BufReader<R>,
     /// When the input last stopped being empty. Any request that is read may have waited since then.
     received_at: Instant,
+    /// The size of the largest request that has arrived completely.
+    largest_bytes: usize,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
@@ -52,6 +54,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             sasl,
             input: BufReader::with_capacity(BUFFER_BYTES, input),
             received_at: Instant::now(),
+            largest_bytes: 0,
         }
     }
 
@@ -222,14 +225,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok((decoded, Memory { _encoded: encoded, _entries: entries }))
     }
 
-    /// Reads `size` bytes. The buffer grows when it is full, so that announcing a size reserves little.
+    /// Reads `size` bytes. The buffer grows when it is full, so that announcing a size reserves little. A client
+    /// that has sent about as much before gets the whole buffer at once, so that its records are not copied.
     async fn read_counted(
         &mut self,
         call: &Call,
         api: ApiKey,
         size: usize,
     ) -> Result<(Vec<u8>, Reservation), Status> {
-        let (mut body, mut capacity) = (Vec::new(), size.min(BUFFER_BYTES));
+        let (mut body, mut capacity) = (Vec::new(), size.min(BUFFER_BYTES.max(2 * self.largest_bytes)));
         let mut reservation = reserve(call, api, capacity).await?;
         self.extend(&mut body, capacity).await?;
         while capacity < size {
@@ -238,6 +242,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             capacity += growth;
             self.extend(&mut body, capacity).await?;
         }
+        self.largest_bytes = self.largest_bytes.max(size);
         Ok((body, reservation))
     }
 
