@@ -209,8 +209,8 @@ impl StoreState {
     /// [`Self::now`], which callers read once for many batches.
     pub(crate) fn add_batch(&mut self, log: LogNo, batch: &LogBatch, runs: &[Run], now: Duration) {
         let (topic, bytes) = (TopicId(batch.stored.topic_id), batch.stored.stored_bytes());
-        let value = self.recent.push(log, batch, now);
-        self.batcher.add_records(log, batch, value, runs);
+        let parts = self.recent.push(log, batch, now);
+        self.batcher.add_records(log, batch, parts, runs);
         self.uncounted.add(topic, log, batch.last(), bytes);
         self.received.add(topic.bucket(), bytes);
         self.mark_grown(log);

@@ -10,7 +10,7 @@ mod meta;
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 use trunkline_api::Message as _;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
@@ -20,6 +20,7 @@ use trunkline_ordering::store::{
 };
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
+use trunkline_rpc::RawMessage;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{
     Bucket, Incarnation, IntervalSet, Lane, LogId, LogPrefix, MessageId, NodeId, Ordinal, ProducerId,
@@ -477,6 +478,15 @@ pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
 
 pub(crate) fn batch_value(batch: &StoredBatch) -> Bytes {
     batch.encode_to_vec().into()
+}
+
+/// Returns [`batch_value`] in parts, without copying large records.
+pub(crate) fn batch_parts(batch: &StoredBatch) -> Vec<Bytes> {
+    let (mut encoded, mut parts) = (RawMessage::encode(batch), Vec::new());
+    while encoded.has_remaining() {
+        parts.push(encoded.copy_to_bytes(encoded.chunk().len()));
+    }
+    parts
 }
 
 /// Decodes a row of [`RECORDS`], without copying or verifying the records.

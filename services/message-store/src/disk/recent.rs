@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
+use trunkline_rpc::raw_message::SHARED_BYTES_MIN;
 use trunkline_types::{Bucket, Sequence, TopicId};
 
 use crate::disk::keys;
@@ -19,7 +20,6 @@ const FRESH_FOR: Duration = Duration::from_secs(5);
 /// The memory overhead of a cached batch: its slot in the log's cache, and the reference count of its buffer.
 const BATCH_OVERHEAD_BYTES: usize = size_of::<CachedBatch>() + 32;
 
-/// A decoded batch, whose records point into its on-disk encoding.
 #[derive(Debug)]
 struct CachedBatch {
     batch: LogBatch,
@@ -72,18 +72,27 @@ impl RecentBatches {
         self.kept.front().or(self.fresh.front()).map(|arrival| arrival.at)
     }
 
-    /// Adds a batch that follows the cached ones of its log, and returns its on-disk encoding.
+    /// Adds a batch that follows the cached ones of its log, and returns the parts of its on-disk encoding.
     ///
-    /// The cache keeps that encoding. `batch` itself points into a receive buffer, and caching it would keep the
-    /// whole buffer alive without accounting for it.
-    pub(crate) fn push(&mut self, log: LogNo, batch: &LogBatch, now: Duration) -> Bytes {
-        let (topic, end, value) =
-            (TopicId(batch.stored.topic_id), batch.end(), keys::batch_value(&batch.stored));
-        let mut stored = keys::decode_batch(value.clone()).expect("it was just encoded");
+    /// Large records have a buffer of their own, which the cache and the write share. Smaller fields are copied, because
+    /// caching a slice of a receive buffer would keep the whole buffer alive without accounting for it.
+    pub(crate) fn push(&mut self, log: LogNo, batch: &LogBatch, now: Duration) -> Vec<Bytes> {
+        let (topic, end) = (TopicId(batch.stored.topic_id), batch.end());
+        let (mut stored, parts) = if batch.stored.records.len() >= SHARED_BYTES_MIN {
+            let mut stored = batch.stored.clone();
+            let ids = stored.producers.iter_mut().map(|run| &mut run.producer_id);
+            for field in ids.chain([&mut stored.properties]) {
+                *field = Bytes::copy_from_slice(field);
+            }
+            (stored, keys::batch_parts(&batch.stored))
+        } else {
+            let value = keys::batch_value(&batch.stored);
+            (keys::decode_batch(value.clone()).expect("it was just encoded"), vec![value])
+        };
         stored.producers.shrink_to_fit();
         stored.dependencies.shrink_to_fit();
         let lists = size_of_val(&stored.producers[..]) + size_of_val(&stored.dependencies[..]);
-        let bytes = value.len() + lists + BATCH_OVERHEAD_BYTES;
+        let bytes = parts.iter().map(Bytes::len).sum::<usize>() + lists + BATCH_OVERHEAD_BYTES;
         let cached = CachedBatch { batch: LogBatch { first: batch.first, stored }, bytes };
         self.batch_bytes += bytes;
         self.logs.entry(log).or_default().push_back(cached);
@@ -94,7 +103,7 @@ impl RecentBatches {
             end,
             at: now,
         });
-        value
+        parts
     }
 
     /// Returns the batch that contains the record `seq`. A clone of it shares the cache's buffer.
@@ -186,6 +195,8 @@ impl RecentBatches {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_wire::internal::ProducerRun;
+
     use super::*;
     use crate::disk::log_batch::test_batch;
 
@@ -196,8 +207,29 @@ mod tests {
         let buffer = keys::batch_value(&test_batch(TOPIC, 1, 3, 100).stored);
         let received = LogBatch { first: Sequence(1), stored: keys::decode_batch(buffer.clone()).unwrap() };
         let mut recent = RecentBatches::new(1 << 20);
-        assert_eq!(recent.push(LogNo(1), &received, Duration::ZERO), buffer);
+        assert_eq!(recent.push(LogNo(1), &received, Duration::ZERO).concat(), buffer);
         drop(received);
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn large_records_are_not_copied() {
+        let (batch, mut recent) = (test_batch(TOPIC, 1, 1, SHARED_BYTES_MIN), RecentBatches::new(1 << 20));
+        let (parts, records) = (recent.push(LogNo(1), &batch, Duration::ZERO), batch.stored.records.as_ptr());
+        assert_eq!(parts.concat(), keys::batch_value(&batch.stored));
+        assert!(parts.iter().any(|part| part.as_ptr() == records));
+        assert_eq!(recent.get(LogNo(1), Sequence(1)).unwrap().stored.records.as_ptr(), records);
+    }
+
+    #[test]
+    fn small_fields_of_a_large_batch_release_their_buffer() {
+        let (mut batch, buffer) = (test_batch(TOPIC, 1, 1, SHARED_BYTES_MIN), Bytes::from(vec![1; 100]));
+        batch.stored.properties = buffer.slice(16..);
+        batch.stored.producers =
+            vec![ProducerRun { count: 1, producer_id: buffer.slice(..16), producer_sequence: 1 }];
+        let mut recent = RecentBatches::new(1 << 20);
+        recent.push(LogNo(1), &batch, Duration::ZERO);
+        drop(batch);
         assert!(buffer.is_unique());
     }
 

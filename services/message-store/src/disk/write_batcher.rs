@@ -144,13 +144,13 @@ impl WriteBatcher {
         }
     }
 
-    /// Adds accepted records. `value` is encoded by [`keys::batch_value`]. `runs` describe the last records of `batch`,
+    /// Adds accepted records. `parts` are those of [`keys::batch_parts`]. `runs` describe the last records of `batch`,
     /// from the log's previous end on.
-    pub(crate) fn add_records(&mut self, log: LogNo, batch: &LogBatch, value: Bytes, runs: &[Run]) {
+    pub(crate) fn add_records(&mut self, log: LogNo, batch: &LogBatch, parts: Vec<Bytes>, runs: &[Run]) {
         let open = &mut self.open;
         open.has_records = true;
-        open.completion.bytes += value.len();
-        open.batch.put(keys::RECORDS, keys::record_key(log, batch.last()), value);
+        open.completion.bytes += parts.iter().map(Bytes::len).sum::<usize>();
+        open.batch.put_parts(keys::RECORDS, keys::record_key(log, batch.last()), parts);
         open.completion.ends.insert(log, batch.end());
         let from = batch.end() - runs.iter().map(|run| run.count).sum::<u64>();
         let (_, row) = open.runs.entry(log).or_insert((from, RunsRow::default()));

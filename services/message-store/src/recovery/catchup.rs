@@ -446,7 +446,7 @@ impl CatchUp {
                 }
                 Some(_) => {
                     store.received.add(log.bucket, batch.stored.stored_bytes());
-                    store.batcher.add_records(log_no, &batch, keys::batch_value(&batch.stored), &new);
+                    store.batcher.add_records(log_no, &batch, keys::batch_parts(&batch.stored), &new);
                 }
             }
         }
