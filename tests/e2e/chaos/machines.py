@@ -33,6 +33,8 @@ segment-size = "1MiB"
 [clients]
 response-bytes-max = "32MiB"
 """
+# Faults then interrupt the packing of the journal. The previous release lacks this setting.
+JOURNAL_SETTINGS = '[message-store]\njournal-bytes = "256KiB"\n'
 
 
 class CommandError(Exception):

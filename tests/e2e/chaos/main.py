@@ -20,7 +20,7 @@ from harness.cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from group_workload import GroupWorkload
 from kafka_workload import KafkaWorkload
-from machines import SETTINGS, STATEFUL, CommandError, Machines
+from machines import JOURNAL_SETTINGS, SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
 from transaction_workload import TransactionWorkload
 from workload import Workload, abort_on_thread_error, connect, spawn
@@ -151,7 +151,7 @@ def main():
     with machines:
         machines.binary = old or machines.binary
         # With two Raft groups of each kind, a transaction has several participants.
-        machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else ""), secure=True, kafka=True, groups=2)
+        machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else JOURNAL_SETTINGS), secure=True, kafka=True, groups=2)
         run = Run(machines, arguments.seed)
         run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
 

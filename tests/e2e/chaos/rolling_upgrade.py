@@ -14,6 +14,8 @@ SETTINGS = f"[consensus]\nsnapshot-entries = {SNAPSHOT_ENTRIES}\ntrailing-entrie
 # The cluster remembers a stopped push or pop node for two minutes.
 OBSTACLE_SECONDS = 150
 ONE_OF_EACH_KIND = ["sea-front", "sea-id", "sea-position", "sea-store1"]
+# The old binary cannot read a store that the new one has opened.
+STORES = [node for node in NODES if "store" in node]
 
 
 class RollingUpgrade:
@@ -40,7 +42,8 @@ class RollingUpgrade:
 
         self.roll(datacenters, self.new)
         assert self.status()["active"] == before, "the feature version has changed without a finalize"
-        self.roll(datacenters, self.old)
+        self.roll([[node for node in nodes if node not in STORES] for nodes in datacenters], self.old)
+        self.check_old_binary_refuses(STORES[0], "supports only format")
         self.roll([[node] for node in NODES], self.new)
 
         # Until here, the commands have come from the old binary too.
@@ -49,7 +52,10 @@ class RollingUpgrade:
             self.run.log("both binaries have the same feature version, so there is nothing to finalize")
             return
         for node in ONE_OF_EACH_KIND:
-            self.roll([[node]], self.old)
+            if node in STORES:
+                self.replace_with_old_store(node)
+            else:
+                self.roll([[node]], self.old)
             self.check_finalize_is_refused(node, before)
             self.roll([[node]], self.new)
 
@@ -62,7 +68,7 @@ class RollingUpgrade:
         self.await_clients()
 
         for node in ONE_OF_EACH_KIND:
-            self.check_old_binary_refuses(node)
+            self.check_old_binary_refuses(node, "too old")
         # All nodes start from data in the new format.
         self.roll(datacenters, self.new)
 
@@ -118,18 +124,30 @@ class RollingUpgrade:
             self.run.recorder.record("fault", kind=kind, start=start, description=" ".join(nodes))
             self.await_clients()
 
+    def replace_with_old_store(self, node):
+        """Rolls a store back as docs/operations/upgrade.md describes."""
+        start = self.run.recorder.now()
+        self.run.log(f"replacing {node} with the old binary")
+        with self.machines.lock:
+            self.machines.in_repair = {node}
+            self.stop([node])
+            self.run.supervisor.replace(node)
+            self.start([node], self.old)
+        self.run.recorder.record("fault", kind="lose_disk", start=start, description=node)
+        assert self.run.recover(await_copy=True), f"{node} has not copied its data"
+
     def check_finalize_is_refused(self, node, version):
         wait_until(lambda: (obstacles := self.status()["obstacles"]) and all(node in one for one in obstacles), OBSTACLE_SECONDS)
         done = self.machines.cli("upgrade", "finalize", "--yes", check=False)
         assert done.returncode and node in done.stderr, f"a finalize was not refused because of {node}: {done.stderr}"
         assert self.status()["required"] == version, "a refused finalize has raised the required version"
 
-    def check_old_binary_refuses(self, node):
+    def check_old_binary_refuses(self, node, reason):
         machines = self.machines
         with machines.lock:
             self.stop([node])
             self.start([node], self.old)
             code, error = self.await_exit(node), machines.last_error(node)
             self.start([node], self.new)
-        assert code > 0 and "too old" in error, f"the old binary on {node} has exited with code {code}: {error}"
+        assert code > 0 and reason in error, f"the old binary on {node} has exited with code {code}: {error}"
         self.await_clients()
