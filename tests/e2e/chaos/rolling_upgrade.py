@@ -43,7 +43,7 @@ class RollingUpgrade:
         self.roll(datacenters, self.new)
         assert self.status()["active"] == before, "the feature version has changed without a finalize"
         self.roll([[node for node in nodes if node not in STORES] for nodes in datacenters], self.old)
-        self.check_old_binary_refuses(STORES[0], "supports only format")
+        self.check_old_binary_refuses(STORES[0], "reads only format")
         self.roll([[node] for node in NODES], self.new)
 
         # Until here, the commands have come from the old binary too.

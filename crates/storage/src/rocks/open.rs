@@ -19,6 +19,9 @@ pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
 /// The layout of the database. A change of the stored data gets a new feature version instead (ADR 6).
 const FORMAT: u32 = 5;
+/// The version of a database with payloads, to which [`FORMAT`] is raised when it is opened. It keeps the previous release
+/// from replaying the log, because that release's checkpoints would leave out a store's journal.
+const PAYLOADS_FORMAT: u32 = 6;
 
 pub(super) fn has_payloads(families: &[ColumnFamily]) -> bool {
     families.iter().any(|family| family.has_payloads)
@@ -116,32 +119,31 @@ pub(super) fn open(
     });
     let database = DB::open_cf_descriptors(&db_options, path, descriptors)
         .map_err(|error| OpenError::from_rocksdb(path, &error))?;
-    check_format(&database, path)?;
+    check_format(&database, path, if has_payloads { PAYLOADS_FORMAT } else { FORMAT })?;
     Ok((database, db_options))
 }
 
-fn put_format(database: &DB) -> Result<(), rocksdb::Error> {
+fn put_format(database: &DB, format: u32) -> Result<(), rocksdb::Error> {
     let mut durable = WriteOptions::default();
     durable.set_sync(true);
-    database.put_opt(FORMAT_KEY, FORMAT.to_string(), &durable)
+    database.put_opt(FORMAT_KEY, format.to_string(), &durable)
 }
 
-fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
+fn check_format(database: &DB, path: &Path, known: u32) -> Result<(), OpenError> {
     let convert = |error: rocksdb::Error| OpenError::from_rocksdb(path, &error);
     let corrupt = |problem: &str| OpenError::Corrupt { path: path.to_owned(), why: problem.to_owned() };
     let Some(stored) = database.get(FORMAT_KEY).map_err(convert)? else {
         if database.latest_sequence_number() > 0 {
             return Err(corrupt("it has no format version"));
         }
-        return put_format(database).map_err(convert);
+        return put_format(database, known).map_err(convert);
     };
     let found = std::str::from_utf8(&stored).ok().and_then(|text| text.parse::<u32>().ok());
     match found {
         None => Err(corrupt("its format version is not a number")),
-        Some(found) if found != FORMAT => {
-            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known: FORMAT })
-        }
-        Some(_) => Ok(()),
+        Some(found) if found == known => Ok(()),
+        Some(FORMAT) => put_format(database, known).map_err(convert),
+        Some(found) => Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known }),
     }
 }
 
@@ -162,6 +164,15 @@ mod tests {
     #[test]
     fn current_format_reopens() {
         assert!(reopen_after(|_| ()).is_ok());
+    }
+
+    #[test]
+    fn database_with_payloads_is_raised_to_its_own_format() {
+        let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
+        let (families, memory) = ([ColumnFamily::for_payloads("payloads")], SharedMemory::new(&options));
+        let reopen = || open(directory.path(), &families, &options, &memory).unwrap().0;
+        put_format(&reopen(), FORMAT).unwrap();
+        assert_eq!(reopen().get(FORMAT_KEY).unwrap().unwrap(), b"6");
     }
 
     #[test]
