@@ -24,8 +24,15 @@ use crate::state::AdminState;
 /// Timeout of the request to one node. It may include a TLS handshake across the WAN.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the cluster's problems and the status of every node.
+/// Returns the cluster's problems and the status of every node. Concurrent calls share the work, which grows with the
+/// number of topics and subscriptions.
 pub(crate) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
+    // With less time, running nodes could seem not to respond.
+    let wait_until = respond_by(deadline).checked_sub(NODE_TIMEOUT).unwrap_or_else(Instant::now);
+    state.status_rounds.share(wait_until, Box::pin(query_status(state, deadline))).await
+}
+
+async fn query_status(state: &AdminState, deadline: Instant) -> StatusResponse {
     let map = state.map.borrow().clone();
     let ((mut nodes, waiting_nodes), (change, polls)) =
         tokio::join!(query_nodes(state, &map, |_| true, deadline), query_resizing(state, &map, deadline));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use trunkline_api::Status;
+use trunkline_api::admin_v1::StatusResponse;
 use trunkline_api::status::failed_precondition;
 use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network, PauseDetector};
 use trunkline_transport::Wan;
@@ -13,6 +14,7 @@ use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, SupportedVersions};
 
 use crate::node_query::NodeInfo;
+use crate::rounds::Rounds;
 
 /// Controls a process that runs all nodes of a cluster. Only `trunkline dev` implements this.
 pub trait DevControls: Send + Sync + 'static {
@@ -44,6 +46,8 @@ pub struct AdminState {
     pub wan: Option<Arc<Wan>>,
     /// Set only in `trunkline dev`.
     pub controls: Option<Arc<dyn DevControls>>,
+    /// Shares the status between concurrent requests.
+    pub status_rounds: Rounds<StatusResponse>,
 }
 
 impl std::fmt::Debug for AdminState {

@@ -140,6 +140,7 @@ fn operator_routes(node: &SimulatedNode, cluster_name: &str) -> Router {
     let datacenter = ctx.identity.datacenter.clone();
     let links = map.datacenters.iter().map(|other| (datacenter.clone(), other.name.clone(), Duration::ZERO));
     let admin = trunkline_admin::router(AdminState {
+        status_rounds: Default::default(),
         network: ctx.network.clone(),
         pauses: ctx.process.pauses(),
         map: ctx.map.clone(),

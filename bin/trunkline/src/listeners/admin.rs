@@ -79,6 +79,7 @@ impl AdminListener {
         let dials_tls = env.security.as_ref().is_some_and(|security| security.dials_tls());
         let routes = Routes::default().with_http_api(trunkline_http::AdminGateway);
         routes.replace(trunkline_admin::router(AdminState {
+            status_rounds: Default::default(),
             network,
             pauses: process.pauses(),
             map: map.clone(),

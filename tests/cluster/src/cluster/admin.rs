@@ -55,6 +55,7 @@ impl Admin {
     ) -> Self {
         let network = world.network.network_as(process, roles::authentication(Role::MessageId));
         let service = trunkline_admin::router(AdminState {
+            status_rounds: Default::default(),
             network: network.clone(),
             pauses: process.process().pauses(),
             map: maps.clone(),
