@@ -1,16 +1,20 @@
 //! Exact sets of integers as sorted, disjoint, non-adjacent half-open ranges.
 
+mod ranges;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Deserializer, Serialize};
+
+use ranges::Ranges;
 
 /// A set of `u64` kept as half-open ranges. Memory grows with the number of ranges, never with their length.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct IntervalSet {
     /// Maps each range's start to its exclusive end. Ranges neither overlap nor touch.
-    ranges: BTreeMap<u64, u64>,
+    ranges: Ranges,
 }
 
 impl IntervalSet {
@@ -21,7 +25,7 @@ impl IntervalSet {
 
     /// Returns `true` if the set contains no integers.
     pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty()
+        self.range_count() == 0
     }
 
     /// Returns the number of disjoint ranges in the set.
@@ -36,31 +40,30 @@ impl IntervalSet {
 
     /// Returns the ranges in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
-        self.ranges.iter().map(|(&start, &end)| start..end)
+        self.ranges.iter().map(|(start, end)| start..end)
     }
 
     /// Returns `true` if `value` is in the set.
     pub fn contains(&self, value: u64) -> bool {
-        self.ranges.range(..=value).next_back().is_some_and(|(_, &end)| value < end)
+        self.ranges.at_or_below(value).is_some_and(|(_, end)| value < end)
     }
 
     /// Returns `true` if every integer of `range` is in the set, or if `range` is empty.
     pub fn contains_range(&self, range: Range<u64>) -> bool {
-        range.is_empty()
-            || self.ranges.range(..=range.start).next_back().is_some_and(|(_, &end)| range.end <= end)
+        range.is_empty() || self.ranges.at_or_below(range.start).is_some_and(|(_, end)| range.end <= end)
     }
 
     /// Returns the first integer at or above `from` that is not in the set.
     pub fn first_missing(&self, from: u64) -> u64 {
-        match self.ranges.range(..=from).next_back() {
-            Some((_, &end)) if from < end => end,
+        match self.ranges.at_or_below(from) {
+            Some((_, end)) if from < end => end,
             _ => from,
         }
     }
 
     /// Returns the largest integer in the set.
     pub fn last(&self) -> Option<u64> {
-        self.ranges.iter().next_back().map(|(_, &end)| end - 1)
+        self.ranges.iter().next_back().map(|(_, end)| end - 1)
     }
 
     /// Adds `range` and returns the number of integers that were not yet in the set.
@@ -68,23 +71,14 @@ impl IntervalSet {
         if range.is_empty() {
             return 0;
         }
-        // The common case extends the last range, which needs no allocation.
-        if let Some(mut last) = self.ranges.last_entry().filter(|last| *last.get() == range.start) {
-            last.insert(range.end);
-            return range.end - range.start;
-        }
-        let (mut start, mut end) = (range.start, range.end);
-        let mut overlap = 0;
-        let first = match self.ranges.range(..=start).next_back() {
-            Some((&before, &before_end)) if before_end >= start => before,
-            _ => start,
-        };
-        let touched: Vec<(u64, u64)> = self.ranges.range(first..=end).map(|(&s, &e)| (s, e)).collect();
-        for (s, e) in touched {
-            self.ranges.remove(&s);
-            overlap += e.min(range.end).saturating_sub(s.max(range.start));
-            start = start.min(s);
-            end = end.max(e);
+        let before = self.ranges.at_or_below(range.start).filter(|&(_, end)| end >= range.start);
+        let (start, before_end) = before.unwrap_or((range.start, range.start));
+        let (mut end, mut overlap) = (range.end.max(before_end), before_end.min(range.end) - range.start);
+        while let Some((next, next_end)) = self.ranges.at_or_above(start + 1).filter(|&(next, _)| next <= end)
+        {
+            self.ranges.remove(next);
+            overlap += next_end.min(range.end) - next;
+            end = end.max(next_end);
         }
         self.ranges.insert(start, end);
         (range.end - range.start) - overlap
@@ -92,16 +86,7 @@ impl IntervalSet {
 
     /// Removes every integer below `bound`.
     pub fn remove_below(&mut self, bound: u64) {
-        while let Some((&start, &end)) = self.ranges.iter().next() {
-            if start >= bound {
-                return;
-            }
-            self.ranges.remove(&start);
-            if end > bound {
-                self.ranges.insert(bound, end);
-                return;
-            }
-        }
+        self.remove(0..bound);
     }
 
     /// Removes every integer of `range`.
@@ -109,15 +94,17 @@ impl IntervalSet {
         if range.is_empty() {
             return;
         }
-        let before = self.ranges.range(..range.start).next_back().map(|(&start, &end)| (start, end));
-        if let Some((start, end)) = before.filter(|(_, end)| *end > range.start) {
+        let before = range.start.checked_sub(1).and_then(|last| self.ranges.at_or_below(last));
+        if let Some((start, end)) = before.filter(|&(_, end)| end > range.start) {
             self.ranges.insert(start, range.start);
             if end > range.end {
                 self.ranges.insert(range.end, end);
             }
         }
-        while let Some((&start, &end)) = self.ranges.range(range.clone()).next() {
-            self.ranges.remove(&start);
+        while let Some((start, end)) =
+            self.ranges.at_or_above(range.start).filter(|&(start, _)| start < range.end)
+        {
+            self.ranges.remove(start);
             if end > range.end {
                 self.ranges.insert(range.end, end);
             }
@@ -137,7 +124,7 @@ impl IntervalSet {
                 return None;
             }
             let from = Some(self.first_missing(at)).filter(|&from| from < range.end)?;
-            at = self.ranges.range(from..).next().map_or(range.end, |(&start, _)| start.min(range.end));
+            at = self.ranges.at_or_above(from).map_or(range.end, |(start, _)| start.min(range.end));
             Some(from..at)
         })
     }
