@@ -244,13 +244,15 @@ impl DeliveryToken {
     /// Encodes the token as a format byte, varints and the selection, which takes about 30 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(BYTES_MAX);
-        ack_token::write(&self.signed_part(), self.selection.0..self.selection.1, &mut bytes);
+        self.with_signed_part(|signed| {
+            ack_token::write(signed, self.selection.0..self.selection.1, &mut bytes)
+        });
         bytes
     }
 
-    /// Returns the encoded token without its selection. All tokens of a run share these bytes.
-    pub fn signed_part(&self) -> Vec<u8> {
-        encode(DELIVERY_FORMAT, self)
+    /// Calls `use_bytes` with the encoded token without its selection. All tokens of a run share these bytes.
+    pub fn with_signed_part<T>(&self, use_bytes: impl FnOnce(&[u8]) -> T) -> T {
+        encode(DELIVERY_FORMAT, self, use_bytes)
     }
 
     /// Returns the IDs of the selected messages.
@@ -287,7 +289,7 @@ impl DeliveryToken {
 impl ExpiredRangeToken {
     /// Encodes the token as a format byte followed by varints.
     pub fn encode(&self) -> Vec<u8> {
-        encode(EXPIRED_RANGE_FORMAT, self)
+        encode(EXPIRED_RANGE_FORMAT, self, <[u8]>::to_vec)
     }
 
     /// Returns the range of expired message IDs that this token acknowledges.
@@ -361,12 +363,12 @@ impl From<ExpiredRangeToken> for Token {
     }
 }
 
-fn encode(format: u8, token: &impl Serialize) -> Vec<u8> {
+fn encode<T>(format: u8, token: &impl Serialize, use_bytes: impl FnOnce(&[u8]) -> T) -> T {
     // Twice the limit, so that any field values fit.
     let mut buffer = [format; 2 * BYTES_MAX];
     let length =
         postcard::to_slice(token, &mut buffer[1..]).expect("eight varints fit into the buffer").len();
-    buffer[..=length].to_vec()
+    use_bytes(&buffer[..=length])
 }
 
 /// Decodes a value that must fill all of `body`.

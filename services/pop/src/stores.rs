@@ -617,7 +617,7 @@ impl StoreClient {
         let mut resolved = response.clone();
         // A batch that stays unchanged is corrupt, which `decode` detects, or has just expired.
         resolved.resolve_times(&rows, &holds);
-        Ok(SharedResponse::new(resolved))
+        Ok(SharedResponse::new(resolved, 1))
     }
 
     /// Sends a read that waits up to `wait` for a first message. Also returns whether the store itself ended
@@ -698,6 +698,10 @@ impl StoreClient {
             return ReadOutcome::UnknownTopic;
         }
         let mut read = ReadBatch::new(range.topic.partition(), response);
+        if form == Form::Opened && range.filter.is_none() {
+            let count = response.count().min(range.messages_max.saturating_add(range.overrun_max));
+            read.messages.reserve_exact(usize::try_from(count).unwrap_or(0));
+        }
         for (index, selected) in response.batches.iter().enumerate() {
             // A shared response may exceed this caller's limits.
             if read.read_count() >= range.messages_max {
@@ -706,7 +710,7 @@ impl StoreClient {
             let added = match form {
                 Form::Opened => shared.open(index, &self.decompressed).and_then(|batch| {
                     read.decompressed_bytes += batch.take_decompressed_bytes();
-                    read.add_selected(batch, selected, range)
+                    read.add_selected(&batch, selected, range)
                 }),
                 Form::Unopened => read.add_unopened(selected, range.includes_redriven).map(|()| true),
             };

@@ -3,6 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
+use smallvec::SmallVec;
 use trunkline_api::batch::{HEADER_BYTES, RecordBatch, Records};
 use trunkline_api::{Message as _, v1};
 use trunkline_types::{Checksum, ProducerSeq, TopicId};
@@ -25,15 +27,11 @@ pub struct StoredMessage {
     pub producer_seq: Option<ProducerSeq>,
 }
 
-/// Adjacent ranges of offsets in a batch, each with a value.
-type Runs<T> = Vec<(Range<u32>, T)>;
+/// Adjacent ranges of offsets in a batch, each with a value. Most batches have only one, which needs no allocation.
+type Runs<T> = SmallVec<[(Range<u32>, T); 1]>;
 
-/// [`BatchProperties`] without `compacted`, which has two numbers per record. Decoding skips that field.
-#[derive(prost::Message)]
-struct PropertyRuns {
-    #[prost(message, repeated, tag = "1")]
-    runs: Vec<PropertyRun>,
-}
+/// The field number of [`BatchProperties::runs`].
+const RUNS_FIELD: u32 = 1;
 
 impl StoredBatch {
     /// Encodes `messages` as one batch. The caller must limit their size.
@@ -165,10 +163,23 @@ impl StoredBatch {
     /// # Errors
     /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
     pub fn property_runs(&self) -> Result<Runs<RecordProperties>, Malformed> {
-        let decoded = PropertyRuns::decode(self.properties.clone()).ok();
-        let runs = decoded.into_iter().flat_map(|decoded| decoded.runs);
-        self.with_offsets(runs.map(|run| (run.count, run.properties.unwrap_or_default())))
-            .ok_or(Malformed("batch.properties"))
+        self.decode_property_runs().ok_or(Malformed("batch.properties"))
+    }
+
+    /// Decodes the runs one by one, and skips [`BatchProperties::compacted`], which has two numbers per record.
+    fn decode_property_runs(&self) -> Option<Runs<RecordProperties>> {
+        let (mut encoded, mut runs) = (self.properties.clone(), Runs::<RecordProperties>::new());
+        while !encoded.is_empty() {
+            let (field, wire_type) = decode_key(&mut encoded).ok()?;
+            if field == RUNS_FIELD {
+                let mut run = PropertyRun::default();
+                message::merge(wire_type, &mut run, &mut encoded, DecodeContext::default()).ok()?;
+                push_run(&mut runs, run.count, run.properties.unwrap_or_default())?;
+            } else {
+                skip_field(wire_type, field, &mut encoded, DecodeContext::default()).ok()?;
+            }
+        }
+        self.is_covered_by(&runs).then_some(runs)
     }
 
     /// Returns the offsets and the first deduplication key of each run of records that have consecutive keys, or none.
@@ -177,28 +188,19 @@ impl StoredBatch {
     /// # Errors
     /// [`Malformed`] if a key is invalid, or the runs do not cover the batch.
     pub fn producer_runs(&self) -> Result<Runs<Option<ProducerSeq>>, Malformed> {
-        let mut runs = Vec::with_capacity(self.producers.len().max(1));
+        let (mut runs, malformed) = (Runs::<Option<ProducerSeq>>::new(), || Malformed("batch.producers"));
         for run in &self.producers {
-            runs.push((
-                run.count,
-                producer_seq_run(&run.producer_id, run.producer_sequence, run.count.into())?,
-            ));
+            let first = producer_seq_run(&run.producer_id, run.producer_sequence, run.count.into())?;
+            push_run(&mut runs, run.count, first).ok_or_else(malformed)?;
         }
         if runs.is_empty() {
-            runs.push((self.count, None));
+            push_run(&mut runs, self.count, None).ok_or_else(malformed)?;
         }
-        self.with_offsets(runs.into_iter()).ok_or(Malformed("batch.producers"))
+        self.is_covered_by(&runs).then_some(runs).ok_or_else(malformed)
     }
 
-    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Runs<T>> {
-        // Most batches have one run, and a pop server keeps many of them in memory.
-        let (mut ranges, mut start) = (Vec::with_capacity(1), 0_u32);
-        for (count, value) in runs {
-            let end = start.checked_add(count).filter(|end| *end > start)?;
-            ranges.push((start..end, value));
-            start = end;
-        }
-        (start == self.count && start > 0).then_some(ranges)
+    fn is_covered_by<T>(&self, runs: &[(Range<u32>, T)]) -> bool {
+        runs.last().is_some_and(|(offsets, _)| offsets.end == self.count)
     }
 
     /// Returns the stored size in bytes, after compression and without a large payload.
@@ -302,6 +304,14 @@ fn properties_in_run(first: &RecordProperties, index: u32) -> RecordProperties {
 /// Returns whether two adjacent records belong to one [`PropertyRun`].
 fn continues_run(one: &RecordProperties, next: &RecordProperties) -> bool {
     if one.restored.is_some() { properties_in_run(one, 1) == *next } else { one == next }
+}
+
+/// Appends a run of `count` records. Returns `None` if it is empty, or its offsets overflow.
+fn push_run<T>(runs: &mut Runs<T>, count: u32, value: T) -> Option<()> {
+    let start = runs.last().map_or(0, |(offsets, _)| offsets.end);
+    let end = start.checked_add(count).filter(|end| *end > start)?;
+    runs.push((start..end, value));
+    Some(())
 }
 
 fn run_at<T>(runs: &[(Range<u32>, T)], offset: u32) -> &(Range<u32>, T) {

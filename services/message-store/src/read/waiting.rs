@@ -137,6 +137,8 @@ impl WaitingReads {
 /// The size limit of a disk read is halved each time that it has been queued for this long.
 const HALVED_AFTER: Duration = Duration::from_millis(1_500);
 const HALVINGS_MAX: u128 = 4;
+/// The maximum number of entries in [`ReadQueue::spare`].
+const SPARE_QUEUES_MAX: usize = 256;
 
 /// A read that has no result yet.
 #[derive(Debug)]
@@ -177,6 +179,8 @@ pub(super) struct ReadQueue {
     topics: BTreeMap<TopicId, VecDeque<PendingRead>>,
     /// The keys of `topics`, in the order of their next turns.
     rotation: VecDeque<TopicId>,
+    /// Empty queues for reuse, because most topics have one read at a time.
+    spare: Vec<VecDeque<PendingRead>>,
     len: usize,
 }
 
@@ -191,7 +195,10 @@ impl ReadQueue {
 
     pub(super) fn push_back(&mut self, read: PendingRead) {
         let topic = TopicId(read.request.topic_id);
-        let reads = self.topics.entry(topic).or_default();
+        let reads = self
+            .topics
+            .entry(topic)
+            .or_insert_with(|| self.spare.pop().unwrap_or_else(|| VecDeque::with_capacity(1)));
         if reads.is_empty() {
             self.rotation.push_back(topic);
         }
@@ -204,7 +211,8 @@ impl ReadQueue {
         let reads = self.topics.get_mut(&topic).expect("a topic with a turn has reads");
         let read = reads.pop_front();
         if reads.is_empty() {
-            self.topics.remove(&topic);
+            let emptied = self.topics.remove(&topic).filter(|reads| reads.capacity() == 1);
+            self.spare.extend(emptied.filter(|_| self.spare.len() < SPARE_QUEUES_MAX));
         } else {
             self.rotation.push_back(topic);
         }

@@ -31,7 +31,7 @@ pub(super) struct SharedBatch {
     /// See [`Self::kept_ids`].
     kept_ids: Option<Box<KeptIds>>,
     transaction: Option<TransactionNumber>,
-    /// See [`Self::response_bytes`].
+    /// See [`Self::response_bytes`]. Empty if each is the plain size of its record.
     sizes: Vec<u32>,
     /// See [`Self::whole`].
     whole: Option<BatchSize>,
@@ -55,10 +55,12 @@ impl SharedBatch {
                 content + framing + provenance.map_or(0, |provenance| provenance.encoded_len() as u64);
             u32::try_from(bytes).unwrap_or(u32::MAX)
         };
-        let sizes: Vec<u32> = (0..stored.count).map(size_of_record).collect();
         let (encoded, uncompressed) = (stored.records.len(), opened.records().uncompressed_bytes());
         let shared = opened.shared_properties();
         let is_plain = |one: &RecordProperties| one.provenance.is_none() && one.large.is_none();
+        let has_plain_sizes = !opened.records().has_headers() && shared.is_some_and(is_plain);
+        let sizes: Vec<u32> =
+            if has_plain_sizes { Vec::new() } else { (0..stored.count).map(size_of_record).collect() };
         let fits_one_entry = if is_compacted {
             let mut all = (0..stored.count).map(|offset| opened.properties(offset));
             all.all(|one| is_plain(one) && one.expire_time_ms == 0 && one.due_ms == 0)
@@ -72,16 +74,17 @@ impl SharedBatch {
             && encoded as u64 <= RESPONSE_CONTENT_BYTES_MAX;
         let whole = can_be_whole.then(|| BatchSize {
             messages: stored.count.into(),
-            bytes: sizes.iter().copied().map(u64::from).sum(),
+            bytes: (0..stored.count).map(|offset| response_bytes(&opened, &sizes, offset)).sum(),
         });
         // An uncompressed batch is opened without a copy.
         let data = if encoded == uncompressed { encoded } else { encoded + uncompressed };
         let per_record = RECORD_OVERHEAD_BYTES
             + usize::from(shared.is_none()) * size_of::<RecordProperties>()
             + usize::from(is_compacted) * size_of::<KeptId>();
-        let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + sizes.len() * per_record;
+        let count = stored.count as usize;
+        let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + count * per_record;
         let decompressed_bytes = AtomicU64::new((data - encoded) as u64);
-        let (memory_bytes, share_bytes) = (memory as u64, (memory / sizes.len()) as u64);
+        let (memory_bytes, share_bytes) = (memory as u64, (memory / count) as u64);
         let transaction = stored.transaction();
         Some(Self {
             stored,
@@ -129,7 +132,7 @@ impl SharedBatch {
     /// Returns the bytes that the message at `offset` counts toward the size limit of a response: its [`RecordSize`] and
     /// its provenance.
     pub(super) fn response_bytes(&self, offset: u32) -> u64 {
-        self.sizes[offset as usize].into()
+        response_bytes(&self.opened, &self.sizes, offset)
     }
 
     /// Returns the size of the batch, if one entry of a response can stand for all its messages. With
@@ -154,17 +157,23 @@ impl SharedBatch {
     }
 }
 
+/// See [`SharedBatch::response_bytes`].
+fn response_bytes(opened: &OpenedBatch, sizes: &[u32], offset: u32) -> u64 {
+    sizes.get(offset as usize).map_or_else(|| opened.records().size(offset) as u64, |&bytes| bytes.into())
+}
+
 /// A store's response to a read that several callers may share. Each batch is opened by the first caller that needs it.
 #[derive(Debug)]
 pub(crate) struct SharedResponse {
     response: ReadResponse,
-    /// One entry per batch. It has `None` if the batch is corrupt.
+    /// One entry per batch, which has `None` if the batch is corrupt. Empty if there is only one caller.
     opened: Vec<OnceLock<Option<Arc<SharedBatch>>>>,
 }
 
 impl SharedResponse {
-    pub(super) fn new(response: ReadResponse) -> Self {
-        Self { opened: response.batches.iter().map(|_| OnceLock::new()).collect(), response }
+    pub(super) fn new(response: ReadResponse, callers: usize) -> Self {
+        let shared_count = if callers > 1 { response.batches.len() } else { 0 };
+        Self { opened: (0..shared_count).map(|_| OnceLock::new()).collect(), response }
     }
 
     pub(super) fn response(&self) -> &ReadResponse {
@@ -172,8 +181,12 @@ impl SharedResponse {
     }
 
     /// Returns the batch at `index`, or `None` if it is corrupt.
-    pub(super) fn open(&self, index: usize, cache: &BatchCache) -> Option<&Arc<SharedBatch>> {
-        self.opened[index].get_or_init(|| cache.open(self.response.batches[index].batch.as_ref()?)).as_ref()
+    pub(super) fn open(&self, index: usize, cache: &BatchCache) -> Option<Arc<SharedBatch>> {
+        let open = || cache.open(self.response.batches[index].batch.as_ref()?);
+        match self.opened.get(index) {
+            Some(shared) => shared.get_or_init(open).clone(),
+            None => open(),
+        }
     }
 }
 

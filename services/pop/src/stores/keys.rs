@@ -159,7 +159,7 @@ impl StoreClient {
             return Ok(None);
         }
         let (from, response) =
-            (MessageId(found.message_id), SharedResponse::new(found.read.unwrap_or_default()));
+            (MessageId(found.message_id), SharedResponse::new(found.read.unwrap_or_default(), 1));
         // A store of feature version 1 also finds the keys of redriven copies.
         let range = ReadRange {
             includes_redriven: true,

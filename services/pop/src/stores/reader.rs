@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::{AbortHandle, Abortable, BoxFuture, abortable};
+use futures::future::{AbortHandle, BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
@@ -41,7 +41,8 @@ const SMALL_READ_BYTES: u64 = 64 << 10;
 const MESSAGES_PER_READ_MAX: u64 = READ_AHEAD_MESSAGES_MAX / 2;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-type ReadFuture = Abortable<BoxFuture<'static, (usize, Result<ReadBatch, ReadError>)>>;
+/// Resolves with the index of a partition and the result of its read, or with `None` if it was a long poll that has been aborted.
+type ReadFuture = BoxFuture<'static, Option<(usize, Result<ReadBatch, ReadError>)>>;
 
 /// The step that one partition is at.
 enum State {
@@ -329,8 +330,7 @@ impl PartitionReader {
             self.on_report(&report);
         }
         while let Poll::Ready(Some(finished)) = self.reads.poll_next_unpin(context) {
-            // An error is a long poll that a check has replaced.
-            if let Ok((index, result)) = finished {
+            if let Some((index, result)) = finished {
                 has_advanced = true;
                 self.on_read(index, result)?;
             }
@@ -431,7 +431,8 @@ impl PartitionReader {
         if self.uses_watch() && self.cursors[index].is_at_end() {
             return self.enter(index, State::Watched);
         }
-        let handle = self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max);
+        let (poll, handle) = abortable(self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max));
+        self.reads.push(poll.map(Result::ok).boxed());
         self.enter(index, State::Polling(handle));
     }
 
@@ -439,12 +440,12 @@ impl PartitionReader {
     fn enter(&mut self, index: usize, state: State) {
         match state {
             State::Backlog => self.backlog.push_back(index),
-            State::Reading => _ = self.read(index, Duration::ZERO, Duration::ZERO, self.bytes_max),
-            State::Probing => _ = self.read(index, Duration::ZERO, Duration::ZERO, SMALL_READ_BYTES),
+            State::Reading => self.start_read(index, Duration::ZERO, self.bytes_max),
+            State::Probing => self.start_read(index, Duration::ZERO, SMALL_READ_BYTES),
             State::Failing(_) => {
                 let delay =
                     self.backoffs.entry(index).or_insert(RETRY).next(&self.stores.peers.ctx().process);
-                self.read(index, delay, Duration::ZERO, SMALL_READ_BYTES);
+                self.start_read(index, delay, SMALL_READ_BYTES);
             }
             State::Unknown | State::Watched | State::Polling(_) | State::Queued => {}
         }
@@ -453,13 +454,24 @@ impl PartitionReader {
         }
     }
 
+    /// Starts a read that does not wait for a message.
+    fn start_read(&self, index: usize, delay: Duration, bytes_max: u64) {
+        self.reads.push(self.read(index, delay, Duration::ZERO, bytes_max).map(Some).boxed());
+    }
+
     /// Reads from the partition's cursor after `delay`, and waits up to `wait` for a first message.
-    fn read(&self, index: usize, delay: Duration, wait: Duration, bytes_max: u64) -> AbortHandle {
+    fn read(
+        &self,
+        index: usize,
+        delay: Duration,
+        wait: Duration,
+        bytes_max: u64,
+    ) -> impl Future<Output = (usize, Result<ReadBatch, ReadError>)> + Send + use<> {
         let cursor = &self.cursors[index];
         let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
         let (stores, principal, messages_max) = (self.stores.clone(), self.principal, self.messages_max);
         let includes_redriven = self.includes_redriven;
-        let read = async move {
+        async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
@@ -473,10 +485,7 @@ impl PartitionReader {
                 ..ReadRange::one(topic, principal, from, wait, Instant::now() + wait + PREFETCH_TIMEOUT)
             };
             (index, stores.read(range).await)
-        };
-        let (read, handle) = abortable(read.boxed());
-        self.reads.push(read);
-        handle
+        }
     }
 }
 

@@ -183,7 +183,7 @@ impl DelayLog {
 /// Returns the offsets and properties of a batch's runs of records, without opening it. The result is empty if the
 /// properties cannot be decoded.
 pub(super) fn properties_of(selected: &SelectedBatch) -> Vec<(Range<u32>, RecordProperties)> {
-    selected.batch.as_ref().and_then(|batch| batch.property_runs().ok()).unwrap_or_default()
+    selected.batch.as_ref().and_then(|batch| batch.property_runs().ok()).unwrap_or_default().into_vec()
 }
 
 /// The upper bounds of the lateness histogram, in seconds.

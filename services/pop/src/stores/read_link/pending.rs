@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::{Status, status};
@@ -85,7 +86,7 @@ impl QueuedRead {
 #[derive(Debug)]
 struct PendingRead {
     params: ReadParams,
-    callers: Vec<oneshot::Sender<SharedReadResult>>,
+    callers: SmallVec<[oneshot::Sender<SharedReadResult>; 1]>,
     /// Whether the read has been sent on the current stream.
     sent: bool,
     added_at: Instant,
@@ -175,8 +176,13 @@ impl PendingReads {
         if params.long_poll {
             self.long_polls.insert(key, self.last_tag);
         }
-        let read =
-            PendingRead { params, callers: vec![caller], sent: false, added_at: Instant::now(), _slot };
+        let read = PendingRead {
+            params,
+            callers: SmallVec::from_buf([caller]),
+            sent: false,
+            added_at: Instant::now(),
+            _slot,
+        };
         self.reads.insert(self.last_tag, read);
         self.unsent.push(self.last_tag);
     }
@@ -261,7 +267,7 @@ impl PendingReads {
         let result = match response.kind {
             Some(read_result::Kind::Read(found)) => {
                 self.record_backlog(read.params.topic, &found);
-                Ok(Arc::new(SharedResponse::new(found)))
+                Ok(Arc::new(SharedResponse::new(found, read.callers.len())))
             }
             Some(read_result::Kind::Failed(failed)) => Err(status::from_message(&failed)),
             None => Err(Status::internal(

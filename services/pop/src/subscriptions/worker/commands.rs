@@ -288,8 +288,9 @@ fn encode_deliveries(
         Vec::with_capacity(if accepts_batches { 0 } else { deliveries.len() });
     // All tokens share one allocation.
     let (mut tokens, mut token_lengths) = (Vec::<u8>::new(), Vec::with_capacity(entries.capacity()));
+    let mut signed = Vec::<u8>::new();
     for mut run in deliveries.chunk_by(|one, next| one.token.has_same_run(&next.token)) {
-        let signed = bind(run[0].token).signed_part();
+        bind(run[0].token).with_signed_part(|bytes| bytes.clone_into(&mut signed));
         while let Some(first) = run.first() {
             let may_be_whole =
                 run.iter().take_while(|one| accepts_batches && (one.attempt, one.nacks) == (1, 0));
