@@ -172,7 +172,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         follower.is_ready = true;
         follower.announcements.begin();
         for log in store.open_logs() {
-            let LogInfo { id, durable_end, .. } = store.log(log);
+            let LogInfo { id, durable_end, .. } = store.served_log(log);
             if !store.topology().is_learner(node, id.bucket) {
                 follower.cursors.entry(log).or_default().backlog_end = durable_end;
             }
@@ -234,7 +234,7 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         cursor.is_requested = !request.stop;
         if !request.stop {
             follower.queue_delay.on_backlog_sent(now);
-            let LogInfo { id, durable_end, .. } = store.log(log);
+            let LogInfo { id, durable_end, .. } = store.served_log(log);
             if store.topology().is_learner(node, id.bucket) {
                 cursor.old_end.get_or_insert(durable_end);
             }
@@ -710,7 +710,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
         if !self.is_ready {
             return;
         }
-        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.log(log));
+        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.served_log(log));
         let cursor = self.cursors.get(&log).copied().unwrap_or_default();
         if cursor.is_queued
             || cursor.awaits_skip
@@ -738,7 +738,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
 
     /// Announces `log` if the follower may be behind on it.
     fn announce(&mut self, store: &impl StoreView<L>, log: L) {
-        let (topology, LogInfo { id, durable_end, .. }) = (store.topology(), store.log(log));
+        let (topology, LogInfo { id, durable_end, .. }) = (store.topology(), store.served_log(log));
         let cursor = self.cursors.get(&log).copied().unwrap_or_default();
         let is_sibling = self.peer.is_local && topology.is_replica(self.peer.node, id.bucket);
         if self.is_ready
@@ -803,7 +803,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
             if !batches.is_empty() {
                 return Some((log, batches));
             }
-            let until = store.log(log).durable_end;
+            let until = store.served_log(log).durable_end;
             if next < until {
                 self.is_loading = true;
                 out.push(SourceOutput::Load { log, from: next, until, bytes });
@@ -816,7 +816,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
     /// Returns whether the next records of `log` would reduce its backlog, and no push is likely to wait for them.
     fn is_at_backlog(&self, store: &impl StoreView<L>, current_logs: &BTreeSet<L>, log: L) -> bool {
         let Some(&Cursor { next, backlog_end, .. }) = self.cursors.get(&log) else { return false };
-        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.log(log));
+        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.served_log(log));
         // A `LOCAL` push waits for a sibling, and an `ORDERED` push for any other datacenter.
         let is_awaited = || {
             let mut remote = topology
@@ -840,7 +840,7 @@ impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
     ) {
         let is_at_backlog = self.is_at_backlog(store, current_logs, log);
         let Some(cursor) = self.cursors.get_mut(&log) else { return };
-        let accepted_end = store.log(log).accepted_end;
+        let accepted_end = store.served_log(log).accepted_end;
         if is_at_backlog || cursor.is_at_old_record() {
             self.bulk_bytes_sent += bytes;
         } else if end < cursor.backlog_end && accepted_end > cursor.backlog_end + BACKLOG_GROWTH_MAX {
@@ -901,7 +901,7 @@ fn from_cache<L: Copy, C: BatchCache<L>>(
     bytes_max: usize,
 ) -> Vec<C::Batch> {
     let (mut batches, mut bytes, mut next) = (Vec::new(), 0, from);
-    let end = store.log(log).accepted_end;
+    let end = store.served_log(log).accepted_end;
     while next < end
         && bytes < bytes_max
         && let Some(batch) = cache.get(log, next)

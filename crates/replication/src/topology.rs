@@ -52,6 +52,11 @@ impl Topology {
         Self { me, local_datacenter, peers, holders }
     }
 
+    /// Returns whether each bucket has the same stores, in the same roles, as in `other`.
+    pub fn has_same_holders(&self, other: &Self) -> bool {
+        self.holders == other.holders
+    }
+
     /// Returns this store's node ID.
     pub fn me(&self) -> NodeId {
         self.me
@@ -216,6 +221,9 @@ pub trait StoreView<L> {
 
     /// Returns the local progress of `log`.
     fn log(&self, log: L) -> LogInfo;
+
+    /// Like [`Self::log`], but without the records that this store keeps from its followers.
+    fn served_log(&self, log: L) -> LogInfo;
 
     /// Returns the sequence after the last record of `log` that `peer` has acknowledged or announced as durable.
     fn acknowledged_by(&self, log: L, peer: NodeId) -> Sequence;

@@ -51,6 +51,7 @@ const RULES: &[Rule] = &[
     (replication::COPY_INDEX.path(), &[STORE], &[STORE]),
     (replication::COPY_LOG.path(), &[STORE], &[STORE]),
     (replication::FETCH_RECORD.path(), &[STORE], &[STORE]),
+    (replication::LIST_LOG_ENDS.path(), &[STORE], &[STORE]),
     (pop_peer::FORWARD_POP.path(), &[POP], &[POP]),
     (pop_peer::FORWARD_ACK.path(), &[POP], &[POP]),
     (pop_peer::DESCRIBE_DISPATCH.path(), &[POP], &[POP]),

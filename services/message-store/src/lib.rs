@@ -86,6 +86,7 @@ use rpc_context::copy_limit::CopyLimit;
 use rpc_context::diverged::DivergedGroups;
 use worker::status::StoreStats;
 use worker::{Worker, WorkerInit};
+use write::withholding::withhold_after_restart;
 
 pub use disk::journal::JournaledStorage;
 pub use disk::keys::COLUMN_FAMILIES;
@@ -116,9 +117,13 @@ pub fn start(
         ctx.map().member(me).ok_or(StartError::NotInMap(me))?;
         let journal = disk::recover::open(storage, options.journal_bytes.as_usize()).await?;
         let storage: Arc<dyn Storage> = Arc::new(journal.clone());
-        let (map, drained_in) = SavedRoles::load(&*storage, ctx.map()).await?;
-        let layout = Layout::new(map, me).ok_or(StartError::NotInMap(me))?;
-        let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
+        let SavedRoles { map, drained_in, has_same_witnesses } =
+            SavedRoles::load(&*storage, &ctx.map()).await?;
+        let layout = Layout::new(Arc::new(map), me).ok_or(StartError::NotInMap(me))?;
+        let mut recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
+        if has_same_witnesses {
+            withhold_after_restart(&ctx, &layout, &mut recovered.catalog).await;
+        }
         let (handle, inputs, wake) = WorkerHandle::new();
         let usage = TopicUsage::register(registry, options.metrics_topics_max);
         let metrics = Metrics::register(registry);
@@ -154,6 +159,7 @@ pub fn start(
             wake,
             layout,
             drained_in,
+            has_same_witnesses,
             recovered,
             stats: stats.clone(),
             usage,

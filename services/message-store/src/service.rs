@@ -10,11 +10,12 @@ use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
     DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, FindKeyRequest,
-    FindKeyResponse, FindTimestampRequest, FindTimestampResponse, MeasureStorageRequest,
-    MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse,
-    ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest, ReplicateResponse,
-    ResolveRequest, ResolveResponse, StartScrubRequest, StartScrubResponse, StoreFindTimeRequest,
-    StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
+    FindKeyResponse, FindTimestampRequest, FindTimestampResponse, ListLogEndsRequest, ListLogEndsResponse,
+    MeasureStorageRequest, MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest,
+    ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest,
+    ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest, StartScrubResponse,
+    StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse,
+    UploadRequest, UploadResponse,
 };
 
 use crate::convert;
@@ -22,7 +23,7 @@ use crate::describe;
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::hidden_logs::compaction::Supervisor;
-use crate::mailbox::input::{ChangeInput, MeasureInput, ReadInput};
+use crate::mailbox::input::{AppendInput, ChangeInput, MeasureInput, ReadInput};
 use crate::read::duplicates::Comparisons;
 use crate::read::{self, cold, times, timestamps};
 use crate::recovery::catchup;
@@ -224,6 +225,15 @@ impl ReplicationService for Server {
         responses: Responder<CopyLogResponse>,
     ) -> Result<(), StoreError> {
         catchup::logs::serve(&self.rpc, requests, responses).await
+    }
+
+    async fn list_log_ends(
+        &self,
+        _: CallContext,
+        request: ListLogEndsRequest,
+    ) -> Result<ListLogEndsResponse, StoreError> {
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.rpc.handle.request(|reply| AppendInput::ListLogEnds { request, reply }).await?)
     }
 
     /// Returns a record's batch to another store that is repairing it. If the local copy is corrupt too, returns no

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
     AcceptResult, Catalog, CatalogEffect, Dependency, IndexRun, LogNo, LogState, RowWrite, Run, StagedChange,
-    TopicIndex,
+    TopicIndex, Writer,
 };
 use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
-use trunkline_types::{Bucket, BucketRole, LogId, MessageId, NodeId, Sequence, TopicId};
+use trunkline_types::{Bucket, BucketRole, Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use self::waiting_pushes::WaitingPushes;
 use crate::disk::loader::Loader;
@@ -274,7 +274,30 @@ impl StoreState {
         let stored_end = self.acknowledgeable_end(state);
         let everywhere_end =
             state.everywhere_end(self.topology().local_datacenter(), self.layout.datacenters);
+        self.catalog.log_mut(log).expose(stored_end);
         self.emit(Effect::ReplicaProgress { log, stored_end, everywhere_end });
+    }
+
+    /// Updates the followers and the ordering group after a change in the withheld records of `log`.
+    pub(crate) fn on_shared_end_changed(&mut self, log: LogNo) {
+        self.mark_grown(log);
+        self.catalog_effects.push(CatalogEffect::Reportable(log));
+    }
+
+    /// Returns what `decide` computes from this store's view as a primary. `incarnation` is its current one.
+    pub(crate) fn as_writer<R>(&self, incarnation: Incarnation, decide: impl FnOnce(Writer<'_>) -> R) -> R {
+        decide(Writer {
+            node: self.me(),
+            incarnation,
+            datacenter: self.topology().local_datacenter(),
+            is_remote: &|node| self.is_remote(node),
+            stored_end: &|log: &LogState| self.stored_end(log),
+        })
+    }
+
+    /// Returns whether the store `node` is known to be in another datacenter.
+    pub(crate) fn is_remote(&self, node: NodeId) -> bool {
+        self.topology().peer(node).is_some_and(|peer| !peer.is_local)
     }
 
     /// Applies staged changes, and adds their rows to the next write. Orderings take effect immediately
@@ -369,6 +392,11 @@ impl StoreView<LogNo> for StoreState {
             closed: state.closed,
             ended: state.ended,
         }
+    }
+
+    fn served_log(&self, log: LogNo) -> LogInfo {
+        let state = self.catalog.log(log);
+        LogInfo { accepted_end: state.shared_end(), durable_end: state.shared_durable_end(), ..self.log(log) }
     }
 
     fn acknowledged_by(&self, log: LogNo, peer: NodeId) -> Sequence {

@@ -48,6 +48,7 @@ use crate::write::append::Primary;
 use crate::write::large::LargePayloads;
 use crate::write::replication::Replication;
 use crate::write::sequencing::Sequencer;
+use crate::write::withholding::Witnesses;
 
 /// The maximum number of inputs received in one batch.
 const INPUT_BATCH_MAX: usize = 256;
@@ -63,6 +64,8 @@ pub(crate) struct WorkerInit {
     /// The layout of the saved roles, with which the state was recovered.
     pub(crate) layout: Layout,
     pub(crate) drained_in: u64,
+    /// See [`Witnesses::are_unchanged`].
+    pub(crate) has_same_witnesses: bool,
     pub(crate) recovered: Recovered,
     pub(crate) stats: Arc<StoreStats>,
     pub(crate) usage: TopicUsage,
@@ -84,6 +87,7 @@ pub(crate) struct Worker {
     purger: Purger,
     sizes: TopicSizes,
     schedulers: Schedulers,
+    witnesses: Witnesses,
     /// The ID of the latest change in which this store was drained, or 0.
     drained_in: u64,
 
@@ -124,6 +128,7 @@ impl Worker {
             purger: Purger::new(metrics.clone(), &ctx.load),
             sizes: TopicSizes::new(&mut store, init.usage),
             schedulers: init.schedulers,
+            witnesses: Witnesses::recover(&store, init.has_same_witnesses),
             store,
             drained_in: init.drained_in,
             flush_timer: FlushTimer::new(ctx.batching.clone()),
@@ -236,7 +241,21 @@ impl Worker {
                 let _ = input.reply.send(());
             }
             Input::Repair(input) => repair::on_input(store, input),
-            Input::Replication(input) => self.replication.on_input(store, payloads, input),
+            Input::Replication(input) => {
+                match input {
+                    ReplicationInput::FollowerConnected { node, .. } => {
+                        self.primary.before_follower_connects(store, node)
+                    }
+                    ReplicationInput::SourceConnected { node, .. } => {
+                        self.primary.on_source(store, node, true)
+                    }
+                    ReplicationInput::SourceDisconnected { node } => {
+                        self.primary.on_source(store, node, false)
+                    }
+                    _ => {}
+                }
+                self.replication.on_input(store, payloads, input);
+            }
             Input::Sequencing(input) => {
                 self.sequencer.on_input(store, |group| self.catch_up.holds_back_events(group), input)
             }
@@ -442,6 +461,9 @@ impl Worker {
 
     fn each_second(&mut self) {
         self.primary.each_second(&mut self.store);
+        if self.witnesses.each_second(&mut self.store) {
+            self.save_roles();
+        }
         self.replication.remove_closed_followers(&mut self.store);
         self.sequencer.each_second(&mut self.store);
         self.route_effects();

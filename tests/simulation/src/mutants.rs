@@ -317,6 +317,10 @@ crate::named_enum! {
         StrandedWriteOrdered = "compaction: order a stranded write",
         /// Reports omit the expiry of a push at ORDERED, so it gets an ID after its producer has moved on.
         FailedWriteOrdered = "order a failed write behind later ones",
+        /// A restarted store gets no response from its witnesses, so it serves the records of failed pushes.
+        FailedLocalWriteServed = "serve a failed local write after a restart",
+        /// A primary learns nothing from its survey.
+        SurveyIgnored = "append without the records of a third replica's peers",
         /// A store accepts a conditional batch that was sent before the last write of another store.
         WriteInTransitAccepted = "compaction: accept a write that was overtaken in transit",
         /// Stores apply the trim of a compaction, but do not learn of its copies.
@@ -431,6 +435,8 @@ impl MutantHooks {
             Mutant::IgnoreEarlierIncarnations => {
                 Some(Arc::new(sessions::IgnoresEarlierIncarnations::default()))
             }
+            Mutant::FailedLocalWriteServed => Some(streams::edits_log_ends(|response| response.node = 0)),
+            Mutant::SurveyIgnored => Some(streams::edits_log_ends(|response| response.logs.clear())),
             Mutant::DependenciesUnreported => Some(Arc::new(sessions::IgnoresDependencies)),
             Mutant::EmptyLogsUnreported => Some(Arc::new(sessions::IgnoresEmptyLogs)),
             Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),

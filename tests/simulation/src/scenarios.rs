@@ -20,6 +20,7 @@ mod revoked_owner;
 mod setup;
 mod slow_clients;
 pub mod stranded_writes;
+mod third_replica;
 pub mod transactions;
 mod upgrade;
 mod webhooks;
@@ -80,6 +81,8 @@ pub enum Scenario {
     ShareGroup,
     /// Needs the real transport.
     SlowClients,
+    /// Needs two primaries that take turns.
+    ThirdReplica,
     /// Needs nodes with different binaries.
     Upgrade,
     /// Needs HTTP endpoints, and to know when a revoke has reached every server.
@@ -125,6 +128,7 @@ impl Scenario {
             Self::RevokedOwner => checks(check::ACCESS_FOLLOWS_POLICY, revoked_owner::run(setup)),
             Self::ShareGroup => checks(check::SHARE_GROUPS_LOSE_NOTHING, assigned_groups::share(setup)),
             Self::SlowClients => checks(check::SLOW_CLIENTS_ARE_BOUNDED, slow_clients::run(setup)),
+            Self::ThirdReplica => checks(PRODUCER_ORDER, third_replica::run(setup)),
             Self::Upgrade => checks(check::UPGRADES_ARE_SAFE, upgrade::run(setup)),
             Self::Webhooks => checks(check::ACCESS_FOLLOWS_POLICY, webhooks::run(setup)),
             Self::WrongClocks => checks(check::NOTHING_IS_EARLY, wrong_clocks::run(setup)),

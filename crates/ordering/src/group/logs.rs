@@ -38,7 +38,8 @@ pub struct OpenLog {
     /// The earlier log whose records must get their IDs first.
     pub dependency: LogDependency,
     /// The position after the log's last record, as the writer's next log states it in its [`Predecessor`], and the
-    /// Raft index at which the group recorded that. `None` until the group knows that next log.
+    /// Raft index at which the group recorded that. `None` until the group knows that next log. Records beyond it are those
+    /// of failed pushes, and get IDs only if they have reached another store.
     pub declared_end: Option<(Sequence, u64)>,
     /// The topic and producer of the record before `first_unordered`. An entry can refer to them with
     /// [`RunKind::Continuation`](super::RunKind::Continuation).
@@ -133,7 +134,7 @@ impl LogTable {
     /// index.
     pub(super) fn closable_from(&self, log: &LogId) -> Option<u64> {
         let open = self.find(log)?;
-        let by_successor = open.declared_end.filter(|&(end, _)| open.first_unordered == end);
+        let by_successor = open.declared_end.filter(|&(end, _)| open.first_unordered >= end);
         self.incarnation_ended_at(log).into_iter().chain(by_successor.map(|(_, at)| at)).min()
     }
 

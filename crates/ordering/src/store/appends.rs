@@ -219,10 +219,17 @@ impl<T: Copy + Ord> PendingAppends<T> {
     }
 
     /// Drops, without a response, the pushes whose deadline has passed or for which `is_cancelled` returns
-    /// `true`.
-    pub fn expire(&mut self, now: Duration, is_cancelled: impl Fn(&T) -> bool) {
-        self.waiting
-            .retain(|waiting| !waiting.done && waiting.deadline > now && !is_cancelled(&waiting.push));
+    /// `true`. Returns the position after their last record, or `None` if it has dropped none.
+    pub fn expire(&mut self, now: Duration, is_cancelled: impl Fn(&T) -> bool) -> Option<Sequence> {
+        let mut failed_end = None;
+        self.waiting.retain(|waiting| {
+            let has_failed = !waiting.done && (waiting.deadline <= now || is_cancelled(&waiting.push));
+            if has_failed {
+                failed_end = Some(waiting.end);
+            }
+            !waiting.done && !has_failed
+        });
+        failed_end
     }
 
     /// Returns the indexes of the ranges whose last record is in `from..to`.
@@ -438,7 +445,8 @@ mod tests {
     #[test]
     fn expired_pushes_get_no_response() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.expire(Duration::from_secs(1), |&push| push == 'b');
+        assert_eq!(appends.expire(Duration::from_secs(1), |_| false), None);
+        assert_eq!(appends.expire(Duration::from_secs(1), |&push| push == 'b'), Some(Sequence(4)));
         assert_eq!(appends.len(), 2);
         appends.expire(LATE, |_| false);
         appends.stored(Sequence(9), &mut out);

@@ -34,16 +34,34 @@ impl std::fmt::Debug for Writer<'_> {
 }
 
 impl Writer<'_> {
-    /// Returns the end of the records of `log` that a new batch must not overtake, as far as the catalog shows it.
+    /// Returns the end of this store's records of `log` that a new batch must not overtake.
     ///
     /// A large record counts only once it may have been acknowledged. Until then, its payload has one copy for a long time.
-    fn protected_end(&self, log: &LogState) -> Sequence {
-        let is_own = (log.log_id.node, log.log_id.incarnation) == (self.node, self.incarnation);
+    fn held_end(&self, log: &LogState) -> Sequence {
         match log.log_id.lane {
-            Lane::LARGE if is_own => (self.stored_end)(log),
-            Lane::LARGE => log.durable_end().max(log.remote_end(self.datacenter)),
-            _ => log.accepted_end().max(log.remote_end(self.datacenter)),
+            Lane::LARGE if self.writes(log) => (self.stored_end)(log),
+            Lane::LARGE => log.shared_durable_end(),
+            _ => log.shared_end(),
         }
+    }
+
+    /// Like [`Self::held_end`], but includes the records that only other datacenters are known to have.
+    fn protected_end(&self, log: &LogState) -> Sequence {
+        if log.log_id.lane == Lane::LARGE && self.writes(log) {
+            return self.held_end(log);
+        }
+        self.held_end(log).max(log.remote_end(self.datacenter))
+    }
+
+    fn writes(&self, log: &LogState) -> bool {
+        (log.log_id.node, log.log_id.incarnation) == (self.node, self.incarnation)
+    }
+
+    /// Returns this store's unordered records of `bucket` that another primary must not overtake.
+    pub fn held_records(&self, logs: &LogCatalog, bucket: Bucket) -> Vec<LogPrefix> {
+        let open = logs.of_bucket(bucket).filter(|log| log.closed.is_none());
+        let unordered = open.filter(|log| self.held_end(log) > log.staged_end());
+        unordered.map(|log| LogPrefix { log: log.log_id, end: self.held_end(log) }).collect()
     }
 }
 
@@ -63,7 +81,7 @@ struct Declared {
 /// [`Self::declare`] if it is appended.
 #[derive(Clone, Debug, Default)]
 pub struct DependencyPlanner {
-    /// The ends up to which other primaries have acknowledged their logs, according to push servers.
+    /// The ends up to which other primaries may have acknowledged their logs, according to push servers and other stores.
     acknowledged: BTreeMap<LogId, Sequence>,
     /// A log is slow until it is ordered up to this end.
     slow_below: BTreeMap<LogId, Sequence>,
@@ -72,7 +90,7 @@ pub struct DependencyPlanner {
 }
 
 impl DependencyPlanner {
-    /// Notes that another primary has acknowledged these records. This store can lack them if it is new to the bucket,
+    /// Notes that another primary may have acknowledged these records. This store can lack them if it is new to the bucket,
     /// or is the datacenter's third replica.
     pub fn on_acknowledged(&mut self, prefix: LogPrefix) {
         let end = self.acknowledged.entry(prefix.log).or_default();

@@ -97,6 +97,10 @@ pub struct LogState {
     durable_end: Sequence,
     staged_end: Sequence,
     ordered_end: Sequence,
+    /// The records below this sequence may have been acknowledged, or are known to be on another store.
+    exposed_end: Sequence,
+    /// See [`Self::withhold`].
+    is_withholding: bool,
     runs: RunWindow,
     topic_ends: TopicEnds,
     /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
@@ -118,6 +122,8 @@ impl LogState {
             durable_end: Sequence::FIRST,
             staged_end: Sequence::FIRST,
             ordered_end: Sequence::FIRST,
+            exposed_end: Sequence::FIRST,
+            is_withholding: false,
             runs: RunWindow::new(Sequence::FIRST, REPORT_RUNS_PER_LOG_MAX * 2),
             topic_ends: TopicEnds::default(),
             waiting: BTreeMap::new(),
@@ -167,6 +173,45 @@ impl LogState {
     /// has got an ID or was discarded.
     pub fn ordered_end(&self) -> Sequence {
         self.ordered_end
+    }
+
+    /// Returns the log position from which on no record has been acknowledged, ordered, or seen on another store.
+    pub fn exposed_end(&self) -> Sequence {
+        self.exposed_end.max(self.staged_end)
+    }
+
+    /// Notes that the records before position `end` may have been acknowledged, or that another store has them.
+    pub fn expose(&mut self, end: Sequence) {
+        self.exposed_end = self.exposed_end.max(end);
+    }
+
+    /// Stops replicating and reporting the records from [`Self::exposed_end`] on, because their pushes have failed (I13). The
+    /// log must not get further records.
+    ///
+    /// To all other nodes, the records are as if a crash had lost them, so the group closes the log before them. They stay on
+    /// disk until then, because another store can turn out to have some, and this copy may already count for their IDs.
+    pub fn withhold(&mut self) {
+        self.is_withholding = true;
+    }
+
+    /// Reverses [`Self::withhold`].
+    pub fn release(&mut self) {
+        self.is_withholding = false;
+    }
+
+    /// Returns `true` from [`Self::withhold`] until the log is released or closed.
+    pub fn is_withholding(&self) -> bool {
+        self.is_withholding
+    }
+
+    /// Returns [`Self::accepted_end`] without the withheld records.
+    pub fn shared_end(&self) -> Sequence {
+        if self.is_withholding { self.accepted_end.min(self.exposed_end()) } else { self.accepted_end }
+    }
+
+    /// Returns [`Self::durable_end`] without the withheld records.
+    pub fn shared_durable_end(&self) -> Sequence {
+        self.durable_end.min(self.shared_end())
     }
 
     /// Returns the number of the log's messages that are known to have got an ID or been discarded, but are not on this
@@ -244,7 +289,7 @@ impl LogState {
     /// be deleted.
     pub(super) fn close(&mut self, end: Sequence) -> bool {
         self.closed = Some(end);
-        self.ended = true;
+        (self.ended, self.is_withholding) = (true, false);
         let beyond = self.accepted_end > end;
         self.accepted_end = self.accepted_end.min(end);
         self.durable_end = self.durable_end.min(end);
@@ -280,6 +325,7 @@ impl LogState {
         datacenter: Option<u16>,
         end: Sequence,
     ) -> bool {
+        self.expose(end);
         let acks = self.stores.entry(store).or_insert(PeerAcks {
             counter,
             end: Sequence::FIRST,
@@ -325,6 +371,7 @@ impl LogState {
     /// Notes that the log's messages before position `end` are on disk in the datacenter with the index `datacenter`.
     /// Returns `true` if that is more than was known before.
     pub fn record_datacenter_ack(&mut self, datacenter: u16, end: Sequence) -> bool {
+        self.expose(end);
         let current = self.datacenters.entry(datacenter).or_insert(Sequence::FIRST);
         let moved = end > *current;
         *current = (*current).max(end);
@@ -401,6 +448,23 @@ mod tests {
         ] {
             assert_eq!(log.accept(Sequence(from), count), expected, "{from}+{count}");
         }
+    }
+
+    #[test]
+    fn withholds_only_records_that_nobody_else_knows_of() {
+        let mut log = log();
+        log.accept(Sequence(1), 9);
+        log.written(Sequence(9));
+        log.expose(Sequence(2));
+        log.withhold();
+        assert_eq!(log.shared_end(), Sequence(2));
+        log.stage_ordered(Sequence(4));
+        assert_eq!(log.shared_end(), Sequence(4));
+        log.record_store_ack(NodeId(2), 1, None, Sequence(6));
+        log.retain_stores(|_| false);
+        assert_eq!(log.shared_end(), Sequence(6));
+        log.record_datacenter_ack(1, Sequence(12));
+        assert_eq!((log.shared_end(), log.shared_durable_end()), (Sequence(10), Sequence(9)));
     }
 
     #[test]

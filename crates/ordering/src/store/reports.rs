@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{LogId, MessageId, Ordinal, Sequence, TopicId};
 
 use super::catalog::Catalog;
 use super::log::{LogNo, LogState};
@@ -70,18 +70,18 @@ impl Reporter {
         }
     }
 
-    /// Includes the ended logs that the group does not know in the next report, even if they have no durable record.
-    /// The group can close only a log that it knows. Call it once per second.
+    /// Includes the logs that the group must learn of in the next report, even if they have no durable record. Call it once
+    /// per second.
     pub fn touch_ended(&mut self, catalog: &Catalog) {
         let logs = catalog.logs().unfinished_in(self.group);
-        logs.filter(|&log| is_ended_and_unknown(catalog.log(log))).for_each(|log| self.touch(log));
+        logs.filter(|&log| must_be_opened(catalog, catalog.log(log))).for_each(|log| self.touch(log));
     }
 
     /// Returns whether `log` has durable records that have neither an ID nor been reported.
     pub fn has_unreported(&self, catalog: &Catalog, log: LogNo) -> bool {
         catalog.logs().get(log).is_some_and(|log| {
             let reported = self.reported.get(&log.log_id).map_or(Sequence(0), |ends| ends.durable_end);
-            log.durable_end() > reported.max(log.ordered_end())
+            log.shared_durable_end() > reported.max(log.ordered_end())
         })
     }
 
@@ -133,9 +133,9 @@ impl Reporter {
         if log.closed.is_some() {
             return None; // Its last report stays in the session and the digest until it is complete.
         }
-        let (durable_end, ordered) = (log.durable_end(), log.ordered_end());
+        let (durable_end, ordered) = (log.shared_durable_end(), log.ordered_end());
         let before = self.reported.get(&log.log_id).copied();
-        if before.is_none() && durable_end <= ordered && !is_ended_and_unknown(log) {
+        if before.is_none() && durable_end <= ordered && !must_be_opened(catalog, log) {
             return None;
         }
         let from = before.map_or(ordered, |ends| ends.runs_end.max(ordered));
@@ -173,8 +173,15 @@ impl Reporter {
     }
 }
 
-fn is_ended_and_unknown(log: &LogState) -> bool {
-    log.ended && !log.is_known_to_group()
+/// Returns whether the group needs to know `log` in order to close a log. It closes only logs that it knows, and learns from
+/// a log's successor that it has ended.
+fn must_be_opened(catalog: &Catalog, log: &LogState) -> bool {
+    let follows_withheld_records = || {
+        let before = log.predecessor.map(|before| LogId { ordinal: Ordinal(before.ordinal), ..log.log_id });
+        let before = before.and_then(|before| catalog.logs().find(&before));
+        before.is_some_and(|before| catalog.log(before).is_withholding())
+    };
+    !log.is_known_to_group() && (log.ended || follows_withheld_records())
 }
 
 /// Selects the topics for the summary that a store sends to a Raft leader once per second. For each, the summary states

@@ -44,7 +44,7 @@ impl UnknownTopics {
             if !catalog.is_indexed(log.log_id.bucket) {
                 continue;
             }
-            let (runs, _) = log.runs().slice(log.ordered_end(), log.durable_end(), 1);
+            let (runs, _) = log.runs().slice(log.ordered_end(), log.shared_durable_end(), 1);
             let is_unknown = |topic| catalog.topic(topic).is_none() && !catalog.topics().is_deleted(topic);
             let Some(first) = runs.first().filter(|first| is_unknown(first.topic.base())) else {
                 continue;

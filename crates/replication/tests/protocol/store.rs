@@ -119,6 +119,10 @@ impl StoreView<NodeId> for Store {
         self.logs.keys().copied()
     }
 
+    fn served_log(&self, log: NodeId) -> LogInfo {
+        self.log(log)
+    }
+
     fn log(&self, log: NodeId) -> LogInfo {
         self.logs[&log]
     }

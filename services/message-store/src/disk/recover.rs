@@ -276,27 +276,32 @@ pub(crate) struct SavedRoles {
     pub(crate) map: ClusterMap,
     /// The ID of the latest change in which the store was drained, or 0.
     pub(crate) drained_in: u64,
+    /// Whether the stores of `map` are the only ones that can have acknowledged this store's unordered records.
+    #[serde(default)]
+    pub(crate) has_same_witnesses: bool,
 }
 
 impl SavedRoles {
     /// Adds the row to `batch`.
-    pub(crate) fn put(batch: &mut Batch, map: &ClusterMap, drained_in: u64) {
-        let row = Self { map: map.without_policy(), drained_in };
-        batch.put(keys::META, keys::roles_key(), serde_json::to_vec(&row).expect("a map is valid JSON"));
+    pub(crate) fn put(&self, batch: &mut Batch) {
+        batch.put(keys::META, keys::roles_key(), serde_json::to_vec(self).expect("a map is valid JSON"));
     }
 
-    /// Returns the map with which the store must recover its state, and `drained_in`. A new store uses `node_map`.
+    /// Returns the roles with which the store must recover its state. A new store uses `node_map`. The result has the
+    /// access policy if that is the saved map.
     ///
     /// # Errors
     /// Returns a [`StartError`] if the row is unreadable.
-    pub(crate) async fn load(
-        storage: &dyn Storage,
-        node_map: Arc<ClusterMap>,
-    ) -> Result<(Arc<ClusterMap>, u64), StartError> {
-        let Some(value) = storage.get(keys::META, keys::roles_key()).await? else { return Ok((node_map, 0)) };
+    pub(crate) async fn load(storage: &dyn Storage, node_map: &ClusterMap) -> Result<Self, StartError> {
+        let Some(value) = storage.get(keys::META, keys::roles_key()).await? else {
+            return Ok(Self { map: node_map.clone(), drained_in: 0, has_same_witnesses: false });
+        };
         let saved: Self = serde_json::from_slice(&value).map_err(|_| StartError::Corrupt("meta"))?;
-        let map = if saved.map.version == node_map.version { node_map } else { Arc::new(saved.map) };
-        Ok((map, saved.drained_in))
+        Ok(if saved.map.version == node_map.version {
+            Self { map: node_map.clone(), ..saved }
+        } else {
+            saved
+        })
     }
 }
 

@@ -20,7 +20,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error::{RepairError, StoreError, WorkerStopped};
-use crate::mailbox::input::AppendInput;
+use crate::mailbox::input::{AppendFrame, AppendInput};
 use crate::mailbox::stream_queue::StreamRx;
 use crate::rpc_context::RpcContext;
 use crate::write::large::upload::{UploadGuard, copy_local};
@@ -103,7 +103,7 @@ pub(crate) async fn append(
     let batches = vec![TaggedBatch { tag, batch: Some(batch), level, upload, ..TaggedBatch::default() }];
     let ((tx, responses), stream) = (rpc.handle.stream_queue(), rpc.handle.next_stream_id());
     rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
-    rpc.handle.send(AppendInput::Append { stream, batches, permit }).await?;
+    rpc.handle.send(AppendInput::Append(AppendFrame { stream, batches, permit })).await?;
     Ok(Appended { first: tag, count, responses, results: Vec::new().into_iter() })
 }
 

@@ -13,12 +13,14 @@ use trunkline_ordering::store::{CopiedTopic, Discarded, Hold, IndexRun, LogNo};
 use trunkline_ports::{Batch, Span};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{
-    Bucket, Incarnation, IntervalSet, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId,
+    Bucket, Incarnation, IntervalSet, LogId, LogPrefix, MessageId, NodeId, ProducerId, ProducerSeq, Sequence,
+    TopicId,
 };
 use trunkline_wire::internal::{
-    self, AppendResponse, IncarnationsEnded, MeasureStorageResponse, PollStoreResponse, ReadRequest,
-    ReadResponse, ReplicateRequest, ReplicateResponse, SessionRequests, StoreFindTopicRequest,
-    StoreFindTopicResponse, TaggedBatch, TaggedRead, TopicDescription, TopicQuery, session_response,
+    self, AppendResponse, IncarnationsEnded, ListLogEndsRequest, ListLogEndsResponse, MeasureStorageResponse,
+    PollStoreResponse, ReadRequest, ReadResponse, ReplicateRequest, ReplicateResponse, SessionRequests,
+    StoreFindTopicRequest, StoreFindTopicResponse, TaggedBatch, TaggedRead, TopicDescription, TopicQuery,
+    session_response,
 };
 
 use crate::disk::index_cursors::LocalIndex;
@@ -31,13 +33,26 @@ use crate::error::StoreError;
 use crate::mailbox::disk_permits::DiskReadPermit;
 use crate::mailbox::stream_queue::StreamTx;
 
-/// A message from a push server's append or upload stream.
+/// The verified batches of one message on an append stream.
+#[derive(Debug)]
+pub(crate) struct AppendFrame {
+    pub(crate) stream: u64,
+    pub(crate) batches: Vec<TaggedBatch>,
+    /// Holds their queue capacity until they are durable.
+    pub(crate) permit: OwnedSemaphorePermit,
+}
+
+/// A message for the primary role.
 #[derive(Debug)]
 pub(crate) enum AppendInput {
     /// A push server opened an append stream.
     Opened { stream: u64, tx: StreamTx<AppendResponse> },
-    /// Appends verified batches. `permit` holds their queue capacity until they are durable.
-    Append { stream: u64, batches: Vec<TaggedBatch>, permit: OwnedSemaphorePermit },
+    /// Appends batches.
+    Append(AppendFrame),
+    /// A survey has ended with these responses of other stores.
+    Surveyed(Vec<(NodeId, Option<Vec<LogPrefix>>)>),
+    /// Answers the survey of another store.
+    ListLogEnds { request: ListLogEndsRequest, reply: oneshot::Sender<ListLogEndsResponse> },
     /// Registers an upload and returns its payload number.
     BeginUpload { header: UploadHeader, reply: oneshot::Sender<Result<PayloadNo, StoreError>> },
 }

@@ -56,7 +56,7 @@ impl Worker {
         let is_drained = catalog.logs().in_memory().all(|log| {
             let state = catalog.log(log);
             !is_left(state.log_id.bucket)
-                || (state.ordered_end() >= state.accepted_end()
+                || (state.ordered_end() >= state.shared_end()
                     && !self.primary.waits_below(log, state.accepted_end()))
         });
         if is_drained {
@@ -79,6 +79,7 @@ impl Worker {
         let Some(layout) = Layout::new(map, self.store.me()) else { return };
         let was_drained = self.is_drained();
         let before = self.store.set_layout(layout);
+        self.witnesses.on_layout_changed(&mut self.store, &before.topology, self.ctx.identity.incarnation);
         self.save_roles();
         self.primary.on_layout_changed(&self.store, &before);
         self.payloads.on_layout_changed(&mut self.store);
@@ -94,9 +95,13 @@ impl Worker {
 
     /// Adds the roles to the next write. Writes complete in order, so the roles are durable before any record that the
     /// store accepts under them.
-    fn save_roles(&mut self) {
-        let store = &mut self.store;
-        store.batcher.edit_batch(|batch| SavedRoles::put(batch, &store.layout.map, self.drained_in));
+    pub(super) fn save_roles(&mut self) {
+        let roles = SavedRoles {
+            map: self.store.layout.map.without_policy(),
+            drained_in: self.drained_in,
+            has_same_witnesses: self.witnesses.are_unchanged(),
+        };
+        self.store.batcher.edit_batch(|batch| roles.put(batch));
     }
 }
 

@@ -6,13 +6,13 @@ mod origin_logs;
 mod recent_digests;
 mod stopped;
 pub(crate) mod stream;
+mod survey;
 mod wan_linger;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
@@ -23,6 +23,7 @@ use trunkline_ordering::store::{
     PendingAppends, Run, latest_writer,
 };
 use trunkline_ports::{NodeContext, Span};
+use trunkline_replication::Topology;
 use trunkline_types::limits::{DEADLINE_MAX, STRANDED_AFTER};
 use trunkline_types::{Bucket, IntervalSet, Lane, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
@@ -35,18 +36,21 @@ use self::delays::Delays;
 use self::origin_logs::{Destination, OriginLogs};
 use self::recent_digests::{Comparison, RecentDigests};
 use self::stopped::{Flow, StoppedFlows, producer_flow};
+use self::survey::Surveys;
 use self::wan_linger::WanLinger;
 use crate::convert;
 use crate::disk::log_batch::LogBatch;
 use crate::error::StoreError;
 use crate::layout::Layout;
-use crate::mailbox::input::AppendInput;
+use crate::mailbox::Contacts;
+use crate::mailbox::input::{AppendFrame, AppendInput};
 use crate::mailbox::stream_queue::StreamTx;
 use crate::metrics::Metrics;
 use crate::rpc_context::RpcContext;
 use crate::rpc_context::diverged::DivergedGroups;
 use crate::state::StoreState;
 use crate::write::large::LargePayloads;
+use crate::write::log_ends::{self, LogEnds};
 
 /// See [`Primary::sibling_late_until`].
 const SIBLING_LATE_FOR: Duration = Duration::from_secs(1);
@@ -80,12 +84,18 @@ pub(crate) struct Primary {
     diverged: DivergedGroups,
     metrics: Metrics,
     logs: OriginLogs,
+    surveys: Surveys,
+    contacts: Contacts,
+    /// The value of [`Contacts::isolations`] under which the streams were opened.
+    isolations: u64,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     /// A client stream is identified by its Append stream and its flow.
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
     foreign: ForeignWrites,
     recent: RecentDigests,
     streams: BTreeMap<u64, AppendStream>,
+    /// The highest ID of a stream that was closed when records were withheld. The queued batches of such a stream are dropped.
+    failed_through: u64,
     /// Streams that have unsent results, or lack the count of foreign writes.
     streams_with_results: BTreeSet<u64>,
     waiting: usize,
@@ -98,11 +108,14 @@ pub(crate) struct Primary {
 
 impl Primary {
     pub(crate) fn new(rpc: &RpcContext, shutdown: Shutdown, buckets: usize) -> Self {
-        let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
+        let RpcContext { ctx, handle, diverged, metrics, .. } = rpc.clone();
         Self {
             wan_linger: WanLinger::new(&ctx.batching),
             sibling_late_until: Duration::ZERO,
             logs: OriginLogs::new(ctx.clone(), buckets),
+            contacts: handle.contacts.clone(),
+            isolations: 0,
+            surveys: Surveys::new(ctx.clone(), handle),
             ctx,
             shutdown,
             diverged,
@@ -112,6 +125,7 @@ impl Primary {
             foreign: ForeignWrites::default(),
             recent: RecentDigests::new(),
             streams: BTreeMap::new(),
+            failed_through: 0,
             streams_with_results: BTreeSet::new(),
             waiting: 0,
             spans: PushSpans::new(),
@@ -125,6 +139,7 @@ impl Primary {
         payloads: &mut LargePayloads,
         input: AppendInput,
     ) {
+        self.close_streams_after_isolation(store);
         match input {
             AppendInput::Opened { stream, tx } => {
                 let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
@@ -133,8 +148,14 @@ impl Primary {
                     self.streams_with_results.insert(stream);
                 }
             }
-            AppendInput::Append { stream, batches, permit } => {
-                self.append(store, payloads, stream, batches, permit)
+            AppendInput::Append(frame) => {
+                if let Some(frame) = self.surveys.admit(store, frame) {
+                    self.append(store, payloads, frame);
+                }
+            }
+            AppendInput::Surveyed(responses) => self.on_surveyed(store, payloads, &responses),
+            AppendInput::ListLogEnds { request, reply } => {
+                let _ = reply.send(log_ends::list(store, self.ctx.identity.incarnation, &request));
             }
             AppendInput::BeginUpload { header, reply } => {
                 let admitted = self.admit(store, header.topic);
@@ -143,11 +164,58 @@ impl Primary {
         }
     }
 
+    fn on_surveyed(&mut self, store: &mut StoreState, payloads: &mut LargePayloads, responses: &[LogEnds]) {
+        let prefixes = responses.iter().flat_map(|(_, ends)| ends.iter().flatten());
+        for &prefix in prefixes.filter(|prefix| !store.is_remote(prefix.log.node)) {
+            if store.catalog.holds(prefix.log.bucket) {
+                self.logs.on_acknowledged(prefix);
+            }
+        }
+        for frame in self.surveys.on_done(store, responses) {
+            self.append(store, payloads, frame);
+        }
+    }
+
+    /// Notes that the replication stream from the store `node` has opened or ended.
+    pub(crate) fn on_source(&mut self, store: &StoreState, node: NodeId, is_open: bool) {
+        self.surveys.on_source(store, node, is_open);
+    }
+
+    /// Closes the streams that were open before an isolation. Their push servers may have failed the batches that are still in
+    /// the sockets, and have continued through another store (I13).
+    fn close_streams_after_isolation(&mut self, store: &StoreState) {
+        let isolations = self.contacts.isolations();
+        if std::mem::replace(&mut self.isolations, isolations) != isolations
+            && !store.topology().peers().is_empty()
+        {
+            self.streams.clear();
+        }
+    }
+
+    /// Keeps the records of failed pushes from the connecting follower `node`, if no other store has them (I13).
+    pub(crate) fn before_follower_connects(&mut self, store: &mut StoreState, node: NodeId) {
+        self.close_streams_after_isolation(store);
+        self.expire_pushes(store.now());
+        // A sibling that has stayed connected has received the records, even if it has not acknowledged them yet.
+        let is_alone = |topology: &Topology, bucket: Bucket| {
+            let siblings = topology.replicas(bucket).map(|replica| replica.node);
+            let mut siblings = siblings.filter(|&other| other != topology.me() && topology.is_local(other));
+            siblings.all(|sibling| sibling == node || self.surveys.is_absent(sibling))
+        };
+        if self.logs.withhold_failed(store, is_alone) {
+            // Pushes that still wait can be among those records, and their streams must not continue behind the gap.
+            self.failed_through = self.streams.keys().copied().fold(self.failed_through, u64::max);
+            self.streams.clear();
+            self.expire_pushes(store.now());
+        }
+    }
+
     /// Ends the current logs of the buckets of which this store is no longer a replica. Their waiting pushes still get
     /// their results, for the replicas and datacenters of the new layout.
     pub(crate) fn on_layout_changed(&mut self, store: &StoreState, before: &Layout) {
         let layout = &store.layout;
         self.logs.on_layout_changed(store);
+        self.surveys.on_layout_changed(store, &before.topology);
         let is_counted = |name| before.map.datacenter(name).is_some();
         if !layout.map.datacenters.iter().all(|datacenter| is_counted(&datacenter.name)) {
             self.appends.values_mut().for_each(PendingAppends::reset_everywhere);
@@ -157,7 +225,7 @@ impl Primary {
     /// Returns the number of pushes that are waiting for a result. It is at least 1 while records linger, so that a
     /// shutdown does not leave them in this datacenter.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.max(self.wan_linger.due().is_some().into())
+        (self.waiting + self.surveys.waiting()).max(self.wan_linger.due().is_some().into())
     }
 
     /// Returns whether the limit on waiting pushes has been reached.
@@ -170,14 +238,11 @@ impl Primary {
         self.appends.get(&log).is_some_and(|appends| appends.has_pending_below(end))
     }
 
-    fn append(
-        &mut self,
-        store: &mut StoreState,
-        payloads: &mut LargePayloads,
-        stream: u64,
-        batches: Vec<TaggedBatch>,
-        permit: OwnedSemaphorePermit,
-    ) {
+    fn append(&mut self, store: &mut StoreState, payloads: &mut LargePayloads, frame: AppendFrame) {
+        let AppendFrame { stream, batches, permit } = frame;
+        if stream <= self.failed_through && !self.streams.contains_key(&stream) {
+            return;
+        }
         let now = store.now();
         self.ctx.batching.record_traffic(batches.len());
         let is_urgent = !store.layout.has_wan
@@ -572,6 +637,7 @@ impl Primary {
 
     /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
     pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
+        self.close_streams_after_isolation(store);
         self.delays.measure(store, wan_delay, &self.ctx.load);
         let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
         self.streams_with_results.retain(|id| {
@@ -589,16 +655,21 @@ impl Primary {
         });
     }
 
-    /// Drops pushes that have timed out or whose stream has closed.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
         self.logs.each_second(store);
         let stopped = self.conditional.drop_missed(&mut store.catalog);
         self.stop_flows(stopped);
-        let now = store.now();
+        self.expire_pushes(store.now());
+    }
+
+    /// Drops pushes that have timed out or whose stream has closed.
+    fn expire_pushes(&mut self, now: Duration) {
         self.streams.retain(|_, stream| !stream.tx.is_closed());
         let streams = &self.streams;
-        for appends in self.appends.values_mut() {
-            appends.expire(now, |push| !streams.contains_key(&push.stream));
+        for (&log, appends) in &mut self.appends {
+            if let Some(end) = appends.expire(now, |push| !streams.contains_key(&push.stream)) {
+                self.logs.on_push_failed(log, end);
+            }
         }
         self.spans.expire(now, |push| !streams.contains_key(&push.stream));
         self.appends.retain(|_, appends| !appends.is_empty());

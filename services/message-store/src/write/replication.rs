@@ -548,7 +548,11 @@ impl Replication {
                 (Sequence(number(cursor.next, "next")?), Sequence(number(cursor.on_disk, "on_disk")?));
             if let Some(log) = store.catalog.logs().find(&name) {
                 self.source.on_cursor(node, log, next);
-                self.on_follower_durable_end(store, node, counter, log, on_disk)?;
+                self.source
+                    .check_durable_end(store, node, log, on_disk)
+                    .map_err(FollowerError::RolledBack)?;
+                let served_end = Sequence(on_disk.0.saturating_sub(cursor.withheld)).max(Sequence::FIRST);
+                self.on_peer_progress(store, node, counter, log, served_end);
             }
         }
         for ack in frame.on_disk {
@@ -633,18 +637,6 @@ impl Replication {
             self.source.advance_cursor(node, counter, log, end);
             return Ok(());
         }
-        self.on_follower_durable_end(store, node, counter, log, end)
-    }
-
-    /// Handles a follower's durable end of a log that is open there, and checks it for a rollback.
-    fn on_follower_durable_end(
-        &mut self,
-        store: &mut StoreState,
-        node: NodeId,
-        counter: u32,
-        log: LogNo,
-        end: Sequence,
-    ) -> Result<(), FollowerError> {
         self.source.check_durable_end(store, node, log, end).map_err(FollowerError::RolledBack)?;
         self.on_peer_progress(store, node, counter, log, end);
         Ok(())

@@ -2,7 +2,7 @@
 //! datacenter after the response to the earlier one. The publisher, the size and the ack level do not matter.
 //!
 //! Cuts, crashes and changes of the primary excuse nothing. The order is given up only if the push server has restarted, and
-//! the next primary can be a store that has lost its disk or is new to the bucket.
+//! the next primary is new to the bucket and cannot reach a store that has the earlier message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,16 +68,20 @@ fn ordered_pushes(record: &RunRecord) -> BTreeMap<(usize, usize), Vec<Ordered<'_
     pushes
 }
 
-/// Returns whether the primary of `later` could not know of `earlier`: the push server has restarted, and so forgotten its
-/// acknowledgement, and a store of the datacenter is new to the bucket or has lost the message.
+/// Returns whether the primary of `later` could not know of `earlier`. The push server has restarted, and so forgotten its
+/// acknowledgement. A store of the datacenter is new to the bucket or has lost the message, and a further fault has hit its stores.
 fn is_untraceable(record: &RunRecord, earlier: &Ordered<'_>, later: &PushAttempt) -> bool {
     let name = &record.deployment.names[later.datacenter];
-    let faults = || record.faults.iter().filter(|fault| fault.overlaps(earlier.acknowledged, later.sent));
-    let hits_push_server =
-        |fault: &Fault| fault.nodes.iter().any(|node| node.starts_with(&format!("{name}-push-")));
-    let may_lack = record.deployment.is_switching(earlier.acknowledged, later.sent)
-        || faults().any(|fault| fault.kind.destroys_records() && fault.touches(name));
-    may_lack && faults().any(hits_push_server)
+    let (from, until) = (earlier.acknowledged, later.ended.unwrap_or(later.sent));
+    let faults = || record.faults.iter().filter(|fault| fault.overlaps(from, until));
+    let hits = |fault: &Fault, role: &str| {
+        fault.nodes.iter().any(|node| node.starts_with(&format!("{name}-{role}-")))
+    };
+    let destroys = |fault: &Fault| fault.kind.destroys_records() && fault.touches(name);
+    let is_switching = record.deployment.is_switching(from, until);
+    let store_faults = faults().filter(|fault| hits(fault, "message-store") || destroys(fault)).count();
+    let may_lack = is_switching || faults().any(destroys);
+    may_lack && store_faults + usize::from(is_switching) > 1 && faults().any(|fault| hits(fault, "push"))
 }
 
 #[cfg(test)]
@@ -130,8 +134,10 @@ mod tests {
         crash(&mut record, "nyc-push-1");
         assert_eq!(check(&record).len(), 1, "the sibling has it");
         record.faults[0].kind = FaultKind::DiskLost;
+        assert_eq!(check(&record).len(), 1, "the sibling reports it");
+        crash(&mut record, "nyc-message-store-2");
         assert_eq!(check(&record), Findings::new());
-        record.faults.pop();
+        record.faults.remove(1);
         assert_eq!(check(&record).len(), 1, "the push server remembers it");
     }
 }

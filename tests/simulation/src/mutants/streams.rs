@@ -1,17 +1,18 @@
 //! Mutants that modify individual frames of appends, replication and report forwarding.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use trunkline_api::v1::{AckLevel, PushResponse, push_service};
 use trunkline_api::{Status, status};
-use trunkline_testkit::tamper::{Tamper, TamperStream, edit};
+use trunkline_testkit::tamper::{Tamper, TamperStream, edit, edits_responses};
 use trunkline_types::NodeId;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, AppendResult, CopyIndexRequest, RaftFrames, ReplicateResponse,
-    append_result, raft_service, replication_service, store_service,
+    AppendRequest, AppendResponse, AppendResult, CopyIndexRequest, ListLogEndsResponse, RaftFrames,
+    ReplicateResponse, append_result, raft_service, replication_service, store_service,
 };
 
 /// Makes a source replica serve only the logs that it wrote itself.
@@ -165,4 +166,9 @@ impl Tamper for ReportsFailuresAsNotStored {
             }
         }))
     }
+}
+
+/// Applies `change` to each list of a store's unordered records.
+pub(super) fn edits_log_ends(change: fn(&mut ListLogEndsResponse)) -> Arc<dyn Tamper> {
+    edits_responses(replication_service::LIST_LOG_ENDS.path(), change)
 }

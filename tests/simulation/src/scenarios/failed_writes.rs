@@ -1,5 +1,7 @@
-//! Checks I13 for a topic that is not compacted. A producer's write at ORDERED fails in one datacenter. It repeats the write in
-//! another one and continues there, and the fault ends at once. The failed write must not follow the later ones.
+//! Checks I13 for a topic that is not compacted. A producer's write fails. It repeats the write and continues, and the fault ends
+//! at once. The failed write must not follow the later ones.
+//!
+//! A producer at ORDERED moves to another datacenter. One at LOCAL stays, and its push server moves to the other store.
 
 use std::time::Duration;
 
@@ -7,9 +9,10 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason, reason_of};
 use trunkline_api::v1::{AckLevel, Message};
+use trunkline_placement::replicas_in;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, eventually, fixture};
-use trunkline_types::Role;
+use trunkline_types::{Bucket, Role};
 
 use super::setup::{Setup, small_map};
 use crate::calls::{push_all, text};
@@ -28,37 +31,55 @@ pub enum Fault {
     Cut,
     /// It waits between a push server and its store, as in the socket of a paused store.
     SlowLink,
+    /// Its store cannot reach any other.
+    IsolatedStore,
+    /// Its store crashes before it has sent the record.
+    CrashedStore,
+    /// Its store is paused.
+    PausedStore,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 2] = [Self::Cut, Self::SlowLink];
+    pub const ALL: [Self; 5] =
+        [Self::Cut, Self::SlowLink, Self::IsolatedStore, Self::CrashedStore, Self::PausedStore];
 }
 
 /// Panics if a connected datacenter accepts no write, or a stranded write is acknowledged.
 pub(super) async fn run(setup: Setup, fault: Fault) -> Vec<String> {
-    let map = small_map().build();
-    let (cluster, clients) = setup.start(&map).await;
-    let (home, other, mut findings) = (&clients[0], &clients[1], Vec::new());
+    let map = small_map().buckets(1).build();
+    let (mut cluster, clients) = setup.start(&map).await;
+    let (home, network, mut findings) = (&clients[0], &setup.world.network, Vec::new());
+    let server = Side::Node(fixture::node(Role::Push, &home.name().into(), 1).name);
+    let stores = || map.nodes_of(Role::MessageStore).map(|store| Side::Node(store.name.clone()));
+    let primary = &replicas_in(&map, Bucket(0), &home.name().into())[0].name;
+    let is_local = !matches!(fault, Fault::Cut | Fault::SlowLink);
+    let (level, next) = if is_local { (AckLevel::Local, home) } else { (AckLevel::Ordered, &clients[1]) };
     push(home, AckLevel::Ordered, "created").await.expect("there are no faults");
     match fault {
         Fault::Cut => cluster.cut_off(home.name()),
-        Fault::SlowLink => {
-            let server = Side::Node(fixture::node(Role::Push, &home.name().into(), 1).name);
-            for store in map.nodes_of(Role::MessageStore) {
-                setup.world.network.slow_one_way(&server, &Side::Node(store.name.clone()), TRANSIT);
-            }
+        Fault::SlowLink => stores().for_each(|store| network.slow_one_way(&server, &store, TRANSIT)),
+        Fault::IsolatedStore | Fault::CrashedStore => {
+            stores().for_each(|store| network.cut(&Side::Node(primary.clone()), &store));
         }
+        Fault::PausedStore => cluster.process(primary).expect("it is running").pause(),
     }
-    push(home, AckLevel::Ordered, "failed").await.expect_err("a stranded write is not acknowledged");
-    if fault == Fault::Cut {
-        findings.extend(check_rejection(home).await);
+    push(home, level, "failed").await.expect_err("a stranded write is not acknowledged");
+    match fault {
+        Fault::Cut => findings.extend(check_rejection(home).await),
+        Fault::IsolatedStore => network.cut(&server, &Side::Node(primary.clone())),
+        Fault::CrashedStore => cluster.crash(primary),
+        Fault::SlowLink | Fault::PausedStore => {}
     }
     for payload in ["paid", "shipped"] {
-        eventually(TIMEOUT, "a later write", async || push(other, AckLevel::Ordered, payload).await.ok())
-            .await;
+        eventually(TIMEOUT, "a later write", async || push(next, level, payload).await.ok()).await;
     }
     cluster.heal();
+    match fault {
+        Fault::CrashedStore => cluster.start_node(primary),
+        Fault::PausedStore => cluster.process(primary).expect("it is running").resume(),
+        Fault::Cut | Fault::SlowLink | Fault::IsolatedStore => {}
+    }
     sleep(RECOVERY).await;
     for client in &clients {
         let page = eventually(TIMEOUT, "a read", async || client.read(TOPIC, 1).await.ok()).await;

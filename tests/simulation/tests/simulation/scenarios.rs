@@ -112,6 +112,11 @@ fn write_in_transit_replaces_neither_a_value_nor_a_tombstone() {
 }
 
 #[test]
+fn third_replica_keeps_the_order_of_pushes() {
+    check(3, Scenario::ThirdReplica);
+}
+
+#[test]
 fn failed_write_never_follows_a_later_one() {
     for fault in failed_writes::Fault::ALL {
         check(3, Scenario::FailedWrites(fault));

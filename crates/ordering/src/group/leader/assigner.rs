@@ -30,6 +30,8 @@ struct PendingLog {
     runs: ReportedRuns,
     dependencies: Dependencies,
     predecessor: Option<Predecessor>,
+    /// Whether a store has reported the log without records, which requests that the group open it.
+    is_reported_empty: bool,
     /// The exclusive end of the records proposed in this leadership. It is at most the ordered end when
     /// nothing is in flight.
     proposed: Sequence,
@@ -79,6 +81,7 @@ impl Assigner {
         }
         let log = self.logs.entry(log_id).or_default();
         log.predecessor = report.predecessor;
+        log.is_reported_empty |= report.durable_end == Sequence::FIRST;
         log.runs.drop_below(ordered);
         log.runs.add(report.from, valid_runs(report, log_id));
         log.runs.drop_below(ordered);
@@ -162,11 +165,14 @@ impl Assigner {
         (parts, ends)
     }
 
-    /// Returns empty parts that open the reported logs of ended incarnations, unless the group knows them.
+    /// Returns empty parts that open the reported logs that are empty or of ended incarnations, unless the group knows them.
     pub(super) fn parts_opening_ended(&self, state: &GroupState) -> impl Iterator<Item = LogPart> {
         let logs = state.logs();
         let is_unknown = |log_id| logs.number(log_id).is_none() && !logs.is_closed(log_id);
-        let ended = self.logs.iter().filter(|(log_id, _)| logs.incarnation_ended_at(log_id).is_some());
+        let ended = self
+            .logs
+            .iter()
+            .filter(|(log_id, log)| log.is_reported_empty || logs.incarnation_ended_at(log_id).is_some());
         ended.filter(move |(log_id, _)| is_unknown(log_id)).map(|(&log_id, log)| LogPart {
             log: LogReference::Id { log_id, predecessor: log.predecessor },
             from: Sequence::FIRST,

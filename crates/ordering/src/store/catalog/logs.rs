@@ -214,7 +214,7 @@ impl LogCatalog {
         let mut progress = StoreProgress { event_index, ..StoreProgress::default() };
         for no in self.unfinished_in(group) {
             let log = self.log(no);
-            let entry = LogProgress { log: log.log_id, durable_end: log.durable_end() };
+            let entry = LogProgress { log: log.log_id, durable_end: log.shared_durable_end() };
             match log.closed {
                 Some(end) if log.durable_end() < end => progress.incomplete.push(entry),
                 None if log.ended => progress.ended.push(entry),

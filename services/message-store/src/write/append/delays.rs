@@ -57,12 +57,13 @@ impl Delays {
         self.measured_at = now;
         let (topology, logs) = (store.topology(), store.catalog.logs());
         let round_trip = topology.peers().iter().map(|peer| peer.round_trip).max().unwrap_or_default();
+        let awaited = |log| logs.get(log).filter(|log| !log.is_withholding());
         let replicated = |log| {
-            let log = logs.get(log).filter(|_| store.layout.datacenters > 1)?;
+            let log = awaited(log).filter(|_| store.layout.datacenters > 1)?;
             // An ID proves a second copy, also if its acknowledgement has no route back.
             Some((log.remote_end(topology.local_datacenter()).max(log.staged_end()), log.accepted_end()))
         };
-        let ordered = |log| logs.get(log).map(|log| (log.staged_end(), log.accepted_end()));
+        let ordered = |log| awaited(log).map(|log| (log.staged_end(), log.accepted_end()));
         let (wan_limit, ordering_limit) = (load.queue_delay() * 3 / 2, load.queue_delay() * 2);
         let (mut wan, mut ordering) = (wan_delay, Duration::ZERO);
         for [to_replicate, to_order] in self.groups.values_mut() {

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trunkline_ordering::group::Predecessor;
-use trunkline_ordering::store::{DependencyPlanner, LogNo, LogRollover, LogState, Writer};
+use trunkline_ordering::store::{DependencyPlanner, LogNo, LogRollover};
 use trunkline_ports::NodeContext;
+use trunkline_replication::Topology;
 use trunkline_types::{Bucket, Lane, LogId, LogPrefix, NodeId, Ordinal, ProducerId, Sequence, TopicId};
 use trunkline_wire::internal::{self, StoredBatch};
 
@@ -28,6 +29,8 @@ pub(super) struct OriginLogs {
     /// The last log, and its end, of each bucket and lane in which this incarnation has stopped being a replica. If it
     /// becomes one again, it continues the ordinals, because a log ID must never be used twice (I3).
     ended: BTreeMap<(Bucket, Lane), (LogId, Sequence)>,
+    /// The end of the last failed push of each log, while that is on no other store.
+    failed_ends: BTreeMap<LogNo, Sequence>,
     /// Decides, for each bucket, when to start an overtaking log.
     rollovers: Vec<LogRollover>,
     planner: DependencyPlanner,
@@ -41,6 +44,7 @@ impl OriginLogs {
             ctx,
             current: BTreeMap::new(),
             ended: BTreeMap::new(),
+            failed_ends: BTreeMap::new(),
             rollovers: vec![LogRollover::default(); buckets],
             planner: DependencyPlanner::default(),
             has_dependencies: false,
@@ -89,14 +93,9 @@ impl OriginLogs {
     }
 
     fn earlier_records(&self, store: &StoreState, topic: TopicId) -> Vec<LogPrefix> {
-        let writer = Writer {
-            node: store.me(),
-            incarnation: self.ctx.identity.incarnation,
-            datacenter: store.topology().local_datacenter(),
-            is_remote: &|node| store.topology().peer(node).is_some_and(|peer| !peer.is_local),
-            stored_end: &|log: &LogState| store.stored_end(log),
-        };
-        self.planner.earlier_records(store.catalog.logs(), writer, topic)
+        store.as_writer(self.ctx.identity.incarnation, |writer| {
+            self.planner.earlier_records(store.catalog.logs(), writer, topic)
+        })
     }
 
     /// Returns the log of `destination`, and opens it if necessary.
@@ -139,6 +138,42 @@ impl OriginLogs {
             tracing::info!(log = %old.log_id, "an outage has ended: partitions without a backlog overtake it");
         }
         self.open(store, (bucket, Lane::SMALL), Some(predecessor));
+    }
+
+    /// Notes that a push has failed whose last record is the one before `end`.
+    pub(super) fn on_push_failed(&mut self, log: LogNo, end: Sequence) {
+        let failed_end = self.failed_ends.entry(log).or_default();
+        *failed_end = end.max(*failed_end);
+    }
+
+    /// Ends each current log in which a failed push has reached no other store, and withholds such records (I13). Returns
+    /// whether it has ended one. The caller must then fail the pushes that are still waiting.
+    ///
+    /// `is_alone` returns whether this store has lost its siblings in a bucket. Other buckets are left as they are.
+    pub(super) fn withhold_failed(
+        &mut self,
+        store: &mut StoreState,
+        is_alone: impl Fn(&Topology, Bucket) -> bool,
+    ) -> bool {
+        let mut has_ended = false;
+        for (log, failed_end) in self.failed_ends.clone() {
+            let Some(state) = store.catalog.logs().get(log) else { continue };
+            let (LogId { bucket, lane, ordinal, .. }, end) = (state.log_id, state.exposed_end());
+            let is_current = self.current.get(&(bucket, lane)) == Some(&log);
+            if !self.has_dependencies
+                || !is_current
+                || failed_end <= end
+                || !is_alone(store.topology(), bucket)
+            {
+                continue;
+            }
+            tracing::info!(log = %state.log_id, %end, "dropping failed pushes that no other store has received");
+            store.catalog.log_mut(log).withhold();
+            store.on_shared_end_changed(log);
+            self.open(store, (bucket, lane), Some(Predecessor { ordinal: ordinal.0, end, overtaking: true }));
+            has_ended = true;
+        }
+        has_ended
     }
 
     fn open(
@@ -189,7 +224,9 @@ impl OriginLogs {
 
     /// Drops the state of ordered records.
     pub(super) fn each_second(&mut self, store: &StoreState) {
-        self.planner.forget_ordered(store.catalog.logs());
+        let logs = store.catalog.logs();
+        self.planner.forget_ordered(logs);
+        self.failed_ends.retain(|log, end| logs.get(*log).is_some_and(|log| log.exposed_end() < *end));
     }
 }
 

@@ -14,7 +14,7 @@ use trunkline_wire::internal::{AppendRequest, AppendResponse, AppendResult, Tagg
 
 use crate::convert;
 use crate::error::StoreError;
-use crate::mailbox::input::AppendInput;
+use crate::mailbox::input::{AppendFrame, AppendInput};
 use crate::mailbox::stream_queue::StreamRx;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::write::append::stopped::{Flow, StoppedFlows};
@@ -98,7 +98,7 @@ async fn admit(
     };
     match permit {
         Ok(permit) if !batches.is_empty() => {
-            rpc.handle.send(AppendInput::Append { stream, batches, permit }).await?;
+            rpc.handle.send(AppendInput::Append(AppendFrame { stream, batches, permit })).await?;
         }
         Ok(_) => {}
         Err(error) => {

@@ -45,7 +45,7 @@ pub(super) fn disk_behind(rollback: Rollback) -> replicate_rejected::Reason {
 
 pub(super) fn announcement(log: &LogState) -> LogEnd {
     let predecessor = convert::to_predecessor(log.predecessor);
-    LogEnd { log: Some(log.log_id.into()), predecessor, end: log.durable_end().0 }
+    LogEnd { log: Some(log.log_id.into()), predecessor, end: log.shared_durable_end().0 }
 }
 
 pub(super) fn records(log: &LogState, from: Sequence, batches: Vec<LogBatch>) -> LogRecords {
@@ -83,6 +83,7 @@ pub(super) fn to_source(
                     log: Some(log.log_id.into()),
                     next: next.0,
                     on_disk: on_disk.0,
+                    withheld: on_disk - log.shared_durable_end(),
                 });
             }
             FollowerOutput::CursorsDone => frame.cursors_done = true,

@@ -66,6 +66,49 @@ async fn push_that_the_sibling_lacks_is_acknowledged_only_with_its_id() {
     assert_eq!(cluster.groups.next_id(topic), 2);
 }
 
+/// Leaves a push only on the disk of `NYC`, and closes its stream.
+async fn strand_a_push(cluster: &Cluster, topic: TopicId) {
+    let mut pusher = cluster.pusher(NYC).await;
+    pusher.push(topic, &bodies("a", 0..1)).await;
+    cluster.read_all(SEA, topic, 1).await;
+    for other in cluster.machines.names_where(|node| node.role == Role::MessageStore && node.name != NYC) {
+        cluster.network.cut(&Side::Node(NYC.into()), &Side::Node(other));
+    }
+    pusher.send(topic, &bodies("failed", 0..1), AckLevel::Local).await;
+    sleep(Duration::from_secs(5)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_push_is_dropped_and_its_store_continues() {
+    for restarts in [false, true] {
+        let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+        strand_a_push(&cluster, topic).await;
+        if restarts {
+            cluster.crash(NYC);
+        }
+        cluster.pusher(TWO).await.push(topic, &bodies("a", 1..2)).await;
+        cluster.network.heal_all();
+        if restarts {
+            cluster.start(NYC).await;
+        }
+        sleep(Duration::from_secs(10)).await;
+        cluster.pusher(NYC).await.push(topic, &bodies("a", 2..3)).await;
+        assert_eq!(cluster.read_all(SEA, topic, 3).await, bodies("a", 0..3), "{restarts}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_store_serves_its_records_if_their_witness_is_gone() {
+    let (mut cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;
+    cluster.machines.cut_off("nyc");
+    cluster.pusher(NYC).await.push(topic, &bodies("a", 0..3)).await;
+    cluster.crash(NYC);
+    cluster.crash(TWO);
+    cluster.network.heal_all();
+    cluster.start(NYC).await;
+    assert_eq!(cluster.read_all(SEA, topic, 3).await, bodies("a", 0..3));
+}
+
 #[tokio::test(start_paused = true)]
 async fn resent_messages_keep_their_order_whichever_copy_is_first() {
     let (cluster, topic) = Cluster::with_topic(MapBuilder::three_datacenters()).await;

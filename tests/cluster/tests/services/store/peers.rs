@@ -204,7 +204,7 @@ async fn late_ack_uses_next_stream() {
         .await;
     drop(stream);
     let mut stream = source.stream().await;
-    let cursor = LogCursor { log: Some(log.into()), next: 2, on_disk: 1 };
+    let cursor = LogCursor { log: Some(log.into()), next: 2, on_disk: 1, withheld: 0 };
     stream.receive_until(|message| message.cursors.contains(&cursor)).await;
     stream.receive_until(|message| message.on_disk.iter().any(|on_disk| on_disk.end == 2)).await;
 }
@@ -243,11 +243,11 @@ async fn invalid_numbers_close_follower_stream() {
     for invalid in OUT_OF_RANGE {
         for message in [
             ReplicateRequest {
-                cursors: vec![LogCursor { log, next: invalid, on_disk: 11 }],
+                cursors: vec![LogCursor { log, next: invalid, on_disk: 11, withheld: 0 }],
                 ..ReplicateRequest::default()
             },
             ReplicateRequest {
-                cursors: vec![LogCursor { log, next: 11, on_disk: invalid }],
+                cursors: vec![LogCursor { log, next: 11, on_disk: invalid, withheld: 0 }],
                 ..ReplicateRequest::default()
             },
             ReplicateRequest {

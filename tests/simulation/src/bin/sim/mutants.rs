@@ -121,6 +121,8 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         | Mutant::SeekTrustsLaggingStore => Scenario::WrongClocks,
         Mutant::StrandedWriteOrdered => Scenario::StrandedWrites(Stranded::InStore),
         Mutant::WriteInTransitAccepted => Scenario::StrandedWrites(Stranded::InTransit),
+        Mutant::FailedLocalWriteServed => Scenario::FailedWrites(failed_writes::Fault::CrashedStore),
+        Mutant::SurveyIgnored => Scenario::ThirdReplica,
         Mutant::FailedWriteOrdered => Scenario::FailedWrites(failed_writes::Fault::Cut),
         Mutant::CopyReleasedEarly => Scenario::Resending(resending::Outage::Destroyed),
         Mutant::CommitEpochIgnored => Scenario::PausedGateway,

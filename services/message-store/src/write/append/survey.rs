@@ -1,0 +1,177 @@
+//! Delays appends until the primary knows of the records that they must follow (I8, I13).
+//!
+//! With two replicas in a datacenter, each has every record that the other has acknowledged. In the other cases, the primary
+//! first asks its peers for the ends of their logs. That is a *survey*.
+//!
+//! | the primary can lack an earlier record if | it asks | how often |
+//! |---|---|---|
+//! | it has started, the placement has changed, or a local store has returned | the local stores | once |
+//! | a local store has failed, which may have sent a record only to another datacenter | all stores | once |
+//! | more than two local stores hold the bucket, as with a third replica or during a resize | those stores | for all appends |
+
+use std::collections::{BTreeSet, VecDeque};
+
+use futures::StreamExt as _;
+use trunkline_ports::NodeContext;
+use trunkline_replication::{PeerStore, Topology};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_types::{Bucket, NodeId, TopicId};
+
+use crate::mailbox::WorkerHandle;
+use crate::mailbox::input::{AppendFrame, AppendInput};
+use crate::state::StoreState;
+use crate::write::log_ends::{self, LogEnds};
+
+/// The questions of one survey.
+#[derive(Debug)]
+struct Plan {
+    peers: Vec<PeerStore>,
+    /// Empty for all buckets.
+    buckets: Vec<Bucket>,
+    /// The number of responses that complete the survey.
+    needed: usize,
+}
+
+/// The running survey, and the appends that wait for one. Their permits bound the queue.
+#[derive(Debug)]
+pub(super) struct Surveys {
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    /// The local peers that were out of reach when the last survey of all buckets began. `None` if a new one is needed.
+    absent_at_last: Option<Vec<NodeId>>,
+    /// The local peers from which this store is replicating.
+    sources: BTreeSet<NodeId>,
+    /// The peers that have failed to respond. Appends do not wait for them again while they are silent.
+    unresponsive: BTreeSet<NodeId>,
+    waiting: VecDeque<AppendFrame>,
+    /// The survey's task, and the number of frames that were waiting when it began.
+    running: Option<(TaskGuard, usize)>,
+}
+
+impl Surveys {
+    pub(super) fn new(ctx: NodeContext, handle: WorkerHandle) -> Self {
+        let (sources, unresponsive, waiting) = Default::default();
+        Self { ctx, handle, absent_at_last: None, sources, unresponsive, waiting, running: None }
+    }
+
+    pub(super) fn on_layout_changed(&mut self, store: &StoreState, before: &Topology) {
+        if !store.topology().has_same_holders(before) {
+            self.absent_at_last = None;
+        }
+    }
+
+    /// Notes that the replication stream from the store `node` has opened or ended.
+    pub(super) fn on_source(&mut self, store: &StoreState, node: NodeId, is_open: bool) {
+        let has_changed = if is_open && store.topology().is_local(node) {
+            self.sources.insert(node)
+        } else {
+            self.sources.remove(&node)
+        };
+        if has_changed {
+            self.absent_at_last = None;
+        }
+    }
+
+    /// Returns whether the local peer `node` is disconnected or silent.
+    pub(super) fn is_absent(&self, node: NodeId) -> bool {
+        !self.sources.contains(&node) || self.handle.contacts.is_silent(node)
+    }
+
+    /// Returns the number of frames that wait for a survey.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns `frame` if it can be appended now. Otherwise a later [`Self::on_done`] returns it.
+    pub(super) fn admit(&mut self, store: &StoreState, frame: AppendFrame) -> Option<AppendFrame> {
+        self.waiting.push_back(frame);
+        if self.running.is_some() || self.start(store) { None } else { self.waiting.pop_front() }
+    }
+
+    /// Ends the running survey. Returns the frames that can be appended once the caller has applied the `responses`.
+    pub(super) fn on_done(&mut self, store: &StoreState, responses: &[LogEnds]) -> Vec<AppendFrame> {
+        self.unresponsive.extend(responses.iter().filter(|(_, ends)| ends.is_none()).map(|(node, _)| *node));
+        let covered = self.running.take().map_or(0, |(_, frames)| frames);
+        let mut ready: Vec<AppendFrame> = self.waiting.drain(..covered).collect();
+        if !self.waiting.is_empty() && !self.start(store) {
+            ready.extend(self.waiting.drain(..));
+        }
+        ready
+    }
+
+    /// Starts the survey that the waiting frames need. Returns `false` if they need none.
+    fn start(&mut self, store: &StoreState) -> bool {
+        if !store.layout.map.features.allows_version_2() {
+            return false;
+        }
+        let Plan { peers, buckets, needed } =
+            self.plan_for_all(store).unwrap_or_else(|| self.plan_for_frames(store));
+        if peers.is_empty() {
+            return false;
+        }
+        let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
+        let task = self.ctx.process.spawn("store-survey", async move {
+            let (mut pending, mut responses, mut missing) =
+                (log_ends::ask(&ctx, &peers, &buckets), Vec::new(), needed);
+            while missing > 0
+                && let Some(response) = pending.next().await
+            {
+                missing -= usize::from(response.1.is_some());
+                responses.push(response);
+            }
+            // The worker may have stopped.
+            let _ = handle.send(AppendInput::Surveyed(responses)).await;
+        });
+        self.running = Some((task.abort_on_drop(), self.waiting.len()));
+        true
+    }
+
+    /// Returns the survey of all buckets if one is due, and counts it as begun.
+    fn plan_for_all(&mut self, store: &StoreState) -> Option<Plan> {
+        let (all, contacts) = (store.topology().peers(), &self.handle.contacts);
+        let local = all.iter().filter(|peer| peer.is_local).map(|peer| peer.node);
+        let absent: Vec<NodeId> = local.filter(|&node| self.is_absent(node)).collect();
+        if self.absent_at_last.as_ref() == Some(&absent) {
+            return None;
+        }
+        let is_asked = |peer: &&PeerStore| {
+            if peer.is_local {
+                self.may_respond(peer.node)
+            } else {
+                !absent.is_empty() && !contacts.is_silent(peer.node)
+            }
+        };
+        let peers: Vec<PeerStore> = all.iter().filter(is_asked).cloned().collect();
+        self.absent_at_last = Some(absent);
+        Some(Plan { needed: peers.len(), peers, buckets: Vec::new() })
+    }
+
+    /// Returns the survey of the waiting frames' buckets that have more than two local holders.
+    fn plan_for_frames(&self, store: &StoreState) -> Plan {
+        let topology = store.topology();
+        let siblings = |bucket: Bucket| {
+            let holders = topology.holders(bucket).iter();
+            holders.filter(|holder| {
+                holder.datacenter == topology.local_datacenter() && holder.node != topology.me()
+            })
+        };
+        let batches =
+            self.waiting.iter().flat_map(|frame| &frame.batches).filter_map(|tagged| tagged.batch.as_ref());
+        let buckets: BTreeSet<Bucket> = batches
+            .map(|batch| TopicId(batch.topic_id).bucket())
+            .filter(|&bucket| siblings(bucket).count() > 1)
+            .collect();
+        let stores: BTreeSet<NodeId> =
+            buckets.iter().flat_map(|&bucket| siblings(bucket)).map(|holder| holder.node).collect();
+        let asked = stores.iter().filter(|&&node| self.may_respond(node));
+        let peers = asked.filter_map(|&node| topology.peer(node)).cloned().collect();
+        // An acknowledged record is on two stores, so one response may be missing.
+        Plan { peers, buckets: buckets.into_iter().collect(), needed: stores.len().saturating_sub(1) }
+    }
+
+    /// Returns whether appends wait for a local peer. One that has never been in contact may just have started.
+    fn may_respond(&self, node: NodeId) -> bool {
+        let contacts = &self.handle.contacts;
+        !contacts.is_silent(node) || !(contacts.is_known(node) || self.unresponsive.contains(&node))
+    }
+}
