@@ -13,6 +13,7 @@ use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
@@ -25,6 +26,8 @@ use crate::options::{IssuerOptions, parse_url};
 
 /// The time limit of a request, including its wait for the earlier ones.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time to connect after the name lookup. hyper divides it among the addresses, so that a dead one does not use it up.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The requests in flight. Anyone who reaches the web console can cause one.
 const REQUESTS_MAX: usize = 16;
 /// Kubernetes' API server offers its keys only with the second type (RFC 7517).
@@ -116,8 +119,11 @@ impl ProviderClient {
         let url = parse_url(url)?;
         let _permit = self.requests.acquire().await?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(self.tls_config(&url)?);
-        let client =
-            Client::builder(TokioExecutor::new()).build(connector.https_or_http().enable_http1().build());
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        let connector = connector.https_or_http().enable_http1().wrap_connector(tcp);
+        let client = Client::builder(TokioExecutor::new()).build(connector);
         let mut request = Request::builder().method(method).uri(url);
         request = request.header(ACCEPT, ACCEPTED_TYPES).header(USER_AGENT, "trunkline");
         if !form.is_empty() {

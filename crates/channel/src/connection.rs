@@ -131,6 +131,19 @@ impl Connection {
         }
     }
 
+    /// Returns the error for a plaintext connection that the server has closed or answered with a TLS alert, if it has.
+    pub(crate) fn plaintext_rejection(&self) -> Option<Status> {
+        match self.first_read.get()? {
+            FirstRead::Data => None,
+            FirstRead::TlsFailure(explanation) => Some(tls_failure(&self.address, explanation)),
+            // Some proxies close a plaintext connection to a TLS port without an alert.
+            FirstRead::Closed => Some(unreachable(
+                &self.address,
+                "it closed the connection without a response; if it requires TLS, pass --ca",
+            )),
+        }
+    }
+
     /// Fails if the server is a node whose roles do not serve the method at `path`.
     pub(crate) fn check_method(&self, path: &str) -> Result<(), Status> {
         self.server.as_ref().map_or(Ok(()), |server| server.check_method(&self.address, path))
@@ -171,17 +184,13 @@ impl Connection {
     }
 
     fn explain_failure(&self, error: &hyper::Error, is_plaintext: bool) -> Status {
-        let address = &self.address;
+        if is_plaintext && let Some(rejection) = self.plaintext_rejection() {
+            return rejection;
+        }
         match self.first_read.get() {
-            Some(FirstRead::TlsFailure(explanation)) if is_plaintext => tls_failure(address, explanation),
             // The handshake had succeeded, so the server may have received the request.
-            Some(FirstRead::TlsFailure(explanation)) => unreachable(address, explanation),
-            // Some proxies close a plaintext connection to a TLS port without an alert.
-            Some(FirstRead::Closed) if is_plaintext => unreachable(
-                address,
-                "it closed the connection without a response; if it requires TLS, pass --ca",
-            ),
-            _ => unreachable(address, error),
+            Some(FirstRead::TlsFailure(explanation)) => unreachable(&self.address, explanation),
+            _ => unreachable(&self.address, error),
         }
     }
 }

@@ -9,6 +9,8 @@ use trunkline_api::status::{metadata_of, not_stored, reason, unavailable, with_m
 const TLS_FAILED: &str = "tls-failed";
 /// The `ErrorInfo` key that marks an address at which no socket could be opened.
 const CONNECT_FAILED: &str = "connect-failed";
+/// The `ErrorInfo` key that marks a call whose deadline has passed during an attempt to connect.
+const STILL_CONNECTING: &str = "still-connecting";
 
 pub(crate) fn unreachable(address: &str, cause: impl Display) -> Status {
     unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {cause}"))
@@ -23,6 +25,16 @@ pub(crate) fn connect_failure(address: &str, cause: impl Display) -> Status {
 /// route. A timeout does not count, because it can also mean that a server is busy.
 pub fn is_connect_failure(error: &Status) -> bool {
     metadata_of(error, CONNECT_FAILED).is_some()
+}
+
+/// Returns the error for a call whose deadline has passed during an attempt to connect.
+pub(crate) fn still_connecting(address: &str, cause: &str) -> Status {
+    with_metadata(&unreachable(address, cause), STILL_CONNECTING, "yes")
+}
+
+/// Returns whether the attempt to connect continues after `error`, for example because a name lookup is slow.
+pub fn is_still_connecting(error: &Status) -> bool {
+    metadata_of(error, STILL_CONNECTING).is_some()
 }
 
 /// Returns the error for a connection that one side has rejected before the call reached the server.

@@ -5,6 +5,7 @@
 //!   and reconnects with backoff.
 //! - [`Credentials`] make a client use TLS, and authenticate it. Nodes use [`GrpcTransport::with_node_tls`].
 //! - [`Dial`] provides the sockets: TCP, unless a simulation supplies its own.
+//! - [`Resolver`] looks up host names.
 //! - [`http2`] has the parts of an HTTP/2 connection that the server side uses too.
 //!
 //! A call passes through `transport.rs`, `link.rs` (provides a live connection), `dial.rs` (opens one),
@@ -18,6 +19,7 @@ mod error;
 mod executor;
 mod framing;
 mod link;
+mod resolver;
 mod security;
 mod socket;
 #[cfg(test)]
@@ -25,7 +27,8 @@ mod tests;
 mod transport;
 
 pub use credentials::{Credentials, CredentialsError, is_token_replaced};
-pub use error::{is_connect_failure, is_tls_failure};
+pub use error::{is_connect_failure, is_still_connecting, is_tls_failure};
+pub use resolver::Resolver;
 pub use security::MayServe;
 pub use socket::{Dial, Socket, connect_tcp};
 pub use transport::GrpcTransport;

@@ -4,11 +4,12 @@
 //! fail at once until the backoff has passed. The first attempt after a lost connection starts immediately.
 //!
 //! A peer that has timed out is different, because every attempt would cost its callers another timeout.
-//! Calls to it fail at once, while attempts continue in the background.
+//! Calls to it fail at once, while attempts continue in the background. The same applies after a name lookup has failed slowly.
 //!
 //! A connection without pings may be dead although it is open. If it has been silent for the failure timeout, the next
 //! call opens a new one. The streams on the old connection continue.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,12 +22,12 @@ use trunkline_api::status;
 use trunkline_rpc::Backoff;
 use trunkline_types::MutexExt as _;
 use trunkline_types::limits::{
-    OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
+    CONNECT_TIMEOUT, OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
 };
 
 use crate::connection::Connection;
 use crate::dial::{DialError, Dialer};
-use crate::error::{is_tls_failure, unreachable};
+use crate::error::{is_tls_failure, still_connecting, unreachable};
 
 /// A timeout is remembered for this long after the last call to the peer.
 const TIMEOUT_REMEMBERED_FOR: Duration = Duration::from_secs(10);
@@ -68,6 +69,8 @@ pub(crate) struct Link {
     dialer: Dialer,
     state: Mutex<State>,
     slots: Arc<Semaphore>,
+    /// Whether a lookup of the peer's name is running, or the latest one has failed slowly.
+    awaits_name: AtomicBool,
 }
 
 impl Link {
@@ -78,7 +81,7 @@ impl Link {
         let scheme = if dialer.security.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
         let origin = Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();
         let origin = origin.expect("all three parts of a URI are there");
-        Self { address, origin, dialer, state: Mutex::new(state), slots }
+        Self { address, origin, dialer, state: Mutex::new(state), slots, awaits_name: AtomicBool::new(false) }
     }
 
     /// Returns the URI of the peer's method at `path`.
@@ -108,7 +111,7 @@ impl Link {
 
     /// Returns the error for a call whose deadline passed before there was a connection.
     pub(crate) fn connect_timed_out(&self) -> Status {
-        unreachable(&self.address, "no connection before the deadline")
+        still_connecting(&self.address, self.lookup_problem().unwrap_or("no connection before the deadline"))
     }
 
     fn availability(self: &Arc<Self>) -> Availability {
@@ -150,7 +153,7 @@ impl Link {
         let (outcome_tx, dialing) = watch::channel(None);
         let link = self.clone();
         self.dialer.process.spawn("dial", async move {
-            let result = link.dialer.connect(&link.address, false).await;
+            let result = link.connect(false).await;
             let mut state = link.state.locked();
             let (next, outcome) = match result {
                 Ok(connection) => (State::Up(connection.clone()), Ok(connection)),
@@ -164,6 +167,24 @@ impl Link {
         dialing
     }
 
+    /// Looks up the peer's name and connects. The lookup does not count toward the timeout for connecting.
+    async fn connect(&self, verify: bool) -> Result<Connection, DialError> {
+        let (started, was_failing) = (Instant::now(), self.awaits_name.swap(true, Ordering::Relaxed));
+        let targets = self.dialer.resolve(&self.address).await;
+        let is_slow = started.elapsed() >= CONNECT_TIMEOUT;
+        self.awaits_name.store(is_slow && targets.is_err(), Ordering::Relaxed);
+        if is_slow && !was_failing {
+            let (address, seconds) = (&*self.address, started.elapsed().as_secs());
+            let error = targets.as_ref().err().map(Status::message);
+            tracing::warn!(address, seconds, error, "a DNS lookup was slow; check the name servers");
+        }
+        match targets {
+            Ok(targets) => self.dialer.connect(&self.address, targets, verify).await,
+            Err(_) if is_slow => Err(DialError::TimedOut),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Starts a task that dials until the peer responds or refuses, or until calls stop. The caller holds the lock.
     fn probe(self: &Arc<Self>) -> State {
         let (running, task) = watch::channel(None);
@@ -171,7 +192,7 @@ impl Link {
         self.dialer.process.spawn("probe", async move {
             let _running = running;
             let next = loop {
-                match link.dialer.connect(&link.address, true).await {
+                match link.connect(true).await {
                     Ok(connection) => break State::Up(connection),
                     Err(DialError::Failed(error)) => break link.down(0, error),
                     Err(DialError::TimedOut) if link.is_in_use() => sleep(link.backoff(0)).await,
@@ -196,7 +217,12 @@ impl Link {
     }
 
     fn unresponsive(&self) -> Status {
-        unreachable(&self.address, "it does not respond")
+        unreachable(&self.address, self.lookup_problem().unwrap_or("it does not respond"))
+    }
+
+    fn lookup_problem(&self) -> Option<&'static str> {
+        let problem = "the lookup of its name has not finished; check the name servers";
+        self.awaits_name.load(Ordering::Relaxed).then_some(problem)
     }
 
     fn backoff(&self, failures: u32) -> Duration {
@@ -217,7 +243,7 @@ mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
     use trunkline_cluster::OsProcess;
     use trunkline_rpc::TrafficClass;
-    use trunkline_types::limits::{CONNECT_TIMEOUT, DEFAULT_FAILURE_TIMEOUT};
+    use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
     use super::*;
     use crate::framing::RequestBody;
@@ -244,6 +270,36 @@ mod tests {
     impl Dial for Unreachable {
         fn dial(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
             std::future::pending().boxed()
+        }
+    }
+
+    /// A name whose lookup takes 5 s. The target `live` responds, `paused` only accepts, and all others drop their packets.
+    #[derive(Debug)]
+    struct SlowName(Option<&'static [&'static str]>, Paused);
+
+    impl Dial for SlowName {
+        fn resolve(&self, _: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
+            let targets = self.0.map(|targets| targets.iter().copied().map(str::to_owned).collect());
+            let targets = targets.ok_or_else(|| io::Error::other("no name server responds"));
+            sleep(Duration::from_secs(5)).map(move |()| targets).boxed()
+        }
+
+        fn dial(&self, target: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+            if target == "dead" {
+                return Unreachable.dial(target);
+            }
+            let socket = self.1.dial(target);
+            if target == "live" {
+                let mut accepted = self.1.0.lock().unwrap();
+                accepted
+                    .last_mut()
+                    .unwrap()
+                    .write_all(&EMPTY_SETTINGS_FRAME)
+                    .now_or_never()
+                    .unwrap()
+                    .unwrap();
+            }
+            socket
         }
     }
 
@@ -295,7 +351,7 @@ mod tests {
     async fn connection_for_calls_pings_only_during_a_call() {
         let mut dialer = Dialer::new(OsProcess::new(|_| ()).process(), Arc::new(Paused::default()));
         dialer.class = TrafficClass::Calls;
-        let connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
+        let connection = dialer.connect(&"peer:1".into(), vec!["peer:1".to_owned()], false).await.unwrap();
         sleep(10 * DEFAULT_FAILURE_TIMEOUT).await;
         assert!(!connection.is_closed(), "a ping has timed out");
 
@@ -308,7 +364,7 @@ mod tests {
     async fn failure_timeout_is_configurable() {
         let process = OsProcess::new(|_| ()).with_failure_timeout(Duration::from_secs(7)).process();
         let dialer = Dialer::new(process.clone(), Arc::new(Paused::default()));
-        let connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
+        let connection = dialer.connect(&"peer:1".into(), vec!["peer:1".to_owned()], false).await.unwrap();
         sleep(Duration::from_millis(6_900)).await;
         assert!(!connection.is_closed());
         sleep(Duration::from_millis(200)).await;
@@ -317,6 +373,22 @@ mod tests {
         let (sender, seen) = tokio::sync::oneshot::channel();
         process.spawn("service", async { sender.send(trunkline_rpc::process::failure_timeout()).unwrap() });
         assert_eq!(seen.await, Ok(Duration::from_secs(7)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_lookup_and_dead_addresses_only_delay_a_connection() {
+        let link = link(Arc::new(SlowName(Some(&["dead", "paused", "live"]), Paused::default())));
+        tokio::time::timeout(Duration::from_secs(1), link.connection()).await.unwrap_err();
+        assert!(link.connect_timed_out().message().contains("name servers"));
+        let connection = link.connection().await.unwrap();
+        assert_eq!(connection.peer_responds().now_or_never(), Some(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slowly_failing_lookup_delays_calls_only_once() {
+        let link = link(Arc::new(SlowName(None, Paused::default())));
+        assert!(link.connection().await.unwrap_err().message().contains("name servers"));
+        assert_fails_fast(&link).await;
     }
 
     #[tokio::test(start_paused = true)]

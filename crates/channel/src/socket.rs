@@ -2,10 +2,18 @@
 
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+
+use crate::resolver::Resolver;
+
+/// The resolver of all connections of this process. Running nodes can reconnect during a day without name servers.
+static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(Duration::from_secs(24 * 60 * 60)));
 
 /// An ordered, bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -14,6 +22,14 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for S {}
 
 /// Opens outgoing connections.
 pub trait Dial: fmt::Debug + Send + Sync + 'static {
+    /// Returns the addresses to dial for `address`, in the order in which to try them. The default is `address` itself.
+    ///
+    /// # Errors
+    /// Returns the error of the name lookup.
+    fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        Box::pin(std::future::ready(Ok(vec![address.to_owned()])))
+    }
+
     /// Connects to `address`. The future may never resolve, so the caller must apply a timeout.
     ///
     /// # Errors
@@ -26,6 +42,10 @@ pub trait Dial: fmt::Debug + Send + Sync + 'static {
 pub(crate) struct Tcp;
 
 impl Dial for Tcp {
+    fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        Box::pin(resolve(address.to_owned()))
+    }
+
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         let address = address.to_owned();
         Box::pin(async move {
@@ -36,6 +56,19 @@ impl Dial for Tcp {
             Ok(Box::new(stream) as Box<dyn Socket>)
         })
     }
+}
+
+async fn resolve(address: String) -> io::Result<Vec<String>> {
+    if address.parse::<SocketAddr>().is_ok() {
+        return Ok(vec![address]);
+    }
+    let (host, port) = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address is not HOST:PORT"))?;
+    let mut found = RESOLVER.resolve(host).await?;
+    found.iter_mut().for_each(|address| address.set_port(port));
+    Ok(found.iter().map(SocketAddr::to_string).collect())
 }
 
 /// Connects to `address`, given as `HOST:PORT`, with Nagle's algorithm disabled.

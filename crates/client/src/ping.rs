@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::status::is_wrong_address;
 use trunkline_api::v1::{GetReceiptRequest, push_service};
 use trunkline_api::{Code, Status};
-use trunkline_channel::is_connect_failure;
+use trunkline_channel::{is_connect_failure, is_still_connecting};
 use trunkline_rpc::{CallOptions, TrafficClass};
 
 use crate::inner::Inner;
@@ -37,13 +37,24 @@ pub(crate) async fn run(client: Weak<Inner>, measured: watch::Sender<bool>) {
 /// Pings all endpoints, and returns as soon as one responds. If none does, returns all errors, in the order of their arrival.
 pub(crate) async fn ping_any(inner: &Inner) -> Result<(), Vec<Status>> {
     let mut pings: FuturesUnordered<_> =
-        (0..inner.endpoint_count()).map(|endpoint| ping(inner, endpoint)).collect();
+        (0..inner.endpoint_count()).map(|endpoint| ping_once_connected(inner, endpoint)).collect();
     let mut errors = Vec::new();
     while let Some(outcome) = pings.next().await {
         let Err(error) = outcome else { return Ok(()) };
         errors.push(error);
     }
     Err(errors)
+}
+
+/// Pings one endpoint. Waits up to the client's deadline for an attempt to connect, because a name lookup can be slow.
+async fn ping_once_connected(inner: &Inner, endpoint: usize) -> Result<(), Status> {
+    let started = Instant::now();
+    loop {
+        match ping(inner, endpoint).await {
+            Err(error) if is_still_connecting(&error) && started.elapsed() < inner.options.deadline => {}
+            outcome => return outcome,
+        }
+    }
 }
 
 async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {

@@ -13,12 +13,14 @@
 //! - [`budget`]: limits on the memory that callers can make a server hold.
 //! - [`process`]: tasks, the wall clock, random numbers and process exit.
 //! - [`backoff`]: delays between retries.
+//! - [`fallback`]: attempts to connect to several addresses.
 
 pub mod backoff;
 pub mod budget;
 pub mod caller;
 pub mod data_access;
 pub mod declaration;
+pub mod fallback;
 pub mod http_api;
 pub mod network;
 mod pauses;

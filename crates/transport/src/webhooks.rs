@@ -18,9 +18,10 @@ use hyper::body::{Body, Frame};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use trunkline_auth::WebhookKeys;
+use trunkline_channel::Resolver;
 use trunkline_ports::webhooks::{HttpConnection, HttpRequest, HttpResponse, WebhookTransport};
 use trunkline_rpc::Process;
 use trunkline_rpc::process::TaskGuard;
@@ -34,6 +35,8 @@ const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// The body of a response is read only so that the connection can be reused. Beyond these limits, it is closed instead.
 const DRAIN_BYTES_MAX: usize = 64 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the addresses of an endpoint are used while its lookups are slow. It is short, because an address can change its owner.
+const ADDRESSES_KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// Sends the requests of webhooks over TCP.
 #[derive(Debug)]
@@ -41,18 +44,21 @@ pub struct TcpWebhooks {
     process: Process,
     keys: Arc<WebhookKeys>,
     tls: Option<ClientTls>,
+    /// Separate from the resolver of the nodes, so that tenants cannot use up its threads.
+    resolver: Resolver,
 }
 
 impl TcpWebhooks {
     /// Creates a transport whose connections run in `process`. `tls` has the CAs of the endpoints. Without it, HTTPS fails.
     pub fn new(process: Process, keys: Arc<WebhookKeys>, tls: Option<ClientTls>) -> Self {
-        Self { process, keys, tls }
+        Self { process, keys, tls, resolver: Resolver::new(ADDRESSES_KEPT_FOR) }
     }
 }
 
 impl WebhookTransport for TcpWebhooks {
     fn resolve(&self, name: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
-        Box::pin(resolve(name))
+        let resolver = self.resolver.clone();
+        Box::pin(async move { Ok(resolver.resolve(&name).await?.iter().map(SocketAddr::ip).collect()) })
     }
 
     fn connect(
@@ -66,11 +72,6 @@ impl WebhookTransport for TcpWebhooks {
     fn token(&self, audience: &str, subject: &str, principal: Option<&str>) -> io::Result<String> {
         self.keys.token(audience, subject, principal).map_err(|error| io::Error::other(error.to_string()))
     }
-}
-
-async fn resolve(name: String) -> io::Result<Vec<IpAddr>> {
-    let addresses = lookup_host((name, 0_u16)).await?;
-    Ok(addresses.map(|address| address.ip()).collect())
 }
 
 async fn connect(

@@ -34,7 +34,7 @@ use endpoint::Failure;
 
 /// Maximum number of connections that a server keeps for reuse.
 const IDLE_CONNECTIONS_MAX: usize = 1_024;
-/// Maximum number of concurrent DNS lookups. Each takes a thread of a pool that the whole process shares.
+/// Maximum number of concurrent DNS lookups. Each can take a thread.
 const LOOKUPS_MAX: usize = 128;
 
 /// The state of a subscription that its webhook's requests depend on. A change needs a new dispatcher.

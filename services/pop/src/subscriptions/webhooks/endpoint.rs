@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use trunkline_api::convert::duration;
 use trunkline_api::v1;
 use trunkline_api::webhook::WebhookUrl;
 use trunkline_ports::webhooks::{Headers, HttpConnection, HttpRequest, HttpResponse, WebhookPorts};
+use trunkline_rpc::fallback::connect_any;
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, RETRY_DELAY_MAX};
 use trunkline_types::{MutexExt as _, PartitionedId, TopicName, hash64};
@@ -31,8 +32,8 @@ use crate::stores::payloads::Download;
 
 /// The time after which an unused connection is closed. Many servers close theirs after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The timeout for connecting to an address while the host has further ones.
-const FALLBACK_AFTER: Duration = Duration::from_secs(3);
+/// How long an attempt to connect runs before one at the host's next address starts.
+const FALLBACK_AFTER: Duration = Duration::from_millis(500);
 /// The memory of a request apart from its message: the buffers of HTTP and TLS.
 const CONNECTION_BYTES: u64 = 64 << 10;
 /// The memory of a request per byte of its message: the message, its encoding, and a temporary copy.
@@ -244,20 +245,14 @@ impl Endpoint {
 
     /// Connects to the first allowed address of the host that accepts the connection. This is the only place that opens one.
     async fn connect(&self, faults: &ServerFaults) -> Result<Box<dyn HttpConnection>, Failure> {
-        let mut allowed = VecDeque::new();
+        let mut allowed = Vec::new();
         for address in self.resolve(faults).await {
             allowed.extend(self.webhooks.destinations.admit(address, self.url.port));
         }
-        let last = allowed.pop_back().ok_or(Failure::NoAddress)?;
         let tls_host = self.url.has_tls.then(|| self.url.host.clone());
-        for address in allowed {
-            if let Ok(Ok(connection)) =
-                timeout(FALLBACK_AFTER, self.ports.transport.connect(address, tls_host.clone())).await
-            {
-                return Ok(connection);
-            }
-        }
-        Ok(self.ports.transport.connect(last, tls_host).await?)
+        let connect = |address: SocketAddr| self.ports.transport.connect(address, tls_host.clone());
+        let connection = connect_any(allowed, FALLBACK_AFTER, connect).await;
+        connection.map_err(|mut errors| errors.pop().map_or(Failure::NoAddress, Failure::from))
     }
 
     /// Returns the addresses of the host, or none if the lookup fails.
