@@ -25,6 +25,7 @@ use crate::routes::Routes;
 mod anonymous;
 mod dispatch;
 mod framing;
+mod head_timer;
 mod headers;
 mod health;
 mod kind;

@@ -24,6 +24,7 @@ use trunkline_types::limits::{
 use crate::admission::{Connection, FrameScanner, Peer};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::listener::framing::count_head;
+use crate::listener::head_timer::HeadTimer;
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
@@ -42,10 +43,11 @@ pub(super) async fn serve(
     closing: oneshot::Receiver<()>,
 ) {
     let peer = accepted.peer();
-    let builder = http_settings(&dispatcher, peer);
+    let head_timer = HeadTimer::default();
+    let builder = http_settings(&dispatcher, peer, head_timer.clone());
     let first_bytes = if dispatcher.serves_pages() && !peer.is_checked() { 1 } else { PREFACE_BYTES };
     let scanner = dispatcher.is_for_clients().then(|| accepted.frame_scanner());
-    let socket = AcceptedSocket::new(socket, first_bytes, scanner);
+    let socket = AcceptedSocket::new(socket, first_bytes, scanner, head_timer);
     let service = service_fn({
         let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
         move |request: http::Request<Incoming>| {
@@ -73,14 +75,17 @@ pub(super) async fn serve(
     }
 }
 
-fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<ProcessExecutor> {
+fn http_settings(
+    dispatcher: &RequestDispatcher,
+    peer: &Peer,
+    head_timer: HeadTimer,
+) -> auto::Builder<ProcessExecutor> {
     let mut builder = auto::Builder::new(ProcessExecutor(dispatcher.process().clone()));
     // A peer that lacks TLS gets an explanation in the protocol that it uses.
     if !dispatcher.serves_http1() && !peer.lacks_tls() {
         builder = builder.http2_only();
     }
-    // HTTP/1 has its own timeout for request headers.
-    builder.http1().timer(TokioTimer::new());
+    builder.http1().timer(head_timer);
     // Callers cancel hundreds of calls at once when they stop or time out, which must not be treated as an
     // attack.
     let (window, connection_window, streams, resets) = if peer.is_limited_to_health() {
@@ -120,17 +125,24 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
 /// Length of the HTTP/2 preface. Keepalive pings cannot detect a dead client until it has arrived.
 pub(super) const PREFACE_BYTES: usize = 24;
 
-/// A socket whose reads fail if the first bytes do not arrive in time. It also passes all bytes to its scanner.
+/// A socket whose reads fail if the first bytes do not arrive in time. It also reports its reads to its scanner and timer.
 pub(super) struct AcceptedSocket {
     socket: Box<dyn Socket>,
     missing_bytes: usize,
     deadline: Option<Pin<Box<Sleep>>>,
     scanner: Option<FrameScanner>,
+    head_timer: HeadTimer,
 }
 
 impl AcceptedSocket {
-    pub(super) fn new(socket: Box<dyn Socket>, missing_bytes: usize, scanner: Option<FrameScanner>) -> Self {
-        Self { socket, missing_bytes, scanner, deadline: Some(Box::pin(sleep(LISTENER_FIRST_BYTES_TIMEOUT))) }
+    pub(super) fn new(
+        socket: Box<dyn Socket>,
+        missing_bytes: usize,
+        scanner: Option<FrameScanner>,
+        head_timer: HeadTimer,
+    ) -> Self {
+        let deadline = Some(Box::pin(sleep(LISTENER_FIRST_BYTES_TIMEOUT)));
+        Self { socket, missing_bytes, deadline, scanner, head_timer }
     }
 }
 
@@ -142,6 +154,9 @@ impl AsyncRead for AcceptedSocket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.socket).poll_read(context, buffer);
+        if buffer.filled().len() > before {
+            self.head_timer.record_read();
+        }
         if self.scanner.as_mut().is_some_and(|scanner| !scanner.scan(&buffer.filled()[before..])) {
             self.scanner = None;
         }

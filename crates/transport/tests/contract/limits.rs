@@ -233,6 +233,14 @@ async fn announced_size_reserves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_gets_its_final_buffer_early() {
+    let server = Server::new(ClientOptions::default());
+    let mut client = server.connect().await;
+    let _call = client.open(ECHO.path(), frame_of(MIB)[..MIB / 4].to_vec());
+    assert_eq!(server.metric("client_request_bytes").await, MIB);
+}
+
+#[tokio::test(start_paused = true)]
 async fn receive_windows_are_counted() {
     let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
     let (mut client, mut other) = (server.connect().await, server.connect().await);
@@ -291,6 +299,25 @@ async fn internal_listener_limits_incomplete_requests() {
     settle().await;
     assert_overloaded(stalled.call(ECHO.path(), frame_of(MIB)).await, "incomplete");
     other.call(ECHO.path(), frame_of(MIB)).await.expect("another connection has room");
+}
+
+#[tokio::test(start_paused = true)]
+async fn http1_connection_may_be_idle_for_longer_than_a_request_may_take() {
+    let (pipes, accepted) = mpsc::channel(1);
+    let kind = ListenerKind::Admin(Pages::new(|_: &str, _: &Authentication| None));
+    let _listener =
+        Listener::serve(Pipes(accepted, None), kind, Routes::default(), Arc::new(|| true), &process());
+    let server = Server { pipes, metrics: Registry::default(), _listener };
+    let (mut pipe, mut response) = (server.pipe().await, [0; 4_096]);
+    for _ in 0..2 {
+        pipe.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+        sleep(Duration::from_secs(3_600)).await;
+        let count = pipe.read(&mut response).await.unwrap();
+        assert!(response[..count].starts_with(b"HTTP/1.1 404"));
+    }
+    pipe.write_all(b"GET /health HTTP/1.1\r\n").await.unwrap();
+    let closed = timeout(Duration::from_secs(31), pipe.read_to_end(&mut Vec::new())).await;
+    assert!(closed.is_ok(), "an incomplete request keeps the connection open");
 }
 
 #[tokio::test(start_paused = true)]
