@@ -111,6 +111,10 @@ impl<S: Socket> WriteBuffer<S> {
                 return Poll::Ready(Ok(sent.saturating_sub(buffered)));
             }
         }
+        // Growing the buffer would copy it again.
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve(BUFFER_BYTES_MAX);
+        }
         slices.iter().for_each(|slice| self.bytes.extend_from_slice(slice));
         Poll::Ready(Ok(count))
     }

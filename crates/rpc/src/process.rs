@@ -130,7 +130,7 @@ impl Process {
     ///
     /// The task stays on the caller's thread if the node uses that thread, so the two wake each other without a system call.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(self.0.port.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
+        Task(self.0.port.spawn(name, self.scoped(Box::pin(task))))
     }
 
     /// Like [`Process::spawn`], but on the node's thread that has the fewest tasks called `name`. Use it for a long-lived
@@ -140,7 +140,7 @@ impl Process {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> Task {
-        Task(self.0.port.spawn_balanced(name, Box::pin(CURRENT.scope(self.clone(), task))))
+        Task(self.0.port.spawn_balanced(name, self.scoped(Box::pin(task))))
     }
 
     /// Runs `work` in the calling task, as a part of this process: it ends early if the process stops. The caller must
@@ -150,7 +150,12 @@ impl Process {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> BoxFuture<'static, ()> {
-        self.0.port.run(name, Box::pin(CURRENT.scope(self.clone(), work)))
+        self.0.port.run(name, self.scoped(Box::pin(work)))
+    }
+
+    /// Makes this the current process of `task`. The task is boxed first, because each wrapper would copy a large future.
+    fn scoped(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(CURRENT.scope(self.clone(), task))
     }
 
     /// Returns the detector of pauses of at least [`SERVER_PAUSE_MIN`], which all services of the process share.

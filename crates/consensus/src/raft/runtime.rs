@@ -60,6 +60,8 @@ impl AsyncRuntime for Runtime {
         T::Output: OptionalSend + 'static,
     {
         let (sender, receiver) = oneshot::channel();
+        // The async block would hold a large future twice.
+        let future = Box::pin(future);
         let task = async move {
             match AssertUnwindSafe(future).catch_unwind().await {
                 Ok(output) => drop(sender.send(Ok(output))),
