@@ -26,6 +26,8 @@ use crate::keys::{AGE_PREFIX, Keys};
 /// The client library's timeout of one request. It must allow for a payload of 100 MB on a slow link. [`Retries`] detects a
 /// hanging request earlier.
 const REQUEST_TIMEOUT: &str = "10m";
+/// The timeout for connecting. It includes the name lookup, which takes 5 s longer for each name server that is down.
+const CONNECT_TIMEOUT: &str = "20s";
 /// The number of objects that are deleted together, and again after a temporary error.
 const DELETE_PAGE_OBJECTS: usize = 1_000;
 /// The prefixes of the environment variables that configure an object store.
@@ -335,7 +337,8 @@ fn open_store(
             // The library also accepts names such as TOKEN and ENDPOINT, which may be meant for other programs.
             let variables =
                 variables.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
-            let defaults = [("timeout".to_owned(), REQUEST_TIMEOUT.to_owned())];
+            let defaults = [("timeout", REQUEST_TIMEOUT), ("connect_timeout", CONNECT_TIMEOUT)]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()));
             let (store, prefix) = object_store::parse_url_opts(&url, defaults.into_iter().chain(variables))?;
             Ok(Arc::new(PrefixStore::new(store, prefix)))
         }
