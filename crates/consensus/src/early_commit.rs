@@ -74,14 +74,12 @@ async fn send_notices(member: &Member) {
     }
 }
 
-/// Returns the one of a datacenter's `voters` that its stores and servers use: the first that is reachable.
+/// Returns the one of a datacenter's `voters` that its stores and servers use: the first that is reachable and healthy.
 ///
 /// If they use another one, that commits with the leader's commit index.
 fn serving(member: &Member, voters: &[NodeId]) -> Option<NodeId> {
-    voters
-        .iter()
-        .copied()
-        .min_by_key(|voter| *voter != member.node_id() && member.peers().link(*voter).is_silent())
+    let is_silent = |voter: NodeId| voter != member.node_id() && member.peers().link(voter).is_silent();
+    voters.iter().copied().min_by_key(|voter| (is_silent(*voter), member.has_slow_disk(*voter)))
 }
 
 /// A group's voters by datacenter, in the order in which callers try them. It is empty unless the membership has one

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use trunkline_ports::NodeContext;
+use trunkline_ports::disk_health::SLOW_AFTER;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::SUSPECT_AFTER;
 use trunkline_types::{GroupId, NodeId};
@@ -68,6 +69,17 @@ impl Link {
     pub(crate) fn is_silent(&self) -> bool {
         !self.is_up()
             || self.contact.borrow().awaited_since.is_some_and(|since| since.elapsed() >= SUSPECT_AFTER)
+    }
+
+    /// Returns whether the peer has last reported that its disk is slow.
+    pub(crate) fn is_disk_slow(&self) -> bool {
+        self.contact.borrow().is_disk_slow
+    }
+
+    /// Returns how long the peer's log writes take in milliseconds, if it has just reported that.
+    pub(crate) fn write_ms(&self) -> Option<u32> {
+        let contact = self.contact.borrow();
+        contact.received_at.filter(|at| at.elapsed() < SLOW_AFTER * 3 / 4).map(|_| contact.write_ms)
     }
 
     /// Sends a keepalive now, unless an earlier probe is in flight. The link goes down if the peer does not respond.

@@ -310,7 +310,7 @@ impl Member {
         self.voter_sets().iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
     }
 
-    fn has_transferred(&self, term: u64) -> bool {
+    pub(crate) fn has_transferred(&self, term: u64) -> bool {
         self.transferred_in_term.load(Ordering::Relaxed) == term
     }
 
@@ -415,7 +415,7 @@ impl Member {
         }
     }
 
-    /// Returns whether `voter` is connected, has recently acknowledged a heartbeat, and lags by at most
+    /// Returns whether `voter` is connected, has a healthy disk, has recently acknowledged a heartbeat, and lags by at most
     /// [`LAG_ENTRIES_MAX`] entries.
     pub(crate) fn is_ready(&self, voter: NodeId) -> bool {
         let acked_at = self
@@ -428,6 +428,16 @@ impl Member {
         self.has_caught_up(voter)
             && acked_at.is_some_and(|at| at.elapsed() < self.timing.short_timeout)
             && self.peers.is_up(voter)
+            && !self.has_slow_disk(voter)
+    }
+
+    /// Returns whether the disk of `voter`, which can be this one, is much slower than those of its peers.
+    pub(crate) fn has_slow_disk(&self, voter: NodeId) -> bool {
+        if voter == self.node_id {
+            self.ctx.load.disk().is_slow()
+        } else {
+            self.peers.link(voter).is_disk_slow()
+        }
     }
 
     /// Returns the latest voters in this node's log: one set, or two during joint consensus.

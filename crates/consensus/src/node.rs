@@ -80,7 +80,13 @@ pub async fn open(
     options.validate().map_err(ConsensusError::Failed)?;
     check_format(storage.as_ref()).await?;
     let token = CancellationToken::new();
-    let writer = Writer::start(storage.clone(), &ctx.process, ctx.identity.incarnation, ctx.batching.clone());
+    let writer = Writer::start(
+        storage.clone(),
+        &ctx.process,
+        ctx.identity.incarnation,
+        ctx.batching.clone(),
+        ctx.load.disk().clone(),
+    );
     let guard = Arc::new(RollbackGuard::open(ctx.clone(), storage.clone(), writer.clone()).await?);
     let shared = NodeResources {
         writer,
@@ -185,6 +191,10 @@ impl RaftNode {
             let interval =
                 interval.unwrap_or_else(|| Timing::new(ctx.map().round_trip_worst(), options).heartbeat);
             let next_at = next_multiple(interval);
+            self.shared.peers.compare_disks();
+            if ctx.load.disk().is_slow() {
+                members.iter().for_each(|member| leave_slow_disk(member));
+            }
             // A group whose queue is full must not delay the heartbeats of the others.
             let _late =
                 timeout_at(next_at, join_all(members.iter().map(|member| member.tick(has_stalled)))).await;
@@ -351,7 +361,7 @@ impl Group for GroupHandle {
     }
 
     fn is_behind(&self) -> bool {
-        self.0.hashes().is_behind()
+        self.0.hashes().is_behind() || self.0.has_slow_disk(self.0.node_id())
     }
 
     fn has_diverged(&self) -> bool {
@@ -393,6 +403,17 @@ pub(crate) async fn hand_over(member: Arc<Member>) {
         if matches!(timeout(wait_max, transferred).await, Ok(Ok(_) | Err(_))) {
             return;
         }
+    }
+}
+
+/// Transfers leadership to the best-ranked ready voter, because every commit would wait for this voter's disk.
+fn leave_slow_disk(member: &Member) {
+    if member.is_leader()
+        && !member.has_transferred(member.leadership().borrow().term)
+        && let Some(to) = other_voters_ranked(member).into_iter().find(|voter| member.is_ready(*voter))
+    {
+        tracing::warn!(group = %member.id(), %to, "transferring leadership, because this voter's disk is slow");
+        member.transfer(to);
     }
 }
 

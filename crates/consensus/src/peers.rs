@@ -55,6 +55,16 @@ impl PeerLinks {
         self.links.locked().values().for_each(|link| link.probe());
     }
 
+    /// Compares this voter's disk with the median of its peers', as far as they have just reported.
+    pub(crate) fn compare_disks(&self) {
+        let mut latencies_ms =
+            Vec::from_iter(self.links.locked().values().filter_map(|link| link.write_ms()));
+        latencies_ms.sort_unstable();
+        if let Some(median_ms) = latencies_ms.get(latencies_ms.len() / 2) {
+            self.ctx.load.disk().compare(*median_ms);
+        }
+    }
+
     /// Drops the links to nodes that are no longer members of the cluster.
     pub(crate) fn retain_members(&self, map: &ClusterMap) {
         let mut links = self.links.locked();

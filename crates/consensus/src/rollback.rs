@@ -93,10 +93,10 @@ impl RollbackGuard {
     pub(crate) fn hello(&self, peer: NodeId) -> RaftFrames {
         RaftFrames {
             hello: Some(self.ctx.envelope()),
-            frames: Vec::new(),
             writes: self.writes(),
             receiver_progress: self.peers.borrow().get(&peer).copied(),
             quarantined: self.quarantined.get() > 0,
+            ..RaftFrames::default()
         }
     }
 

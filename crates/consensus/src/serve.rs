@@ -180,8 +180,12 @@ async fn serve_exchange(
             Event::Completed(response) => Some(batch_responses(response, &mut in_flight).await),
             Event::IdleTimeout => return Err(Status::unavailable("the caller has been idle for too long")),
         };
-        if let Some(message) = message
-            && responses.send(&RaftFrames { writes: guard.writes(), ..message }).await.is_err()
+        let Some(message) = message else { continue };
+        let (write_ms, disk_slow) = (ctx.load.disk().latency_ms(), ctx.load.disk().is_slow());
+        if responses
+            .send(&RaftFrames { writes: guard.writes(), write_ms, disk_slow, ..message })
+            .await
+            .is_err()
         {
             return Ok(());
         }

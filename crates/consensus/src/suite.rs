@@ -69,6 +69,7 @@ async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) 
         process,
         trunkline_types::Incarnation::default(),
         trunkline_ports::Batching::default(),
+        trunkline_ports::DiskHealth::default(),
     );
     RaftLog::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
@@ -264,6 +265,7 @@ async fn log_with_a_stray_key_is_corrupt() {
         &process,
         trunkline_types::Incarnation::default(),
         trunkline_ports::Batching::default(),
+        trunkline_ports::DiskHealth::default(),
     );
     let opened = RaftLog::open(GROUP, Arc::new(storage), writer, 100).await;
     assert!(opened.unwrap_err().to_string().contains("entries have a gap"));

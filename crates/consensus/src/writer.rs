@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Batch, Batching, Storage, StorageError};
+use trunkline_ports::{Batch, Batching, DiskHealth, Storage, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::{Incarnation, MutexExt as _};
 
@@ -50,6 +50,7 @@ struct Progress {
     synced: AtomicU64,
     /// When the write in flight began.
     writing_since: Mutex<Option<Instant>>,
+    disk: DiskHealth,
 }
 
 impl Writer {
@@ -60,10 +61,11 @@ impl Writer {
         process: &Process,
         incarnation: Incarnation,
         batching: Batching,
+        disk: DiskHealth,
     ) -> Self {
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
         let lazy = Arc::new(Mutex::new(BTreeMap::new()));
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(Progress { disk, ..Progress::default() });
         let task =
             run(storage, process.clone(), queue, lazy.clone(), incarnation, progress.clone(), batching);
         process.spawn("raft-writer", task);
@@ -138,10 +140,13 @@ async fn run(
         let (mut batch, done) = build_batch(first, &mut queue, &lazy);
         let number = progress.synced.load(Ordering::Relaxed) + 1;
         batch.put(keys::STATE, keys::own_progress(incarnation), number.to_be_bytes().to_vec());
-        *progress.writing_since.locked() = Some(Instant::now());
+        let began_at = Instant::now();
+        *progress.writing_since.locked() = Some(began_at);
+        progress.disk.set_writing_since(Some(began_at));
         match storage.write(batch).await {
             Ok(()) => {
                 *progress.writing_since.locked() = None;
+                progress.disk.record_write(began_at, None);
                 progress.synced.store(number, Ordering::Release);
                 done.into_iter().for_each(|done| done());
             }

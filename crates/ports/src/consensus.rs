@@ -124,7 +124,8 @@ pub trait Group: Send + Sync + 'static {
     /// index have applied different entries. `None` if `index` is not among the entries applied recently.
     fn applied_hash(&self, index: u64) -> Option<u64>;
 
-    /// Returns whether this voter still lacks an entry that its leader had applied a failure timeout ago.
+    /// Returns whether this voter still lacks an entry that its leader had applied a failure timeout ago, or
+    /// has a [slow disk](crate::DiskHealth).
     fn is_behind(&self) -> bool {
         false
     }

@@ -8,6 +8,7 @@
 //! - [`webhooks`]: HTTP requests to the endpoints of subscriptions.
 //! - [`batching`]: the policy that decides when a node flushes its sends and writes.
 //! - [`load`]: the measurement of which resource a node is short of.
+//! - [`disk_health`]: the detection of a disk that is much slower than its peers.
 //! - [`pacer`]: the rate limit with which bulk work yields to other work.
 //! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
@@ -17,6 +18,7 @@
 pub mod batching;
 pub mod consensus;
 pub mod context;
+pub mod disk_health;
 pub mod load;
 pub mod pacer;
 pub mod services;
@@ -27,6 +29,7 @@ pub mod webhooks;
 pub use batching::{Batching, FlushSchedule, GroupSchedules};
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 pub use context::{Identity, NodeContext};
+pub use disk_health::DiskHealth;
 pub use load::{Load, Pressure, Resource};
 pub use pacer::Pacer;
 pub use storage::{

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use trunkline_types::MutexExt as _;
+use trunkline_types::{MutexExt as _, RateMeter};
+
+use crate::disk_health::DiskHealth;
 
 /// The time between two measurements of the scheduling delay.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -95,11 +97,18 @@ pub struct Load {
     probe: Arc<Probe>,
     /// In the order of [`Resource::ALL`].
     gauges: [Arc<Mutex<Gauge>>; 4],
-    throttling: Arc<[Mutex<Throttling>; 4]>,
+    throttling: Arc<Mutex<Option<Throttling>>>,
+    disk: DiskHealth,
 }
 
-/// The times of the first and the last push in a series of throttled ones.
-type Throttling = Option<(Instant, Instant)>;
+/// A series of throttled pushes.
+#[derive(Debug)]
+struct Throttling {
+    first_at: Instant,
+    last_at: Instant,
+    /// The recent rate of such pushes, in the order of [`Resource::ALL`].
+    rates: [RateMeter<Instant>; 4],
+}
 
 /// Runs the measurement of the scheduling delay only on demand, so that an idle process does not wake up for it.
 #[derive(Debug, Default)]
@@ -117,7 +126,13 @@ impl Load {
 
     /// Creates the load of an idle node. See [`Self::queue_delay`].
     pub fn new(queue_delay: Duration) -> Self {
-        Self { queue_delay, probe: Arc::default(), gauges: Default::default(), throttling: Arc::default() }
+        Self {
+            queue_delay,
+            probe: Arc::default(),
+            gauges: Default::default(),
+            throttling: Arc::default(),
+            disk: DiskHealth::default(),
+        }
     }
 
     /// Returns the load of another node of the same process. The two share only the pressure on the CPU.
@@ -131,6 +146,11 @@ impl Load {
     /// Returns how long a message may wait at one step of its path. The limits of all resources derive from it.
     pub fn queue_delay(&self) -> Duration {
         self.queue_delay
+    }
+
+    /// Returns the health of this node's disk.
+    pub fn disk(&self) -> &DiskHealth {
+        &self.disk
     }
 
     /// Records that work waits for `resource` for `delay`, and may do so for `limit`. It holds until the next call.
@@ -176,16 +196,21 @@ impl Load {
 
     /// Records that a shortage of `resource`, on this node or a later one, has rejected or paused a push.
     pub fn record_throttled(&self, resource: Resource) {
-        let (mut series, now) = (self.throttling(resource), Instant::now());
-        series.get_or_insert((now, now)).1 = now;
+        let (mut series, now) = (self.throttling(), Instant::now());
+        let series =
+            series.get_or_insert(Throttling { first_at: now, last_at: now, rates: [RateMeter::new(now); 4] });
+        series.last_at = now;
+        series.rates[resource as usize].add(1.0, now);
     }
 
-    /// Returns the first resource that has throttled pushes for the last few seconds. That can keep its average pressure
-    /// too low for [`Self::bottleneck`].
+    /// Returns the resource that has recently throttled the most pushes, if throttling has lasted for a few seconds. That can
+    /// keep its average pressure too low for [`Self::bottleneck`].
     pub fn throttled_by(&self) -> Option<Resource> {
-        Resource::ALL.into_iter().find(|&resource| {
-            self.throttling(resource).is_some_and(|(first, last)| last - first >= THROTTLING_WINDOW)
-        })
+        let series = self.throttling();
+        let series =
+            series.as_ref().filter(|series| series.last_at - series.first_at >= THROTTLING_WINDOW)?;
+        let rate = |resource: &Resource| series.rates[*resource as usize].per_second(series.last_at);
+        Resource::ALL.into_iter().max_by(|a, b| rate(a).total_cmp(&rate(b)))
     }
 
     /// Measures the pressure on the CPU, as the time for which a task is ready but does not run. Never returns. Spawn it
@@ -226,9 +251,9 @@ impl Load {
         self.record(Resource::Cpu, delays.iter().copied().max().unwrap_or(delay), self.queue_delay / 5);
     }
 
-    fn throttling(&self, resource: Resource) -> MutexGuard<'_, Throttling> {
-        let mut series = self.throttling[resource as usize].locked();
-        series.take_if(|(_, last)| last.elapsed() >= THROTTLING_WINDOW);
+    fn throttling(&self) -> MutexGuard<'_, Option<Throttling>> {
+        let mut series = self.throttling.locked();
+        series.take_if(|series| series.last_at.elapsed() >= THROTTLING_WINDOW);
         series
     }
 
@@ -308,12 +333,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn throttling_is_reported_only_while_it_lasts() {
+    async fn main_cause_of_throttling_is_reported_only_while_it_lasts() {
         let load = Load::default();
         for (pause_ms, expected) in [(0, None), (3_000, None), (3_000, Some(Resource::Disk)), (6_000, None)] {
             advance(ms(pause_ms)).await;
-            load.record_throttled(Resource::Disk);
-            load.record_throttled(Resource::Wan);
+            for resource in [Resource::Cpu, Resource::Disk, Resource::Disk, Resource::Wan] {
+                load.record_throttled(resource);
+            }
             assert_eq!(load.throttled_by(), expected);
         }
     }

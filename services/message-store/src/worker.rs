@@ -267,6 +267,9 @@ impl Worker {
     fn on_written(&mut self, completion: BatchCompletion) {
         // A push waits for this disk, and then for that of a second store.
         self.ctx.load.record(Resource::Disk, self.store.batcher.delay(), self.ctx.load.queue_delay() / 2);
+        if let Some(began_at) = completion.sealed_at {
+            self.ctx.load.disk().record_write(began_at, self.store.batcher.writing_since());
+        }
         self.metrics.writes.inc();
         self.metrics.written_bytes.inc_by(completion.bytes as u64);
         for (&log, &end) in &completion.ends {
@@ -424,6 +427,7 @@ impl Worker {
         self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
         let write_at = self.flush_timer.write_at(now, store.waiting_pushes.has_any(store.now()));
         store.batcher.flush(&store.catalog, now, write_at);
+        self.ctx.load.disk().set_writing_since(store.batcher.writing_since());
         self.replication.flush(store, &self.payloads, is_tick, self.primary.poll_wan_linger(now));
         for log in store.catalog.logs_mut().take_complete() {
             self.primary.on_log_closed(store, log);

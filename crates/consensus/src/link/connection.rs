@@ -44,6 +44,9 @@ pub(super) struct Contact {
     pub(super) awaited_since: Option<Instant>,
     /// `true` from the start of a probe until the peer's next message.
     pub(super) is_probing: bool,
+    /// The state of the peer's disk in its last message.
+    pub(super) write_ms: u32,
+    pub(super) is_disk_slow: bool,
 }
 
 impl Contact {
@@ -70,9 +73,12 @@ pub(super) async fn run(
                 let pending = PendingRequests::default();
                 contact.send_if_modified(Contact::record);
                 is_up.send_replace(true);
-                let on_message = |writes| {
-                    contact.send_if_modified(Contact::record);
-                    guard.record(peer, incarnation, writes);
+                let on_message = |message: &RaftFrames| {
+                    contact.send_if_modified(|contact| {
+                        (contact.write_ms, contact.is_disk_slow) = (message.write_ms, message.disk_slow);
+                        contact.record()
+                    });
+                    guard.record(peer, incarnation, message.writes);
                 };
                 let is_remote =
                     ctx.map().member(peer).is_some_and(|node| node.datacenter != ctx.identity.datacenter);
@@ -127,13 +133,13 @@ async fn probe_timeout(mut contact: watch::Receiver<Contact>) {
     }
 }
 
-/// Dispatches responses to their requests until the stream ends or times out. Calls `on_message` with the peer's
-/// number of log writes, and `on_round_trip` for each response. Keepalives count too, because a follower may send nothing
+/// Dispatches responses to their requests until the stream ends or times out. Calls `on_message` for each
+/// message, and `on_round_trip` for each response. Keepalives count too, because a follower may send nothing
 /// else.
 async fn read(
     mut inbound: Inbound<RaftFrames>,
     pending: &PendingRequests,
-    on_message: impl Fn(u64),
+    on_message: impl Fn(&RaftFrames),
     on_round_trip: impl Fn(Duration),
 ) -> Result<Infallible, StreamError> {
     let deadline = |silent_since: Instant| match pending.busy_since() {
@@ -142,7 +148,7 @@ async fn read(
     };
     loop {
         let message = inbound.next_until(deadline).await?;
-        on_message(message.writes);
+        on_message(&message);
         if message.frames.is_empty()
             && let Some(duration) = pending.complete_keepalive()
         {

@@ -1,4 +1,4 @@
-//! A slow leader stays, and a silent or stuck one is replaced in time.
+//! The leader of a slow group stays. One that is silent, or slower than its followers, is replaced in time.
 
 use std::time::Duration;
 
@@ -111,6 +111,29 @@ async fn leader_with_a_stuck_disk_is_replaced() {
     let successor = timeout(ms(13_000), leader(&voters[1..])).await.expect("the leader stops its heartbeats");
     propose(&voters[1 + successor], 2).await;
     assert!(!voters[0].group.leadership().borrow().is_leader);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_leaves_a_slow_disk_and_returns_once() {
+    let mut cluster = Cluster::new(three_datacenters(), Options::default());
+    let voters = &cluster.start_all().await;
+    sleep(ms(10_000)).await;
+    assert_eq!(leader(voters).await, 0);
+    let propose_for = |seconds: u64| {
+        join_all((0..10 * seconds).map(|number| async move {
+            sleep(ms(100 * number)).await;
+            voters[1].group.propose(entry(number), within(5_000)).await.is_ok()
+        }))
+    };
+    let term = terms(voters)[1];
+    set_sync_latency(&cluster, &voters[0], ms(500));
+    propose_for(5).await;
+    assert_ne!(leader(voters).await, 0);
+    assert!(!propose_for(40).await.contains(&false));
+    assert_eq!((terms(voters)[1], voters[0].group.is_behind()), (term + 1, true));
+    set_sync_latency(&cluster, &voters[0], ms(1));
+    propose_for(40).await;
+    assert_eq!((leader(voters).await, terms(voters)[1]), (0, term + 2));
 }
 
 #[tokio::test(start_paused = true)]

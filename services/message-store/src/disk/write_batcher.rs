@@ -82,7 +82,7 @@ pub(crate) struct BatchCompletion {
     /// The batch has ranges of aborted IDs.
     has_aborts: bool,
     /// When the batch stopped accepting writes.
-    sealed_at: Option<Instant>,
+    pub(crate) sealed_at: Option<Instant>,
     /// The queue capacity that the batch's records occupy. Released on drop.
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -413,12 +413,15 @@ impl WriteBatcher {
         closed.chain([&self.open.completion]).map(|completion| completion.bytes as u64).sum()
     }
 
+    /// Returns when the oldest unwritten batch was sealed.
+    pub(crate) fn writing_since(&self) -> Option<Instant> {
+        self.in_flight.front().or(self.sealed.front().map(|(_, completion)| completion))?.sealed_at
+    }
+
     /// Returns how long the oldest unwritten batch has waited, if writes are queueing. Call it after a completion, so that
     /// a single slow fsync does not count.
     pub(crate) fn delay(&self) -> Duration {
-        let oldest = self.in_flight.front().or(self.sealed.front().map(|(_, completion)| completion));
-        let sealed_at =
-            oldest.and_then(|oldest| oldest.sealed_at).filter(|_| self.pending_bytes() >= QUEUE_BYTES_MIN);
+        let sealed_at = self.writing_since().filter(|_| self.pending_bytes() >= QUEUE_BYTES_MIN);
         sealed_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 

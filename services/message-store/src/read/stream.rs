@@ -92,6 +92,7 @@ async fn send_results(
             (finished, waiting_since) = (finished_now, Instant::now());
         }
         response.disk_stalled = waiting_since.elapsed() >= rpc.ctx.process.failure_timeout();
+        response.disk_slow = rpc.ctx.load.disk().is_slow();
         if is_heartbeat_due || !response.results.is_empty() {
             outbound.send(&response).await?;
         }

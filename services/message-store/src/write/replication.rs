@@ -294,7 +294,8 @@ impl Replication {
             while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
                 self.follower.poll(node, now, &mut self.follower_output);
                 let frame = messages::to_source(store, node, self.follower_output.drain(..));
-                source.tx.send(ReplicateRequest { congested: self.ctx.load.is_congested(), ..frame });
+                let (congested, write_ms) = (self.ctx.load.is_congested(), self.ctx.load.disk().latency_ms());
+                source.tx.send(ReplicateRequest { congested, write_ms, ..frame });
             }
         }
     }
@@ -554,6 +555,9 @@ impl Replication {
                 let served_end = Sequence(on_disk.0.saturating_sub(cursor.withheld)).max(Sequence::FIRST);
                 self.on_peer_progress(store, node, counter, log, served_end);
             }
+        }
+        if !frame.on_disk.is_empty() && store.topology().is_local(node) {
+            self.ctx.load.disk().compare(frame.write_ms);
         }
         for ack in frame.on_disk {
             self.on_follower_ack(store, node, counter, ack)?;

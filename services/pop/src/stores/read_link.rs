@@ -252,7 +252,10 @@ impl ReadSession {
                 response = inbound.next() => {
                     let response = response?;
                     (received_at, is_disk_stalled) = (Instant::now(), response.disk_stalled);
-                    self.peers.record_health(self.node, !is_disk_stalled);
+                    self.peers.record_health(self.node, !is_disk_stalled && !response.disk_slow);
+                    if response.disk_slow {
+                        self.peers.avoid(self.node);
+                    }
                     for result in response.results {
                         self.pending.complete(result);
                     }

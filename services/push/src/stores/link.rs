@@ -12,7 +12,7 @@ mod pending;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -77,6 +77,7 @@ pub(crate) struct Link {
     appends: mpsc::Sender<Queued>,
     /// The highest `AppendResponse.foreign_writes` of the current stream.
     foreign_writes: Arc<AtomicU64>,
+    is_slow: Arc<AtomicBool>,
     state: watch::Receiver<LinkState>,
     throttle: Throttle,
     _task: TaskGuard,
@@ -87,7 +88,7 @@ impl Link {
         let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let foreign_writes = Arc::new(AtomicU64::new(0));
-        let throttle = Throttle::new(ctx);
+        let (throttle, is_slow) = (Throttle::new(ctx), Arc::new(AtomicBool::new(false)));
         let task = LinkTask {
             throttle: throttle.clone(),
             ctx: ctx.clone(),
@@ -95,6 +96,7 @@ impl Link {
             node: store.id,
             queue,
             foreign_writes: foreign_writes.clone(),
+            is_slow: is_slow.clone(),
             state: state_tx,
             lingering: Vec::new(),
             linger: Linger::new(Instant::now()),
@@ -108,6 +110,7 @@ impl Link {
             address: store.address.clone(),
             appends,
             foreign_writes,
+            is_slow,
             state,
             throttle,
             _task: task.abort_on_drop(),
@@ -124,6 +127,11 @@ impl Link {
 
     pub(crate) fn throttle(&self) -> &Throttle {
         &self.throttle
+    }
+
+    /// Returns whether the store has last reported that its disk is much slower than a sibling's.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
     }
 
     pub(crate) fn state(&self) -> LinkState {
@@ -177,6 +185,7 @@ struct LinkTask {
     node: NodeId,
     queue: mpsc::Receiver<Queued>,
     foreign_writes: Arc<AtomicU64>,
+    is_slow: Arc<AtomicBool>,
     state: watch::Sender<LinkState>,
     throttle: Throttle,
     /// The appends that wait for the next tick.
@@ -272,6 +281,7 @@ impl LinkTask {
     fn on_response(&mut self, stream: AppendStreamId, response: AppendResponse) {
         let resource = Resource::ALL.get(response.pressure_resource as usize).copied().unwrap_or_default();
         self.throttle.set_store_pressure(Pressure { resource, percent: response.pressure_percent });
+        self.is_slow.store(response.disk_slow, Ordering::Relaxed);
         self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
         if !response.results.is_empty() {
             self.linger.on_results(Instant::now());

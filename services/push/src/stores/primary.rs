@@ -1,7 +1,8 @@
 //! Selects the primary of each bucket: the highest-ranked reachable replica in this datacenter.
 //!
-//! The choice is sticky. It changes only when the store is lost or rejects an append, not when a
-//! higher-ranked store returns, because a switch ends the streams that push to the bucket.
+//! The choice is sticky. It changes when the store is lost or rejects an append, but not when a higher-ranked store
+//! returns, because a switch ends the streams that push to the bucket. It also leaves a store with a slow disk, until that
+//! has recovered.
 //!
 //! Stores and push servers learn of a new cluster map at different times, so a store may reject an append because it
 //! is not a replica in its own map. The search for a primary then widens in two steps:
@@ -52,6 +53,8 @@ pub(crate) struct Primaries {
 struct Choice {
     /// The primary, and the version of the map under which it was last ranked.
     current: Option<(NodeId, u64)>,
+    /// The store that was the primary until its disk became slow.
+    left_slow: Option<NodeId>,
     /// When each store last reported that it is not a replica. Entries expire after [`REJECTION_KEPT`].
     rejections: BTreeMap<NodeId, Instant>,
     /// The time since which `rejections` has not been empty.
@@ -177,15 +180,18 @@ impl Primaries {
         self.last_stream_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Returns the previous choice if the map is unchanged and the store is reachable. This avoids ranking on
+    /// Returns the previous choice if the map is unchanged and the store is reachable and healthy. This avoids ranking on
     /// every push.
     fn current(&self, bucket: Bucket) -> Option<Primary> {
-        let (node, version) = self.choices.locked().get(&bucket)?.current?;
-        let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.ctx.map().version)?;
+        let (current, left_slow) =
+            self.choices.locked().get(&bucket).map(|choice| (choice.current, choice.left_slow))?;
+        let ((node, version), links) = (current?, self.links.borrow());
+        let link = links.get(&node).filter(|link| !link.is_slow() && !has_recovered(&links, left_slow));
+        let link = link.cloned().filter(|_| version == self.ctx.map().version)?;
         Some(Primary { stream: link.stream()?, link })
     }
 
-    /// Returns the local stores to try for `bucket`: the replicas in rank order, followed by other stores if the search
+    /// Returns the local stores to try for `bucket`: the replicas in rank order with slow ones last, followed by other stores if the search
     /// has widened. Stores that have recently rejected the bucket come last, the earliest rejection first.
     fn candidates(&self, map: &ClusterMap, bucket: Bucket, search_all: bool) -> Vec<NodeId> {
         let (mut choices, now) = (self.choices.locked(), Instant::now());
@@ -193,7 +199,10 @@ impl Primaries {
         choice.expire_rejections(now);
         let datacenter = &self.ctx.identity.datacenter;
         if !search_all && choice.rejected_since.is_none() {
-            return replicas_in(map, bucket, datacenter).iter().map(|node| node.id).collect();
+            let mut stores: Vec<NodeId> =
+                replicas_in(map, bucket, datacenter).iter().map(|node| node.id).collect();
+            stores.sort_by_key(|store| self.link(*store).is_some_and(|link| link.is_slow()));
+            return stores;
         }
         let mut stores: Vec<NodeId> =
             holders_in(map, bucket, datacenter).iter().map(|(node, _)| node.id).collect();
@@ -206,7 +215,7 @@ impl Primaries {
         stores
     }
 
-    /// Keeps the previous primary if it is a reachable candidate, and otherwise selects and records the first
+    /// Keeps the previous primary if it is a reachable and healthy candidate, and otherwise selects and records the first
     /// reachable one of `candidates`.
     fn choose(
         &self,
@@ -222,14 +231,33 @@ impl Primaries {
         let previous = choice.current.map(|(node, _)| node);
         let primary = |link: &Arc<Link>| link.stream().map(|stream| Primary { link: link.clone(), stream });
         let kept = ranked().find(|link| Some(link.node()) == previous).and_then(primary);
-        let found = kept.or_else(|| {
-            // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
-            // running. Skip stores that are down.
+        let is_returning = choice.left_slow.take_if(|store| has_recovered(&links, Some(*store))).is_some();
+        // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
+        // running. Skip stores that are down.
+        let first = || {
             ranked().take_while(|link| timed_out || link.state() != LinkState::Connecting).find_map(primary)
-        })?;
+        };
+        let found = match kept {
+            Some(kept) if is_returning || kept.link.is_slow() => {
+                let healthy = first().filter(|first| !first.link.is_slow());
+                if healthy.is_some() && kept.link.is_slow() {
+                    choice.left_slow = previous;
+                }
+                healthy.unwrap_or(kept)
+            }
+            Some(kept) => kept,
+            None => first()?,
+        };
         choice.current = Some((found.link.node(), map.version));
         Some(found)
     }
+}
+
+/// Returns whether the store that was left for its slow disk, if there is one, can be the primary again.
+fn has_recovered(links: &Links, left_slow: Option<NodeId>) -> bool {
+    left_slow
+        .and_then(|store| links.get(&store))
+        .is_some_and(|link| !link.is_slow() && link.stream().is_some())
 }
 
 /// Paces the attempts of one push while stores reject it because they are not replicas.

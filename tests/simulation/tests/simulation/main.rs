@@ -15,6 +15,7 @@ mod resizing;
 mod round_trips;
 mod runner;
 mod scenarios;
+mod slow_disks;
 mod stale_map;
 mod three_raft_nodes;
 mod whole_cluster;

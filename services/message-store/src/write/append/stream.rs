@@ -111,7 +111,11 @@ async fn admit(
     if rejected.is_empty() {
         return Ok(());
     }
-    let response = AppendResponse { results: rejected, ..AppendResponse::default() };
+    let response = AppendResponse {
+        results: rejected,
+        disk_slow: rpc.ctx.load.disk().is_slow(),
+        ..AppendResponse::default()
+    };
     send_response(responses, &with_pressure(response, &rpc.ctx.load)).await
 }
 
@@ -146,7 +150,7 @@ async fn send_results(
             Err(_) => AppendResponse::default(),
         };
         has_pressure = response.pressure_percent > 0;
-        send_response(responses, &response).await?;
+        send_response(responses, &AppendResponse { disk_slow: load.disk().is_slow(), ..response }).await?;
     }
 }
 
