@@ -408,8 +408,7 @@ impl Ledger {
             self.outstanding.remove(id);
             return Attempt::FIRST;
         }
-        self.has_receipts |= pop.options.confirms_receipt;
-        self.has_ordered_acks |= pop.options.acks_in_key_order;
+        self.record_options(&pop.options);
         let mut deadline_ms = self.ack_deadline_ms(&pop.options);
         if pop.options.confirms_receipt
             && self.outstanding.history(id).is_some_and(|history| history.unread > 0)
@@ -419,6 +418,20 @@ impl Ledger {
             deadline_ms = limit_ms.min(UNREAD_DEADLINE_FACTOR * deadline_ms);
         }
         self.outstanding.deliver(id, key, pop, now_ms..now_ms + deadline_ms)
+    }
+
+    /// See [`Outstanding::deliver_run`]. The ack mode must not be IMMEDIATE.
+    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, now_ms: u64) {
+        if !ids.is_empty() {
+            self.record_options(&pop.options);
+            let due_ms = now_ms + self.ack_deadline_ms(&pop.options);
+            self.outstanding.deliver_run(ids, pop, now_ms..due_ms);
+        }
+    }
+
+    fn record_options(&mut self, options: &DeliveryOptions) {
+        self.has_receipts |= options.confirms_receipt;
+        self.has_ordered_acks |= options.acks_in_key_order;
     }
 
     /// Starts the lease of the exactly-once delivery of `id` that has just been made, and invalidates the message's earlier

@@ -5,6 +5,8 @@
 //!
 //! Failing messages (see `ledger::ready`) precede the pending ones when it is their turn, and otherwise get the room that is left.
 
+use std::ops::Range;
+
 use trunkline_types::{MessageId, Partition};
 
 use super::dead_letters::POSTPONE_MS;
@@ -233,6 +235,12 @@ impl<'a, M: Payload> Response<'a, M> {
             if !is_read {
                 return Err(Blocked::NoMessages);
             }
+            let end = self.add_run(id..id + room, state);
+            if end > id {
+                state.prefetcher.advance(end);
+                continue;
+            }
+            let MessageState { ledger, prefetcher, .. } = &*state;
             let key = ledger.policy().key_of(prefetcher.buffer().get(id).ok_or(Blocked::Evicted(id))?);
             let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
             let outstanding = ledger.outstanding();
@@ -248,20 +256,25 @@ impl<'a, M: Payload> Response<'a, M> {
             } else {
                 self.offer(id, state)?;
             }
-            let is_delivered = self.deliveries.last().is_some_and(|last| last.token.id == id);
-            let end = if is_delivered { self.add_run(id + 1, id + room, state) } else { id + 1 };
-            state.prefetcher.advance(end);
+            state.prefetcher.advance(id + 1);
         }
     }
 
-    /// Adds the new messages from `first` on and below `limit` as one run, as long as they need no key queue and have no
-    /// failed attempts. Returns the first ID after them.
-    ///
-    /// The response must end with the new message before `first`. That shows that its batch has no suspect.
-    fn add_run(&mut self, first: MessageId, limit: MessageId, state: &mut MessageState<M>) -> MessageId {
-        let mut end = first;
+    /// Adds the first of the new messages `ids` as one run, as long as they need no key queue and have no failed attempts.
+    /// Returns the first ID after them.
+    fn add_run(&mut self, ids: Range<MessageId>, state: &mut MessageState<M>) -> MessageId {
+        let (first, mut end) = (ids.start, ids.start);
+        // A new message is no suspect, so the result for the first one applies to all.
+        if self.needs_confirmation || self.breaks_isolation(first, state) {
+            return first;
+        }
+        let limit = state
+            .ledger
+            .wanted(ids)
+            .next()
+            .filter(|wanted| wanted.start == first)
+            .map_or(first, |wanted| wanted.end);
         while end < limit
-            && !state.ledger.acks().is_acknowledged(end)
             && !state.ledger.is_waiting_copy(end)
             && self.excluded_partition(end, state).is_none()
             && state.ledger.outstanding().inherited(end).is_none()
@@ -278,8 +291,7 @@ impl<'a, M: Payload> Response<'a, M> {
             self.push(end, message, Attempt::FIRST, state);
             end += 1;
         }
-        let due_ms = self.now_ms + state.ledger.ack_deadline_ms(&self.pop.options);
-        state.ledger.outstanding_mut().deliver_run(first..end, self.pop, self.now_ms..due_ms);
+        state.ledger.deliver_run(first..end, self.pop, self.now_ms);
         end
     }
 
@@ -322,7 +334,7 @@ impl<'a, M: Payload> Response<'a, M> {
         if self.breaks_isolation(id, state) {
             return Err(Blocked::Isolation);
         }
-        // The first message of every response passes here.
+        // No run starts in this case, so the first message of the response passes here.
         if self.needs_confirmation {
             return Err(Blocked::Unconfirmed);
         }

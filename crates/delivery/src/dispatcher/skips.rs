@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use trunkline_types::transactions::TransactionNumber;
 use trunkline_types::{MessageId, PartitionedId};
@@ -67,8 +68,8 @@ impl Ttl {
 /// The TTLs of a subscription's messages, and the counts of the skipped ones.
 #[derive(Debug, Default)]
 pub(super) struct Skips {
-    /// By partition.
-    rules: Vec<SkipRules>,
+    /// By partition. Neighbors share equal rules.
+    rules: Vec<Arc<SkipRules>>,
     /// The messages that the current step has skipped.
     counts: SkipCounts,
     /// The estimated commit time, in Unix milliseconds.
@@ -89,11 +90,17 @@ pub(super) struct Skips {
 
 impl Skips {
     pub(super) fn new(rules: Vec<SkipRules>, dead_lettering: BTreeSet<MessageId>) -> Self {
-        Self { rules, dead_lettering, ..Self::default() }
+        let mut skips = Self { rules: Vec::with_capacity(rules.len()), dead_lettering, ..Self::default() };
+        rules.into_iter().for_each(|rules| skips.add_partition(rules));
+        skips
     }
 
-    pub(super) fn add_partition(&mut self, rules: SkipRules) {
-        self.rules.push(rules);
+    pub(super) fn add_partition(&mut self, mut rules: SkipRules) {
+        if rules.replayed.is_empty() {
+            rules.replayed = Range::default();
+        }
+        let equal = self.rules.last().filter(|last| last.as_ref() == &rules).cloned();
+        self.rules.push(equal.unwrap_or_else(|| Arc::new(rules)));
     }
 
     pub(super) fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
@@ -158,7 +165,7 @@ impl Skips {
             return false;
         };
         let (SkipRules { filters, replayed, .. }, previous) =
-            (&self.rules[partition.index()], copy.previous_id);
+            (&*self.rules[partition.index()], copy.previous_id);
         if !replayed.contains(&own_id) || !(replayed.start..own_id).contains(&previous) {
             return false;
         }

@@ -190,13 +190,18 @@ impl HeldMessages {
     /// Removes a message and returns its state.
     pub(super) fn take(&mut self, id: MessageId) -> Option<Delivered> {
         self.isolate(id);
-        let state = *self.runs.remove(&id)?.state;
-        let Assignment { client, due_ms, .. } = &state.assignment;
-        self.count -= 1;
-        self.due.remove(&(*due_ms, id));
+        self.take_run(id).map(|state| *state)
+    }
+
+    /// Removes the run that ends with `last`.
+    fn take_run(&mut self, last: MessageId) -> Option<Box<Delivered>> {
+        let Run { first, state } = self.runs.remove(&last)?;
+        let (Assignment { client, due_ms, .. }, count) = (&state.assignment, length(&(first..last + 1)));
+        self.count -= count;
+        self.due.remove(&(*due_ms, last));
         if let Some(held) = self.by_client.get_mut(client) {
-            held.runs.remove(&id);
-            held.remove(1);
+            held.runs.remove(&last);
+            held.remove(count);
             if held.count == 0 {
                 self.by_client.remove(client);
             }
@@ -221,9 +226,10 @@ impl HeldMessages {
     pub(super) fn remove_run(&mut self, ids: Range<MessageId>) -> MessageId {
         self.split_before(ids.start);
         let (&last, _) = self.runs.range(ids.start..).next().expect("a client holds the message");
-        self.shorten_run(ids.start..ids.end.min(last));
         if last < ids.end {
-            self.take(last);
+            self.take_run(last);
+        } else {
+            self.shorten_run(ids.clone());
         }
         ids.end.min(last + 1)
     }

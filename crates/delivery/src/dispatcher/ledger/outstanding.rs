@@ -237,7 +237,7 @@ impl Outstanding {
     }
 
     /// Records the key of the new message `id` without a key queue, if that is possible. If so, the caller must deliver the
-    /// message to `owner`, the recipient of `pop`, as one without a key.
+    /// message in a [run](Self::deliver_run) to `owner`, the recipient of `pop`.
     pub(crate) fn add_unindexed(&mut self, id: MessageId, key: Key, pop: &Pop, owner: &KeyOwner) -> bool {
         let needs_queue =
             self.policy.key_delivery == KeyDelivery::OneAtATime || pop.options.acks_in_key_order;
@@ -396,9 +396,6 @@ impl Outstanding {
         pop: &Pop,
         held_ms: Range<u64>,
     ) -> Attempt {
-        if key.is_some_and(|key| !self.contains(id) && self.add_unindexed(id, key, pop, &pop.into())) {
-            return self.assign(id..id + 1, (self.initial_history(id, None), None), pop, held_ms);
-        }
         let earlier = match self.take_delivered(id) {
             Some(Delivered { history, assignment, .. }) => (history, Some(assignment)),
             None => (self.take_history(id, key), None),
@@ -407,10 +404,8 @@ impl Outstanding {
     }
 
     /// Records the first delivery of `ids`, which have no earlier attempts and at most unindexed keys, to the client of `pop`.
-    pub(crate) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
-        if !ids.is_empty() {
-            self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, held_ms);
-        }
+    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
+        self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, held_ms);
     }
 
     fn assign(

@@ -64,7 +64,7 @@ fn keys_of_a_single_client_are_held_in_runs() {
     let mut harness = keyed(&[1, 2, 0, 1, 2, 3, 1, 3], AckMode::Explicit);
     let runs = |harness: &Harness| harness.dispatcher.messages.ledger.outstanding().holders().count();
     let held = tokens(&harness.pop(stream("s"), &[], 6));
-    assert_eq!(runs(&harness), 2, "the first message, and the others");
+    assert_eq!(runs(&harness), 1);
     harness.ack(&held[..2]);
     harness.ack(&held[5..]);
     assert_eq!(runs(&harness), 1);
@@ -79,7 +79,7 @@ fn blocked_key_leaves_the_other_keys_in_runs() {
     let first = tokens(&harness.pop(stream("s"), &[], 1));
     harness.nack(&[(first[0], Some(5_000))]).unwrap();
     assert_eq!(ids(&harness.pop(stream("s"), &[], 9)), [(2, 1), (3, 1), (4, 1), (5, 1), (7, 1)]);
-    assert_eq!(harness.dispatcher.messages.ledger.outstanding().holders().count(), 3);
+    assert_eq!(harness.dispatcher.messages.ledger.outstanding().holders().count(), 2, "2 to 5, and 7");
 }
 
 #[test]
