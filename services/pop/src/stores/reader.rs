@@ -3,7 +3,7 @@
 //! Each partition has a cursor, and at most one read in flight or one result in a shared queue. It is read again when the
 //! caller has taken that result, so busy partitions take turns.
 //!
-//! - Partitions with a backlog are read a few at a time, while the queue has room.
+//! - Partitions with a backlog are read in turn, while the queue has room for their estimated sizes.
 //! - A partition without one has no read. An [`EndWatch`] reports its next message.
 //! - It has a long poll instead if the watch cannot vouch for it, or if the reader has only a few partitions.
 //! - A partition whose reads fail backs off alone.
@@ -37,6 +37,10 @@ use super::{Isolation, PREFETCH_TIMEOUT, ReadBatch, ReadError, ReadRange, StoreC
 
 /// The size limit of a read that does not wait for room in the queue, and the lowest limit of the queue.
 const SMALL_READ_BYTES: u64 = 64 << 10;
+/// The least room that a read reserves in the queue, which limits the number of reads in flight.
+const RESERVED_BYTES_MIN: u64 = 16 << 10;
+/// An estimate of the memory that a queued message needs besides its content.
+const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 /// The highest message limit of a read. A dispatcher prefetches only if it has room for this many.
 const MESSAGES_PER_READ_MAX: u64 = READ_AHEAD_MESSAGES_MAX / 2;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -50,8 +54,8 @@ enum State {
     Unknown,
     /// It has messages, and waits for room in the queue.
     Backlog,
-    /// A read for which the queue has reserved room is in flight.
-    Reading,
+    /// A read is in flight, for which the queue has reserved this many bytes.
+    Reading(u64),
     /// A small read is in flight, because it is unknown whether there are messages.
     Probing,
     /// It had no further message, and the watch reports the next one.
@@ -71,7 +75,7 @@ struct Cursor {
     next: MessageId,
     /// The watermark that the watch has reported, or 0 if a read has finished since.
     checked: MessageId,
-    /// The highest ID that the watch has reported as ordered.
+    /// The highest ID that is known to be ordered.
     indexed: MessageId,
     /// Whether the watch knows the partition's end.
     is_known: bool,
@@ -83,6 +87,16 @@ impl Cursor {
     /// Returns whether the watch has found no ID from the cursor on.
     fn is_at_end(&self) -> bool {
         self.is_known && self.indexed < self.next
+    }
+
+    /// Returns the room to reserve for the next read, if messages have about `message_bytes`. More may arrive before it.
+    fn reserved_bytes(&self, message_bytes: u64) -> u64 {
+        match (self.indexed + 1).saturating_since(self.next) {
+            0 => READ_RESPONSE_BYTES_MAX,
+            count => {
+                count.saturating_mul(2 * message_bytes).clamp(RESERVED_BYTES_MIN, READ_RESPONSE_BYTES_MAX)
+            }
+        }
     }
 }
 
@@ -126,8 +140,10 @@ pub(crate) struct PartitionReader {
     reads: FuturesUnordered<ReadFuture>,
     /// The indexes of the partitions in [`State::Backlog`], in the order of their turns.
     backlog: VecDeque<usize>,
-    /// The number of partitions in [`State::Reading`].
-    reading: u64,
+    /// The sum of the bytes in all [`State::Reading`].
+    reserved_bytes: u64,
+    /// The mean size of the messages in the last result.
+    message_bytes: u64,
     queue: VecDeque<Queued>,
     queued_bytes: u64,
     /// The size at which the queue accepts no further result.
@@ -158,7 +174,8 @@ impl PartitionReader {
             backoffs: BTreeMap::new(),
             reads: FuturesUnordered::new(),
             backlog: VecDeque::new(),
-            reading: 0,
+            reserved_bytes: 0,
+            message_bytes: READ_RESPONSE_BYTES_MAX,
             queue: VecDeque::new(),
             queued_bytes: 0,
             bytes_max: READ_AHEAD_BYTES_MAX,
@@ -223,7 +240,7 @@ impl PartitionReader {
     pub(crate) fn stop(&mut self) {
         self.cursors.iter_mut().for_each(|cursor| cursor.state = State::Unknown);
         (self.reads, self.backlog, self.queue) = (FuturesUnordered::new(), VecDeque::new(), VecDeque::new());
-        (self.is_running, self.is_watch_due, self.reading, self.queued_bytes) = (false, true, 0, 0);
+        (self.is_running, self.is_watch_due, self.reserved_bytes, self.queued_bytes) = (false, true, 0, 0);
         self.watch.stop();
     }
 
@@ -239,7 +256,7 @@ impl PartitionReader {
     /// Returns whether the last check and the reads that it has caused are complete.
     pub(crate) fn is_settled(&self) -> bool {
         let is_reading =
-            |cursor: &Cursor| matches!(cursor.state, State::Backlog | State::Reading | State::Probing);
+            |cursor: &Cursor| matches!(cursor.state, State::Backlog | State::Reading(_) | State::Probing);
         !self.is_checking() && !self.cursors.iter().any(is_reading)
     }
 
@@ -366,7 +383,7 @@ impl PartitionReader {
             }
             let (has_backlog, is_at_end) = (cursor.next <= cursor.checked, cursor.is_at_end());
             match cursor.state {
-                State::Backlog | State::Reading | State::Probing | State::Failing(_) | State::Queued => {}
+                State::Backlog | State::Reading(_) | State::Probing | State::Failing(_) | State::Queued => {}
                 _ if has_backlog => self.enter(index, State::Backlog),
                 // A read also tries the other stores.
                 _ if report.is_check && !is_at_end => self.enter(index, State::Probing),
@@ -381,7 +398,14 @@ impl PartitionReader {
     fn on_read(&mut self, index: usize, result: Result<ReadBatch, ReadError>) -> Result<(), ReadError> {
         let cursor = &self.cursors[index];
         let from = cursor.next;
-        self.reading -= u64::from(matches!(cursor.state, State::Reading));
+        if let State::Reading(reserved) = cursor.state {
+            self.reserved_bytes -= reserved;
+        }
+        if let Some(mean) =
+            result.as_ref().ok().and_then(|batch| batch.read_bytes().checked_div(batch.read_count()))
+        {
+            self.message_bytes = mean + MESSAGE_OVERHEAD_BYTES;
+        }
         // A successful retry does not show that a long poll is possible.
         if result.is_ok() && !matches!(cursor.state, State::Failing(_)) {
             self.backoffs.remove(&index);
@@ -407,11 +431,12 @@ impl PartitionReader {
 
     /// Starts as many reads of partitions with a backlog as the queue has room for.
     fn read_backlog(&mut self) {
-        while self.queued_bytes + self.reading * READ_RESPONSE_BYTES_MAX < self.bytes_max
+        while self.queued_bytes + self.reserved_bytes < self.bytes_max
             && let Some(index) = self.backlog.pop_front()
         {
-            self.reading += 1;
-            self.enter(index, State::Reading);
+            let reserved = self.cursors[index].reserved_bytes(self.message_bytes);
+            self.reserved_bytes += reserved;
+            self.enter(index, State::Reading(reserved));
         }
     }
 
@@ -419,6 +444,7 @@ impl PartitionReader {
     fn resume(&mut self, index: usize, watermark: MessageId) {
         let cursor = &mut self.cursors[index];
         let checked = std::mem::take(&mut cursor.checked);
+        cursor.indexed = cursor.indexed.max(watermark);
         if cursor.next <= watermark.max(checked) {
             self.enter(index, State::Backlog);
         } else {
@@ -440,7 +466,7 @@ impl PartitionReader {
     fn enter(&mut self, index: usize, state: State) {
         match state {
             State::Backlog => self.backlog.push_back(index),
-            State::Reading => self.start_read(index, Duration::ZERO, self.bytes_max),
+            State::Reading(_) => self.start_read(index, Duration::ZERO, self.bytes_max),
             State::Probing => self.start_read(index, Duration::ZERO, SMALL_READ_BYTES),
             State::Failing(_) => {
                 let delay =
