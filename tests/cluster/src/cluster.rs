@@ -132,6 +132,14 @@ impl RunningNode {
         self.service.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(access)
     }
 
+    /// Returns the value of the first series whose line starts with `name`, or `None` if there is none yet.
+    pub fn metric(&self, name: &str) -> Option<f64> {
+        let mut text = String::new();
+        self.with_service(|started| prometheus_client::encoding::text::encode(&mut text, &started.metrics))?
+            .ok()?;
+        text.lines().find(|line| line.starts_with(name))?.rsplit(' ').next()?.parse().ok()
+    }
+
     /// Returns whether the service has started and reports that it is ready.
     pub fn is_ready(&self) -> bool {
         self.with_service(|started| (started.service.ready)()) == Some(true)

@@ -135,6 +135,16 @@ class Faults:
             os.truncate(machines.disks[node].filler, 0)
             machines.disks[node].sync()
 
+    def slow_disk(self, rng):
+        """Each fsync of one store and one voter takes 0.5 s. They do not count as out of service."""
+        nodes = [rng.choice([node for node in STATEFUL if ("store" in node) == is_store]) for is_store in (True, False)]
+        flags = [Path(f"/run/{node}.slow") for node in nodes]
+        for flag in flags:
+            flag.touch()
+        yield " ".join(nodes)
+        for flag in flags:
+            flag.unlink()
+
     def clock_jump(self, rng):
         some, two = some_nodes(rng), rng.sample(DATACENTERS, 2)
         nodes = rng.choice([some, [node for name in two for node in NODES if node.startswith(f"{name}-id")], NODES])
@@ -227,7 +237,7 @@ def flip(path, offset, mask):
 DAMAGING = ["flip_bit", "restore_directory", "lose_disk"]
 TRANSIENT = [
     *("kill", "pause", "isolate_datacenter", "isolate_node", "cut_link", "drop_one_way"),
-    *("power_cut_node", "power_cut_datacenter", "power_cut_all", "full_disk", "clock_jump", "unread_streams"),
+    *("power_cut_node", "power_cut_datacenter", "power_cut_all", "full_disk", "slow_disk", "clock_jump", "unread_streams"),
 ]
 # This many consecutive rounds contain every kind of fault.
 ROUNDS_PER_CYCLE = len(DAMAGING)

@@ -128,6 +128,7 @@ class Machines(Processes):
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
         # libfaketime leaves files here when a process is killed.
         run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
+        run("cc", "-shared", "-fPIC", "-o", "/run/slow_fsync.so", Path(__file__).with_name("slow_fsync.c"))
         self.network = Network()
         super().__init__(directory)
         self.recorder, self.lock = recorder, threading.RLock()
@@ -168,6 +169,7 @@ class Machines(Processes):
 
     def spawn(self, name, command, env=None):
         env = faketime_env(FAKETIME_TIMESTAMP_FILE=f"/run/{name}.clock", FAKETIME_CACHE_DURATION="1", NO_FAKE_STAT="1")
+        env |= {"LD_PRELOAD": f"{env['LD_PRELOAD']}:/run/slow_fsync.so", "SLOW_FSYNC_IF": f"/run/{name}.slow"}
         variables = [f"{key}={value}" for key, value in env.items()]
         log = self.directory / f"{name}.log"
         self.log_offsets[name] = log.stat().st_size if log.exists() else 0

@@ -45,17 +45,16 @@ async fn slow_disk(world: World, role: Role, level: AckLevel) {
 
     set_fsync(SLOW_FSYNC);
     slowest_push(&client, level, 5).await;
+    let appended = || cluster.running(&sick.name).metric("message_store_records_appended_total");
+    let appended_before = appended();
     let slowest = slowest_push(&client, level, 10).await;
     assert!(is_slow() && slowest.is_some_and(|took| took < SLOW_FSYNC), "{slowest:?}");
+    assert_eq!(appended(), appended_before);
 
     set_fsync(FAST_FSYNC);
     slowest_push(&client, level, 20).await.expect("the return fails no push");
     assert!(!is_slow());
-    // Only a primary with a slow disk makes a push wait for it.
-    if role == Role::MessageStore {
-        set_fsync(SLOW_FSYNC);
-        assert!(slowest_push(&client, level, 1).await >= Some(SLOW_FSYNC), "the store is a primary again");
-    }
+    assert!(role != Role::MessageStore || appended() > appended_before, "the store is a primary again");
 }
 
 #[test]

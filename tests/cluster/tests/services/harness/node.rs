@@ -61,11 +61,7 @@ impl TestNode {
 
     /// Returns the value of the first series whose line starts with `name`.
     pub(crate) fn metric(&self, name: &str) -> Option<f64> {
-        let mut text = String::new();
-        self.with_service(|started| {
-            prometheus_client::encoding::text::encode(&mut text, &started.metrics).unwrap()
-        });
-        text.lines().find(|line| line.starts_with(name))?.rsplit(' ').next()?.parse().ok()
+        self.running.metric(name)
     }
 
     pub(crate) fn drain(&self) {
