@@ -31,6 +31,7 @@ const CHANGES: &[&str] = &[
     admin_service::CANCEL_CHANGE.path(),
     admin_service::SET_CHANGE_RATE.path(),
     admin_service::FINALIZE_UPGRADE.path(),
+    admin_service::RECOVER_CLUSTER.path(),
     access_service::GRANT.path(),
     access_service::REVOKE.path(),
     access_service::SET_PRINCIPAL_QUOTA.path(),

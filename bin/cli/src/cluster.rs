@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::losses;
 use crate::map_file::MapFile;
+use crate::recover;
 use crate::resize::report::{Outcome, Report, describe_progress};
 use crate::resize::{self, ChangeArgs, ChangeClient, Goal, Timeout, rate, watch};
 
@@ -59,6 +60,9 @@ pub enum ClusterCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Continue in the surviving datacenters, after the others are destroyed and the quorum is lost
+    #[command(after_help = recover::EXAMPLES)]
+    Recover(recover::Args),
     /// Show, cancel or throttle the running change
     #[command(subcommand, after_help = CHANGE_EXAMPLES)]
     Change(ChangeCommand),
@@ -130,6 +134,7 @@ async fn run(command: ClusterCommand, context: &mut Context) -> Result<(), Failu
         ClusterCommand::Remove { datacenter, accept_data_loss, change } => {
             (Operation::RemoveDatacenter(RemoveDatacenter { datacenter, accept_data_loss }), change)
         }
+        ClusterCommand::Recover(args) => return recover::run(args, context).await,
         ClusterCommand::Change(ChangeCommand::Status { wait, timeout, connection }) => {
             return status(wait.then_some(timeout), &connection, context).await;
         }

@@ -43,6 +43,7 @@ mod pop;
 mod printer;
 mod push;
 mod quota;
+mod recover;
 mod resize;
 mod revocations;
 mod scrub;

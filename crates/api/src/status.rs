@@ -96,6 +96,8 @@ pub mod reason {
     pub const DRAINING: &str = "DRAINING";
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
+    /// `FAILED_PRECONDITION`: `trunkline cluster recover` has removed the calling node's datacenter. Used only between nodes.
+    pub const DATACENTER_LOST: &str = "DATACENTER_LOST";
     /// `UNAUTHENTICATED`, `UNAVAILABLE`: The call has no token or client certificate, or its credential is invalid or has expired.
     /// The message says which. `UNAVAILABLE` only ends a call of the Google Cloud Pub/Sub API that had a valid token at its start.
     pub const UNAUTHENTICATED: &str = "UNAUTHENTICATED";

@@ -494,7 +494,7 @@ impl<C: Cluster> Run<'_, C> {
     /// Decides which messages the backup must have.
     async fn read_last_id(&self, mut draft: Draft) -> Result<Draft, Error> {
         let (topic, keys) = (Some(draft.topic.clone()), mem::take(&mut draft.waiting_keys));
-        let request = v1::GetTopicRangeRequest { topic, with_released: !keys.is_empty() };
+        let request = v1::GetTopicRangeRequest { topic, with_released: !keys.is_empty(), local: false };
         let range = self.cluster.call(backup_service::GET_TOPIC_RANGE, request).await?;
         let index = &mut draft.index;
         // A message that has expired since the first step is still needed if a saved subscription has not passed it.

@@ -15,6 +15,7 @@ use trunkline_api::v1;
 use trunkline_text::NOT_TEXT;
 use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
+use trunkline_types::recovery::is_skipped_range;
 
 use self::json::{parse_header, parse_message, write_header, write_message};
 use self::spool::Spool;
@@ -92,7 +93,9 @@ pub async fn export(
     }
     let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
     let is_compacted = topic.options.as_ref().is_some_and(v1::TopicOptions::is_compacted);
-    if is_compacted || compacted_below.iter().any(|&below| below > 0) {
+    let may_have_skipped_ids =
+        partitions.iter().any(|range| is_skipped_range(range.last_id.saturating_sub(range.first_id)));
+    if is_compacted || may_have_skipped_ids || compacted_below.iter().any(|&below| below > 0) {
         let mut spool = Spool::create(cluster, &transfer, &topic, &partitions, &id_limits)?;
         partitions = spool.fill(boundary.is_some()).await?;
         write_header(&mut output, format, found.cluster_id, &topic, &partitions)?;

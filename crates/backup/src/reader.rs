@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trunkline_api::v1::{self, backup_service};
 use trunkline_api::{Code, Status};
 use trunkline_types::access::PrincipalQuota;
+use trunkline_types::recovery::{is_skipped_range, without_skipped_ids};
 
 use crate::boundary::Boundary;
 use crate::cluster::Cluster;
@@ -20,7 +21,7 @@ use crate::transfer::{Transfer, pause};
 /// The number of compactions that may overtake the copy of a partition while it gets no closer to the end.
 pub(crate) const COPY_ATTEMPTS: usize = 10;
 
-/// The next part of a range. The items of a [`Reader`] omit only the IDs that compaction has removed.
+/// The next part of a range. The items of a [`Reader`] omit only the IDs that compaction has removed or a recovery has skipped.
 pub(crate) enum Item<'a> {
     /// A message, and its payload if that is large.
     Message(Box<v1::SavedMessage>, Option<Payload<'a>>),
@@ -88,7 +89,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
         first_id: u64,
         last_id: u64,
     ) -> Self {
-        transfer.found(id_count(first_id, last_id));
+        transfer.found(without_skipped_ids(id_count(first_id, last_id)));
         Self {
             cluster,
             transfer,
@@ -167,7 +168,8 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 return Ok(Some(self.stop(missed_tombstones).await));
             }
             let follow = |next: u64, id: u64| {
-                (id == next || (next..response.compacted_below).contains(&id)).then(|| id + 1)
+                let is_skipped = is_skipped_range((id + 1).saturating_sub(next));
+                (id == next || is_skipped || (next..response.compacted_below).contains(&id)).then(|| id + 1)
             };
             if response.messages.iter().map(id_of).try_fold(from.max(response.earliest), follow).is_none() {
                 let from = partitioned(self.topic.partition, from);
@@ -232,7 +234,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 }
             }
         }
-        let passed = id_count(self.next_id, id);
+        let passed = without_skipped_ids(id_count(self.next_id, id));
         self.next_id = id + 1;
         self.transfer.done(passed, payload.as_ref().map_or(0, |payload| payload.content.len() as u64)).await;
         Ok(Item::Message(Box::new(message), payload))
@@ -273,7 +275,7 @@ pub(crate) async fn topic_range(
     cluster: &impl Cluster,
     topic: &v1::TopicReference,
 ) -> Result<v1::GetTopicRangeResponse, Status> {
-    let request = v1::GetTopicRangeRequest { topic: Some(topic.clone()), with_released: false };
+    let request = v1::GetTopicRangeRequest { topic: Some(topic.clone()), ..Default::default() };
     cluster.call(backup_service::GET_TOPIC_RANGE, request).await
 }
 

@@ -12,6 +12,11 @@ use trunkline_wire::internal::AppliedHash;
 /// Number of hashes kept per group: 2 MiB, or about 35 minutes of a busy ordering group.
 const HASHES_MAX: usize = 131_072;
 
+/// Returns the running hash after the `entry` at `index`.
+pub(crate) fn next_hash(previous: u64, index: u64, entry: &[u8]) -> u64 {
+    hash64([previous, index, hash64(entry)].map(u64::to_be_bytes).as_flattened())
+}
+
 /// The recent running hashes of one group on this voter, by log index. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AppliedHashes(Arc<Mutex<Inner>>);
@@ -36,7 +41,7 @@ impl AppliedHashes {
     pub(crate) fn push(&self, index: u64, entry: &[u8]) {
         let mut inner = self.0.locked();
         let previous = inner.recent.back().map_or(0, |last| last.hash);
-        let hash = hash64([previous, index, hash64(entry)].map(u64::to_be_bytes).as_flattened());
+        let hash = next_hash(previous, index, entry);
         if inner.recent.len() == HASHES_MAX {
             inner.recent.pop_front();
         }

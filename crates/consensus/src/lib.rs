@@ -23,6 +23,7 @@
 //! - `early_commit` lets a follower commit an entry without waiting for the leader's commit index.
 //! - `raft` is the only module that imports openraft.
 //! - `convert`, `entry` and `keys` define the wire and storage formats.
+//! - `recovery` restarts a group that has lost its quorum for good.
 //! - `rollback` keeps a voter that has lost state from voting.
 //! - `timing` derives the timeouts from the longest round trip in the cluster map.
 
@@ -49,6 +50,7 @@ mod proposals;
 mod propose;
 mod raft;
 mod read_quorum;
+mod recovery;
 mod rollback;
 mod route;
 mod serve;

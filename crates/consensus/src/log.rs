@@ -131,6 +131,21 @@ impl RaftLog {
         self.0.durable_changes.subscribe()
     }
 
+    /// Returns the ID of the entry at `index`, if the log has it or it is the last purged one.
+    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+        let inner = self.inner();
+        match inner.metadata.purged.filter(|purged| index <= purged.index()) {
+            Some(purged) => (index == purged.index()).then_some(purged),
+            None if inner.metadata.last_index().is_none_or(|last| last < index) => None,
+            None => inner.metadata.leader_of(index).map(|leader| LogId::new(leader, index)),
+        }
+    }
+
+    /// Returns the ID of the last entry that this voter knows to be committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.inner().committed
+    }
+
     /// Returns whether the log has an entry with exactly this leader and index. May also be `true` for a
     /// purged entry.
     pub(crate) fn contains(&self, log_id: &LogId) -> bool {

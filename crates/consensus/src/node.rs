@@ -34,6 +34,7 @@ use crate::membership::reconcile_membership;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::propose::propose;
+use crate::recovery;
 use crate::rollback::RollbackGuard;
 use crate::serve;
 use crate::stats::GroupStats;
@@ -98,7 +99,7 @@ pub async fn open(
         ctx: ctx.clone(),
     };
     let members = Arc::new(MemberRegistry::default());
-    let router = serve::router(&ctx, &members, &guard);
+    let router = serve::router(&ctx, &members, &guard).merge(recovery::router(&ctx, &members));
     let node = RaftNode { shared: Arc::new(shared), members, guard: guard.clone() };
     ctx.process.spawn("raft-progress", async move { guard.keep_saving().await });
     ctx.process.spawn("raft-tick", node.clone().tick_members());

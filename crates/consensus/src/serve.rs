@@ -8,6 +8,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_cluster::respond_by;
 use trunkline_cluster::stream::standby_timeout;
 use trunkline_ports::services::RaftService;
@@ -15,7 +16,7 @@ use trunkline_ports::{NodeContext, StorageError};
 use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallContext, Receiver, Responder, Router};
-use trunkline_types::{GroupId, NodeId};
+use trunkline_types::{GroupId, NodeId, NodeStatus};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{
@@ -108,13 +109,19 @@ async fn group_status(
 ///
 /// The map version is deliberately not checked. Raft is safe under any map, and group 0 is what replicates
 /// the map, so a voter with an old map may be needed for a quorum.
-fn check_sender(ctx: &NodeContext, hello: Option<&Envelope>) -> Result<(), Status> {
+pub(crate) fn check_sender(ctx: &NodeContext, hello: Option<&Envelope>) -> Result<(), Status> {
     let Some(hello) = hello else {
         return Err(Status::invalid_argument("malformed message: hello"));
     };
     let map = ctx.map();
     if hello.cluster != map.cluster.0 {
         return Err(Status::failed_precondition(format!("this node belongs to cluster {}", map.cluster)));
+    }
+    if let NodeStatus::Replaced(retired) = map.node_status(NodeId(hello.node))
+        && retired.recovery().is_some()
+    {
+        let message = format!("the cluster was recovered without the datacenter {}", retired.datacenter);
+        return Err(status::failed_precondition(reason::DATACENTER_LOST, message));
     }
     ctx.check_not_replaced(NodeId(hello.node))
 }

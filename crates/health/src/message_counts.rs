@@ -1,6 +1,7 @@
 //! Counts the messages that a deletion would destroy, for the confirmations of the CLI and the console.
 
 use trunkline_api::v1::GetTopicResponse;
+use trunkline_types::recovery::without_skipped_ids;
 
 /// Returns the number of a partition's retained messages whose IDs are below `end`.
 pub fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u64 {
@@ -9,7 +10,7 @@ pub fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u
         None if partition == 0 => (topic.earliest, topic.watermark),
         None => return 0,
     };
-    end.min(watermark + 1).saturating_sub(earliest.max(1))
+    without_skipped_ids(end.min(watermark + 1).saturating_sub(earliest.max(1)))
 }
 
 /// Returns the prefix for a number of messages that was computed from IDs, which compaction leaves unused.

@@ -29,6 +29,7 @@ mod history;
 mod leader;
 mod logs;
 mod producers;
+mod recovery;
 mod replicas;
 mod report;
 mod retention;

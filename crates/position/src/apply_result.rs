@@ -32,7 +32,7 @@ pub enum ApplyResult {
     /// The acquisition failed, because the fencing token has changed since the proposer read it.
     #[n(5)]
     AcquireConflict(#[n(0)] Box<Subscription>),
-    /// The record of redrives was applied.
+    /// The record of redrives, or the recovery, was applied.
     #[n(6)]
     Committed,
     /// The subscription does not exist.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::transactions::{Advance, Ended, Slots};
-use trunkline_types::{ConsumerGroupName, MessageId, Partition, TopicId};
+use trunkline_types::{ConsumerGroupName, FencingToken, MessageId, Partition, TopicId};
 
 use super::usage::Usage;
 pub use change::{
@@ -134,7 +134,14 @@ impl ConsumerGroups {
         }
     }
 
-    pub(super) fn apply(&mut self, index: u64, change: Change) -> Outcome {
+    /// Makes every consumer group elect a new coordinator, after a recovery in the Raft entry at `index`.
+    pub(super) fn fence_coordinators(&mut self, index: u64, token: u64) {
+        self.counters.last_index = index;
+        self.groups.values_mut().for_each(|group| group.fence(FencingToken(token)));
+    }
+
+    /// `token` is the fencing token that the change may issue.
+    pub(super) fn apply(&mut self, index: u64, token: u64, change: Change) -> Outcome {
         self.counters.last_index = index;
         let added_bytes = match self.decide(&change) {
             Decision::Write { added_bytes } => added_bytes,
@@ -148,7 +155,8 @@ impl ConsumerGroups {
             slot.writes.insert(change.name.clone());
         }
         let is_deletion = matches!(change.action, Action::Delete);
-        let outcome = group.write(index, self.counters.hour, change.action, &mut self.by_offset);
+        let outcome =
+            group.write(index, FencingToken(token), self.counters.hour, change.action, &mut self.by_offset);
         if is_deletion {
             for transaction in group.pending().transactions() {
                 if let Some(slot) = self.slots.get_mut(transaction) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use minicbor::{Decode, Encode};
+use trunkline_types::recovery::RecoveryNumber;
 use trunkline_types::stored::{self, DecodeError, is_default};
 use trunkline_types::transactions::Advance;
 use trunkline_types::{
@@ -66,6 +67,10 @@ pub enum Entry {
     /// Stores or discards the pending offsets of a transaction, and admits those of the next.
     #[n(13)]
     Advance(#[n(0)] Advance),
+    /// Fences all dispatchers, group coordinators and transactional producers, unless this recovery has done so (ADR 60). Needs
+    /// feature version 2.
+    #[n(30)]
+    Recover(#[n(0)] RecoveryNumber),
 }
 
 /// A Raft command that creates a subscription unless it already exists. Idempotent.

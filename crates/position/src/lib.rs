@@ -44,7 +44,8 @@ use std::ops::Bound;
 
 use minicbor::{Decode, Encode};
 use trunkline_types::limits::SUBSCRIPTIONS_PER_GROUP_MAX;
-use trunkline_types::stored::{self, DecodeError};
+use trunkline_types::recovery::{RecoveryNumber, SKIPPED_IDS, SKIPPED_VERSIONS};
+use trunkline_types::stored::{self, DecodeError, is_default};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
 pub use apply_result::{ApplyResult, CommitRejection};
@@ -96,6 +97,7 @@ pub struct Positions {
     subscriptions_max: usize,
     consumer_groups: ConsumerGroups,
     transactions: Transactions,
+    recovery: RecoveryNumber,
 }
 
 /// The stored form of [`Positions`]. Its fields are borrowed for encoding.
@@ -114,6 +116,8 @@ struct Snapshot<
     consumer_groups: G,
     #[n(3)]
     transactions: T,
+    #[cbor(n(30), skip_if = "is_default")]
+    recovery: RecoveryNumber,
 }
 
 impl Default for Positions {
@@ -146,6 +150,7 @@ impl Positions {
             subscriptions_max,
             consumer_groups: ConsumerGroups::default(),
             transactions: Transactions::default(),
+            recovery: RecoveryNumber::NONE,
         }
     }
 
@@ -265,7 +270,7 @@ impl Positions {
             Entry::DeleteIdle(idle) => self.delete_idle(idle),
             Entry::RecordRedrives(record) => self.record_redrives(record),
             Entry::ConsumerGroup(change) => {
-                ApplyResult::ConsumerGroup(self.consumer_groups.apply(index, *change))
+                ApplyResult::ConsumerGroup(self.consumer_groups.apply(index, self.unique(index), *change))
             }
             Entry::HourPassed { hour_seen } => {
                 let outcome = self.consumer_groups.pass_hour(index, hour_seen);
@@ -273,10 +278,32 @@ impl Positions {
                 ApplyResult::ConsumerGroup(outcome)
             }
             Entry::Transaction(change) => {
-                ApplyResult::Transaction(self.transactions.apply(index, self.consumer_groups.hour(), *change))
+                let hour = self.consumer_groups.hour();
+                ApplyResult::Transaction(self.transactions.apply(self.unique(index), hour, *change))
             }
             Entry::Advance(advance) => ApplyResult::ConsumerGroup(self.consumer_groups.advance(&advance)),
+            Entry::Recover(number) => self.recover(index, number),
         }
+    }
+
+    /// Returns a number for the entry at `index` that exceeds those of all earlier entries, and of any that a recovery has lost.
+    fn unique(&self, index: u64) -> u64 {
+        index + self.recovery.skipped_ids()
+    }
+
+    fn recover(&mut self, index: u64, number: RecoveryNumber) -> ApplyResult {
+        if number > self.recovery && number <= RecoveryNumber::MAX {
+            let skipped = u64::from(number.0 - self.recovery.0) * SKIPPED_IDS;
+            self.recovery = number;
+            for subscription in self.subscriptions.values_mut() {
+                subscription.fencing_token.0 = subscription.fencing_token.0.saturating_add(SKIPPED_VERSIONS);
+                subscription.fence(None);
+            }
+            let unique = self.unique(index);
+            self.consumer_groups.fence_coordinators(index, unique);
+            self.transactions.fence_producers(unique, skipped);
+        }
+        ApplyResult::Committed
     }
 
     /// Encodes the state in key order, for a Raft snapshot.
@@ -288,6 +315,7 @@ impl Positions {
             orphaned: &self.orphaned,
             consumer_groups: self.consumer_groups.snapshot(),
             transactions: self.transactions.snapshot(),
+            recovery: self.recovery,
         };
         stored::to_bytes_with_capacity(&snapshot, bytes)
     }
@@ -297,12 +325,12 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let Snapshot { subscriptions, orphaned, consumer_groups, transactions }: Snapshot =
+        let Snapshot { subscriptions, orphaned, consumer_groups, transactions, recovery }: Snapshot =
             stored::from_bytes(bytes)?;
         let consumer_groups = ConsumerGroups::restore(consumer_groups);
         let transactions = Transactions::restore(transactions);
         let mut restored =
-            Self { orphaned, consumer_groups, transactions, ..Self::new(self.subscriptions_max) };
+            Self { orphaned, consumer_groups, transactions, recovery, ..Self::new(self.subscriptions_max) };
         for subscription in subscriptions {
             restored.insert(subscription);
         }

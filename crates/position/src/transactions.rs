@@ -131,6 +131,17 @@ impl Transactions {
         outcome
     }
 
+    /// Fences every producer after a recovery, and raises its transaction number by `skipped` Raft indexes.
+    pub(super) fn fence_producers(&mut self, index: u64, skipped: u64) {
+        self.last_index = index;
+        for name in Vec::from_iter(self.producers.keys().cloned()) {
+            let mut producer = self.take(&name).expect("the name was listed above");
+            let number = producer.number();
+            producer.fence(TransactionNumber::new(number.coordinator(), number.index() + skipped));
+            self.put(producer);
+        }
+    }
+
     /// Deletes the transactional IDs that have expired at the start of `hour`.
     pub(super) fn expire(&mut self, hour: u64) {
         let expired = self.producers.iter().filter(|(_, producer)| producer.has_expired(hour));

@@ -9,8 +9,8 @@ use trunkline_wire::internal::{
     broker_service as broker, map_service as map, membership_service as membership,
     metadata_service as metadata, node_service as node, offset_service as offset, order_service as order,
     pop_peer_service as pop_peer, position_service as position, raft_service as raft,
-    replication_service as replication, store_change_service as store_change, store_service as store,
-    transaction_coordinator_service as transaction,
+    recovery_service as recovery, replication_service as replication, store_change_service as store_change,
+    store_service as store, transaction_coordinator_service as transaction,
 };
 
 const PUSH: NodeRole = NodeRole::Service(Role::Push);
@@ -104,6 +104,8 @@ const RULES: &[Rule] = &[
     (raft::EXCHANGE.path(), VOTERS, VOTERS),
     (raft::INSTALL_SNAPSHOT.path(), VOTERS, VOTERS),
     (raft::GET_MEMBERSHIP.path(), VOTERS, VOTERS),
+    (recovery::INSPECT_GROUP.path(), &[ID], VOTERS),
+    (recovery::RECOVER_GROUP.path(), &[ID], VOTERS),
     (map::CHANGE_CLUSTER.path(), &[ID], &[ID]),
     (map::GET_CHANGE.path(), &[ID], &[ID]),
     (map::CANCEL_CHANGE.path(), &[ID], &[ID]),

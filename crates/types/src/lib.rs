@@ -34,6 +34,7 @@ pub mod partitions;
 mod rate_limiter;
 mod rate_meter;
 pub mod receipt;
+pub mod recovery;
 pub mod releases;
 pub mod stored;
 pub mod transactions;

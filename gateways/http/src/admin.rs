@@ -36,6 +36,7 @@ const ROWS: &[Row] = &[
     ("setChangeRate", "POST", "admin/change/rate", admin_service::SET_CHANGE_RATE.path(), Action::Post),
     ("scrub", "POST", "admin/scrub", admin_service::SCRUB.path(), Action::Post),
     ("finalizeUpgrade", "POST", "admin/upgrade/finalize", admin_service::FINALIZE_UPGRADE.path(), Action::Post),
+    ("recoverCluster", "POST", "admin/recover", admin_service::RECOVER_CLUSTER.path(), Action::Post),
     ("grant", "POST", "admin/grants", access_service::GRANT.path(), Action::Post),
     ("revoke", "POST", "admin/grants/revoke", access_service::REVOKE.path(), Action::Post),
     ("listGrants", "GET", "admin/grants", access_service::LIST_GRANTS.path(), Action::Query),

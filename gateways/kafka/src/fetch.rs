@@ -209,7 +209,8 @@ impl Reader<'_> {
             let (id, gap) = if self.request.isolation_level == READ_COMMITTED {
                 (read.next - 1, control_batch())
             } else {
-                (from, empty_batch((read.next - from - 1).try_into().unwrap_or(i32::MAX)))
+                let delta: i32 = (read.next - from - 1).try_into().unwrap_or(i32::MAX);
+                (read.next - 1 - u64::from(delta.unsigned_abs()), empty_batch(delta))
             };
             chunks.extend(with_base_offset(offset_of(id), &gap));
         }

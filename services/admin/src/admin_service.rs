@@ -8,28 +8,30 @@ use trunkline_api::admin_v1::{
     CancelChangeRequest, CancelChangeResponse, ChangeClusterRequest, ChangeClusterResponse,
     ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
     DeclareDatacenterResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetChangeRequest,
-    GetChangeResponse, GetSlosRequest, GetSlosResponse, HealRequest, HealResponse, ScrubRequest,
-    ScrubResponse, ScrubStart, SetChangeRateRequest, SetChangeRateResponse, StartNodeRequest,
-    StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, admin_service,
+    GetChangeResponse, GetSlosRequest, GetSlosResponse, HealRequest, HealResponse, RecoverClusterRequest,
+    RecoverClusterResponse, ScrubRequest, ScrubResponse, ScrubStart, SetChangeRateRequest,
+    SetChangeRateResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse,
+    StopNodeRequest, StopNodeResponse, admin_service,
 };
 use trunkline_api::{Code, Status, status};
 use trunkline_cluster::respond_by;
 use trunkline_ports::services::AdminService;
-use trunkline_rpc::declaration::all_fields;
+use trunkline_rpc::declaration::{all_fields, target};
 use trunkline_rpc::{Audit, CallContext, CallOptions, Declaration, Peer, TrafficClass};
 use trunkline_transport::Wan;
-use trunkline_types::{DatacenterName, FeatureVersion, Incarnation, NodeId, Role};
+use trunkline_types::{DatacenterName, FeatureVersion, Role};
 use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
 use trunkline_wire::internal::store_service::START_SCRUB;
 use trunkline_wire::internal::{
-    Envelope, MapCancelChangeRequest, MapFinalizeUpgradeRequest, MapSetChangeRateRequest,
+    MapCancelChangeRequest, MapFinalizeUpgradeRequest, MapSetChangeRateRequest,
     OrderConfirmCommitTimeRequest, OrderDeclareDatacenterRequest, StartScrubRequest, map_service,
 };
 
 use crate::change::{self, cluster_id, forward};
 use crate::fan_out::{self, query_nodes};
 use crate::map_voters;
-use crate::state::{AdminState, DevControls, monitoring, operating, rejected};
+use crate::recovery;
+use crate::state::{AdminState, DevControls, administrative, monitoring, operating, rejected};
 
 /// How long `FinalizeUpgrade` waits for this process to receive the new map, so that a following `Status` call shows it.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,6 +46,7 @@ pub(crate) const CHANGES: &[&str] = &[
     admin_service::SET_CHANGE_RATE.path(),
     admin_service::SCRUB.path(),
     admin_service::FINALIZE_UPGRADE.path(),
+    admin_service::RECOVER_CLUSTER.path(),
     admin_service::DECLARE_DATACENTER.path(),
     admin_service::CONFIRM_COMMIT_TIME.path(),
 ];
@@ -66,6 +69,9 @@ impl AdminService for AdminState {
     const SET_CHANGE_RATE: Declaration<SetChangeRateRequest> = operating(Audit::Target(all_fields));
     const SCRUB: Declaration<ScrubRequest> = operating(Audit::Target(all_fields));
     const FINALIZE_UPGRADE: Declaration<FinalizeUpgradeRequest> = operating(Audit::Target(all_fields));
+    const RECOVER_CLUSTER: Declaration<RecoverClusterRequest> = administrative(Audit::Target(|request| {
+        format!("{} dry_run={}", target("datacenters", &request.datacenters.join(",")), request.dry_run)
+    }));
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)
@@ -103,7 +109,7 @@ impl AdminService for AdminState {
         _: ConfirmCommitTimeRequest,
     ) -> Result<ConfirmCommitTimeResponse, Status> {
         let (map, request) =
-            (self.map.borrow().clone(), OrderConfirmCommitTimeRequest { envelope: Some(envelope(self)) });
+            (self.map.borrow().clone(), OrderConfirmCommitTimeRequest { envelope: Some(self.envelope()) });
         let calls = map.members_of(Role::MessageId).map(|node| {
             let (request, peer) = (&request, Peer::new(node.address.as_str(), TrafficClass::Calls));
             async move {
@@ -129,7 +135,7 @@ impl AdminService for AdminState {
     ) -> Result<DeclareDatacenterResponse, Status> {
         let map = self.map.borrow().clone();
         let DeclareDatacenterRequest { datacenter, lost } = request;
-        let request = OrderDeclareDatacenterRequest { envelope: Some(envelope(self)), datacenter, lost };
+        let request = OrderDeclareDatacenterRequest { envelope: Some(self.envelope()), datacenter, lost };
         let options = || CallOptions::until(Instant::now() + NODE_TIMEOUT);
         let is_final = |error: &Status| error.code() == Code::InvalidArgument;
         map_voters::call_any(&self.network, &map, DECLARE_DATACENTER, &request, options, is_final).await?;
@@ -170,11 +176,19 @@ impl AdminService for AdminState {
         forward(self, map_service::SET_CHANGE_RATE, &request, context.deadline).await
     }
 
+    async fn recover_cluster(
+        &self,
+        context: CallContext,
+        request: RecoverClusterRequest,
+    ) -> Result<RecoverClusterResponse, Status> {
+        Box::pin(recovery::recover(self, request, respond_by(context.deadline))).await
+    }
+
     /// Starts a scrubbing pass on the requested stores.
     async fn scrub(&self, _: CallContext, request: ScrubRequest) -> Result<ScrubResponse, Status> {
         let map = self.map.borrow().clone();
         let start =
-            StartScrubRequest { envelope: Some(envelope(self)), bytes_per_second: request.bytes_per_second };
+            StartScrubRequest { envelope: Some(self.envelope()), bytes_per_second: request.bytes_per_second };
         let stores = map
             .nodes_of(Role::MessageStore)
             .filter(|node| request.store.is_empty() || node.name == request.store);
@@ -251,10 +265,4 @@ fn not_dev() -> Status {
     rejected(
         "only `trunkline dev` supports this command; in a real cluster, stop the process or block its network",
     )
-}
-
-fn envelope(state: &AdminState) -> Envelope {
-    let map = state.map.borrow();
-    // The sender is not a node, so its node ID is 0.
-    Envelope::new(map.cluster, map.version, NodeId(0), Incarnation::default(), state.supported.max)
 }

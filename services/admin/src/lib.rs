@@ -4,6 +4,7 @@
 //!
 //! - `admin_service`: the status, resizing, upgrades and scrubbing. `fan_out` queries the nodes, and `change` identifies
 //!   new ones.
+//! - `recovery`: continues a cluster in its surviving datacenters.
 //! - `access_service`: grants, quotas and revocations. `stopped` finds the webhooks that a revocation stops.
 //! - `rounds`: lets concurrent requests for the status share one.
 //! - `state`: the ports of the handlers, and the kinds of declarations.
@@ -15,6 +16,7 @@ mod change;
 mod fan_out;
 mod map_voters;
 mod node_query;
+mod recovery;
 mod rounds;
 mod state;
 mod stopped;

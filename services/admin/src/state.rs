@@ -11,7 +11,8 @@ use trunkline_api::status::failed_precondition;
 use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network, PauseDetector};
 use trunkline_transport::Wan;
 use trunkline_types::access::Permission;
-use trunkline_types::{ClusterMap, DatacenterName, SupportedVersions};
+use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, SupportedVersions};
+use trunkline_wire::internal::Envelope;
 
 use crate::node_query::NodeInfo;
 use crate::rounds::Rounds;
@@ -48,6 +49,14 @@ pub struct AdminState {
     pub controls: Option<Arc<dyn DevControls>>,
     /// Shares the status between concurrent requests.
     pub status_rounds: Rounds<StatusResponse>,
+}
+
+impl AdminState {
+    /// Returns the header of a request to a node. The sender is not a node, so its node ID is 0.
+    pub(crate) fn envelope(&self) -> Envelope {
+        let map = self.map.borrow();
+        Envelope::new(map.cluster, map.version, NodeId(0), Incarnation::default(), self.supported.max)
+    }
 }
 
 impl std::fmt::Debug for AdminState {

@@ -66,14 +66,14 @@ pub(crate) fn store_progress(progress: internal::StoreProgress) -> Result<StoreP
         .ended
         .into_iter()
         .map(|log| Ok((log_id(log.log)?, sequence(log.durable_end, "ended.durable_end")?)));
+    let incomplete = progress
+        .incomplete
+        .into_iter()
+        .map(|log| Ok((log_id(log.log)?, Sequence(number(log.durable_end, "incomplete.durable_end")?))));
     Ok(StoreProgress {
         event_index: number(progress.event_index, "progress.event_index")?,
         ended: ended.collect::<Result<_, Malformed>>()?,
-        incomplete: progress
-            .incomplete
-            .into_iter()
-            .map(|log| log_id(log.log))
-            .collect::<Result<_, Malformed>>()?,
+        incomplete: incomplete.collect::<Result<_, Malformed>>()?,
         topics: progress.topics.into_iter().map(topic_progress).collect::<Result<_, Malformed>>()?,
     })
 }
@@ -159,6 +159,9 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         }),
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
+        }
+        OrderEvent::LogCut { log, end } => {
+            order_event::Kind::LogCut(internal::LogCut { log: Some((*log).into()), end: end.0 })
         }
         OrderEvent::Cutover { map_version } => {
             order_event::Kind::Cutover(internal::Cutover { map_version: *map_version })
@@ -327,7 +330,7 @@ mod tests {
             ..internal::StoreProgress::default()
         };
         let id = log_id(log()).unwrap();
-        assert_eq!(store_progress(lacking).unwrap().incomplete.into_iter().collect::<Vec<_>>(), [id]);
+        assert_eq!(store_progress(lacking).unwrap().incomplete, [(id, Sequence(2))].into());
     }
 
     #[test]

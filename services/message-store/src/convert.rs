@@ -159,6 +159,9 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
         }
+        order_event::Kind::LogCut(cut) => {
+            OrderEvent::LogCut { log: log_id(cut.log)?, end: sequence(cut.end, "log_cut.end")? }
+        }
         order_event::Kind::Cutover(cutover) => {
             OrderEvent::Cutover { map_version: number(cutover.map_version, "cutover.map_version")? }
         }

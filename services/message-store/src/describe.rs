@@ -3,6 +3,7 @@
 use trunkline_api::v1::TopicStats;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
+use trunkline_types::recovery::without_skipped_ids;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, StoreFindTimeRequest, TopicDescription, TopicQuery};
 
@@ -145,7 +146,7 @@ async fn describe_compacted(
     if let Some(stats) = found.stats.as_mut().filter(|_| id <= compaction.earliest) {
         // The worker also counts the kept messages that have expired since the compaction.
         let end = found.watermark.max(found.open_watermark) + 1;
-        stats.retained_messages = end.saturating_sub(compaction.below.0) + kept;
+        stats.retained_messages = without_skipped_ids(end.saturating_sub(compaction.below.0)) + kept;
     }
     Ok(())
 }

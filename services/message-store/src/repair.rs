@@ -159,6 +159,11 @@ impl Repairer {
         self.0.handle.request(|reply| ReadInput::Earliest { topic, reply }).await.ok().flatten()
     }
 
+    /// Waits until the rows that the worker has staged are on disk.
+    pub(crate) async fn flush(&self) {
+        let _stopped = self.0.handle.request(|reply| ReadInput::Flush { reply }).await;
+    }
+
     /// Returns whether an operator has allowed readers to skip this message if no replica has an intact copy.
     pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: MessageId) -> bool {
         let below = self.0.handle.request(|reply| ReadInput::DeclaredLostBelow { topic, reply }).await;

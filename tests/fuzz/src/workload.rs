@@ -15,7 +15,9 @@ use trunkline_test_cluster::cluster::{desired_cluster, node_reference};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Placement, Role, checksum};
-use trunkline_wire::internal::{self, map_service, node_service, order_service, store_change_service};
+use trunkline_wire::internal::{
+    self, map_service, node_service, order_service, recovery_service, store_change_service,
+};
 
 use crate::samples::Call;
 
@@ -396,6 +398,17 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
         datacenter: "sea".into(),
         lost: false,
     };
+    let envelope = declare.envelope;
+    let recover_cluster = admin_v1::RecoverClusterRequest { datacenters: vec!["nyc".into()], dry_run: true };
+    let recover_group = internal::RecoverGroupRequest {
+        envelope,
+        group: GroupId::MAP.to_u32(),
+        node: voter.id.0,
+        recovery: 1,
+        entry: serde_json::to_vec(map).expect("a map always serializes").into(),
+        dry_run: true,
+        ..Default::default()
+    };
     let mut calls = vec![
         call(&voter, order_service::DECLARE_DATACENTER, &declare),
         call(
@@ -422,6 +435,9 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
             map_service::FINALIZE_UPGRADE,
             &internal::MapFinalizeUpgradeRequest { cluster, feature_version },
         ),
+        call(&admin, admin_service::RECOVER_CLUSTER, &recover_cluster),
+        call(&voter, recovery_service::INSPECT_GROUP, &internal::InspectGroupRequest { envelope, group }),
+        call(&voter, recovery_service::RECOVER_GROUP, &recover_group),
         call(&voter, map_service::CONFIRM_MAP, &internal::ConfirmMapRequest { cluster }),
         call(&voter, map_service::GET_FENCE, &internal::GetFenceRequest { cluster, group }),
         call(

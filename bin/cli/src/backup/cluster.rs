@@ -13,9 +13,11 @@ use trunkline_api::admin_v1::{
     SetPrincipalQuotaRequest, StatusRequest, access_service, admin_service,
 };
 use trunkline_api::method::Unary;
-use trunkline_api::status::is_wrong_address;
+use trunkline_api::status::{is_wrong_address, reason, unavailable};
+use trunkline_api::v1::backup_service;
 use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Status, api};
+use trunkline_health::reaches_quorum;
 use trunkline_rpc::Network;
 use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota, Revocation};
 use trunkline_types::{FeatureState, MapHeader, Partition, SupportedVersions};
@@ -38,6 +40,8 @@ pub(super) struct RemoteCluster {
     /// Starts with the address that gave the last response.
     admin_addresses: RefCell<Vec<String>>,
     supported: SupportedVersions,
+    /// See [`Self::without_quorum`].
+    is_local: bool,
 }
 
 impl RemoteCluster {
@@ -51,6 +55,7 @@ impl RemoteCluster {
             network,
             admin_addresses: RefCell::default(),
             supported: context.supported,
+            is_local: false,
         })
     }
 
@@ -66,6 +71,25 @@ impl RemoteCluster {
             return Err(Failure::Usage(problem.to_owned()));
         }
         Ok(Self { admin_addresses: RefCell::new(admin_addresses), ..Self::new(context, connection)? })
+    }
+
+    /// Makes an export read the messages that the selected datacenter has, which needs no quorum.
+    pub(super) fn without_quorum(self) -> Self {
+        Self { is_local: true, ..self }
+    }
+
+    /// Fails at once if no admin address reaches a quorum, which a backup needs.
+    pub(super) async fn check_quorum(&self) -> Result<(), Failure> {
+        let status = self.read_admin(admin_service::STATUS, &StatusRequest {}, reaches_quorum).await?;
+        if status.map_version == 0 || reaches_quorum(&status) {
+            return Ok(());
+        }
+        let datacenter = &status.datacenter;
+        Err(Failure::from(unavailable(reason::NO_QUORUM, "a backup needs a quorum, and none is reachable"))
+            .with_hint(&format!(
+                "See `trunkline status`. `trunkline export TOPIC --dc {datacenter}` works without one. If the other \
+                 datacenters are destroyed, run `trunkline cluster recover {datacenter}` first."
+            )))
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -247,8 +271,15 @@ impl Cluster for RemoteCluster {
     async fn call<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
         method: Unary<Q, A>,
-        request: Q,
+        mut request: Q,
     ) -> Result<A, Status> {
+        if self.is_local && method.path() == backup_service::GET_TRANSACTION_BOUNDARY.path() {
+            return Ok(A::default());
+        }
+        if self.is_local && method.path() == backup_service::GET_TOPIC_RANGE.path() {
+            let local = api::GetTopicRangeRequest { local: true, ..Default::default() }.encode_to_vec();
+            request.merge(&local[..]).expect("the path determines the type of the request");
+        }
         self.backup.call(method, &request).await
     }
 }

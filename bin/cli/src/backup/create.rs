@@ -108,6 +108,7 @@ async fn run_schedule(args: &Args, cluster: &RemoteCluster, context: &mut Contex
 }
 
 async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -> Result<(), Failure> {
+    cluster.check_quorum().await?;
     let age_max = args.alert_after.or(args.every.map(|every| every * 2));
     let age_max = age_max.map(|age| (AGE_MAX_LABEL.to_owned(), age.as_millis().to_string()));
     let started_ms = context.process.wall_clock_ms();

@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, BufWriter};
 use std::path::PathBuf;
 
 use serde_json::json;
+use trunkline_api::status::{reason, unavailable};
 use trunkline_backup::{ExportReport, ImportReport};
 use trunkline_json::{report_to_json, with_fields};
 use trunkline_types::PartitionedId;
@@ -55,11 +56,22 @@ pub struct ImportArgs {
 }
 
 pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
-    let cluster = RemoteCluster::new(context, &args.connection)?;
+    let mut cluster = RemoteCluster::new(context, &args.connection)?;
     let (topic, last_ids) = (args.topic.as_str(), &args.last_id[..]);
     // If the topic cannot be read, the export reports that.
-    let stats = cluster.client().topic(topic).await.ok().and_then(|found| found.stats);
-    if stats.is_some_and(|stats| stats.delayed_messages > 0) {
+    let found = cluster.client().current_topic(topic).await.unwrap_or_default();
+    if found.cut_off {
+        let Some(datacenter) = &args.connection.datacenter else {
+            let error = unavailable(reason::CUT_OFF, "no reachable datacenter has a quorum");
+            let hint = "See `trunkline status`. To export the messages that one datacenter has, select it with --dc.";
+            return Err(Failure::from(error).with_hint(hint));
+        };
+        context.note(&format!(
+            "warning: {datacenter} is cut off, so the export can lack the newest messages, and parts of transactions"
+        ));
+        cluster = cluster.without_quorum();
+    }
+    if found.stats.is_some_and(|stats| stats.delayed_messages > 0) {
         context.note("warning: an export does not include waiting delayed messages; a backup does");
     }
     note_oldest(context, cluster.client(), topic).await;

@@ -10,6 +10,7 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_cluster::stream::{
     Dialer, Inbound, Outbound, StreamError, expect_node, reject_during, standby_timeout,
 };
@@ -97,6 +98,15 @@ pub(super) async fn run(
                 is_up.send_replace(false);
                 pending.fail_all();
                 tracing::debug!(%peer, %error, "Raft connection closed");
+            }
+            // The lost voters can have a quorum of their own, and would then never need the map that retires them.
+            Err(StreamError::Failed(error))
+                if status::reason_of(&error).as_deref() == Some(reason::DATACENTER_LOST) =>
+            {
+                let cause = error.message();
+                ctx.process.retire(&format!(
+                    "{cause}. Remove this node's data directory, or empty it to start a new node"
+                ));
             }
             Err(error) => tracing::debug!(%peer, %error, "failed to connect to a Raft peer"),
         }

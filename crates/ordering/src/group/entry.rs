@@ -5,10 +5,11 @@
 
 use minicbor::{Decode, Encode};
 use trunkline_types::compaction::Compaction;
+use trunkline_types::recovery::RecoveryNumber;
 use trunkline_types::releases::{Cancellation, DueKey, Round};
 use trunkline_types::stored::{self, DecodeError};
 use trunkline_types::transactions::Advance;
-use trunkline_types::{Bucket, DatacenterName, MessageId, NodeId, ProducerId, Sequence, TopicId};
+use trunkline_types::{Bucket, DatacenterName, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::Assignment;
 use super::commit_time::EntryTime;
@@ -190,6 +191,30 @@ pub enum Entry {
         #[n(1)]
         commit_ms: u64,
     },
+    /// Starts a recovery (ADR 60). No record gets an ID until every partition has skipped the IDs that the lost datacenters may
+    /// have assigned. Needs feature version 2, like the next two.
+    #[n(30)]
+    Recover {
+        /// The number of the recovery. The entry has no effect unless it is new.
+        #[n(0)]
+        number: RecoveryNumber,
+        /// The stores of the lost datacenters.
+        #[n(1)]
+        lost_stores: Vec<NodeId>,
+    },
+    /// Makes further partitions skip their IDs, if the events of [`Self::Recover`] had no room for all.
+    #[n(31)]
+    ContinueRecovery,
+    /// Shortens closed logs to the records that the stores have kept through a recovery.
+    #[n(32)]
+    CutLogs {
+        /// The version of the proposer's cluster map. The entry has no effect after a [`Cutover`] for a newer version.
+        #[n(0)]
+        map_version: u64,
+        /// Each log, and the position of its first record that no store has.
+        #[n(1)]
+        logs: Vec<(LogId, Sequence)>,
+    },
 }
 
 /// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.
@@ -337,7 +362,7 @@ pub enum ApplyResult {
         records: u64,
     },
     /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Cutover`, `RestoreProducers`,
-    /// `Release`, `RequestTrim` and `PreferLeader`: the number of changes that took effect.
+    /// `Release`, `RequestTrim`, `PreferLeader` and the entries of a recovery: the number of changes that took effect.
     #[n(5)]
     Changed(#[n(0)] u64),
     /// The result of `ConfigureTopic`.

@@ -86,7 +86,7 @@ pub enum OrderEvent {
         counter: u32,
     },
     /// A log's length is final: its writer has stopped appending, and all its records are ordered. Records beyond its end
-    /// were never acknowledged, and stores drop them.
+    /// were never acknowledged, and stores drop them. The log of the IDs that a recovery skips ends before its first record.
     #[n(5)]
     LogClosed {
         /// The log's number.
@@ -181,6 +181,17 @@ pub enum OrderEvent {
         #[n(1)]
         ids: Range<MessageId>,
     },
+    /// No store has kept the last records of a closed log through a recovery. The log now ends before them, and readers skip
+    /// their IDs.
+    #[n(30)]
+    LogCut {
+        /// The log's ID.
+        #[n(0)]
+        log: LogId,
+        /// The position after the log's last remaining record.
+        #[n(1)]
+        end: Sequence,
+    },
 }
 
 /// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
@@ -242,7 +253,7 @@ impl OrderEvent {
             | Self::OpenFrom { topic, .. }
             | Self::Aborted { topic, .. }
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
-            Self::LogOpened { log, .. } => Some(log.bucket),
+            Self::LogOpened { log, .. } | Self::LogCut { log, .. } => Some(log.bucket),
             Self::LogClosed { log, .. } => log.map(|log| log.bucket),
             Self::Ordered { bucket, .. } => *bucket,
             Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } | Self::Cutover { .. } => None,
@@ -275,6 +286,7 @@ impl OrderEvent {
                 | Self::Cutover { .. }
                 | Self::LogOpened { .. }
                 | Self::IncarnationsEnded { .. }
+                | Self::LogCut { .. }
                 | Self::LogClosed { .. } => 0,
             }
     }

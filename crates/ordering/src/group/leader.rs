@@ -227,7 +227,7 @@ impl Leader {
         map_version: u64,
         time: Option<EntryTime>,
     ) -> Option<Proposal> {
-        if state.history().size_in_runs() >= EVENT_RUNS_MAX {
+        if state.history().size_in_runs() >= EVENT_RUNS_MAX || state.recovery().is_pending() {
             return None;
         }
         let orderable_end = |log: &LogId| {
@@ -264,6 +264,7 @@ impl Leader {
     /// The entries do the following:
     /// - Record that stores have restarted.
     /// - Make the length of finished and fully replicated [origin logs](crate#logs) final.
+    /// - Complete a recovery.
     /// - Drop the deduplication state of expired producers.
     /// - Drop old [order events](crate#events) that the stores have saved.
     ///
@@ -280,6 +281,7 @@ impl Leader {
         self.propose_ended_incarnations(state, &mut proposals);
         proposals.extend(self.propose_open_ended_logs(state, map_version, time));
         proposals.extend(self.propose_close_logs(state, map_version));
+        proposals.extend(self.propose_recovery_step(state, map_version));
         proposals.extend(self.propose_forget_producers(state, map_version));
         if let Some(drop_events_through) = self.history_trim.take_due(state) {
             let assignment = Assignment { map_version, time, drop_events_through, logs: Vec::new() };
@@ -357,20 +359,41 @@ impl Leader {
     }
 
     /// Proposes to close the ended logs for which every replica has seen the end and has exactly the ordered
-    /// records.
+    /// records. After a recovery, also those whose last ordered records no store has.
     fn propose_close_logs(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
         if self.in_flight.contains(&ProposalKind::CloseLogs) {
             return None;
         }
-        let complete = |&(_, log): &(u32, &OpenLog)| {
+        let complete = |&(number, log): &(u32, &OpenLog)| {
             let Some(index) = state.logs().closable_from(&log.log_id) else { return false };
             let exact = |store| self.sessions.exact_end(store, &log.log_id, index);
-            self.replicas.all_confirm(log.log_id.bucket, |store| exact(store) == Some(log.first_unordered))
+            let bucket = log.log_id.bucket;
+            let is_lost = state.recovery().may_have_lost_records(number)
+                && self.replicas.highest_of_all(bucket, exact).is_some_and(|end| end < log.first_unordered);
+            is_lost || self.replicas.all_confirm(bucket, |store| exact(store) == Some(log.first_unordered))
         };
         let logs = state.logs().iter().filter(complete).take(LOGS_CLOSED_MAX);
         let logs: Vec<(u32, Sequence)> = logs.map(|(number, log)| (number, log.first_unordered)).collect();
         (!logs.is_empty())
             .then(|| self.in_flight.start(Entry::CloseLogs { map_version, logs }, ProposalKind::CloseLogs))
+    }
+
+    /// Proposes that further partitions skip their IDs, and afterward to cut the closed logs that no store has completely.
+    fn propose_recovery_step(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
+        if !state.recovery().has_happened() || self.in_flight.contains(&ProposalKind::Recovery) {
+            return None;
+        }
+        if state.recovery().is_pending() {
+            return Some(self.in_flight.start(Entry::ContinueRecovery, ProposalKind::Recovery));
+        }
+        let remaining = |log: LogId| {
+            let end = |store| self.sessions.incomplete_end(store, &log);
+            Some((log, self.replicas.highest_of_all(log.bucket, end)?))
+        };
+        let logs: Vec<_> =
+            self.sessions.incomplete().into_iter().filter_map(remaining).take(LOGS_CLOSED_MAX).collect();
+        (!logs.is_empty())
+            .then(|| self.in_flight.start(Entry::CutLogs { map_version, logs }, ProposalKind::Recovery))
     }
 
     fn propose_forget_producers(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
@@ -528,6 +551,7 @@ enum ProposalKind {
     /// The cutover for this map version.
     Cutover(u64),
     PreferLeader,
+    Recovery,
 }
 
 /// The proposals whose outcome is not known yet.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
-use trunkline_types::{LogId, LogPrefix, NodeId, Ordinal, Sequence};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, LogPrefix, NodeId, Ordinal, Sequence};
 
 use super::assignment::LogReference;
 use super::report::{Predecessor, Run};
@@ -281,6 +281,15 @@ impl LogTable {
         self.numbers.remove(&log.log_id);
         self.closed.insert(&log.log_id);
         Some(log)
+    }
+
+    /// Adds a closed log that no store has written, and returns its number and its ID.
+    pub(super) fn add_empty_closed(&mut self, bucket: Bucket) -> (u32, LogId) {
+        self.last_number = self.last_number.checked_add(1).expect("a group has fewer than 2^32 logs");
+        let (incarnation, ordinal) = (Incarnation::default(), Ordinal(self.last_number));
+        let log_id = LogId { bucket, node: NodeId(0), incarnation, lane: Lane(0), ordinal };
+        self.closed.insert(&log_id);
+        (self.last_number, log_id)
     }
 
     pub(super) fn last_number(&self) -> u32 {

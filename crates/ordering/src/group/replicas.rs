@@ -110,6 +110,18 @@ impl Replicas {
             && replicas.iter().all(|replica| confirms(replica.store))
     }
 
+    /// Returns the highest `end` among the replicas, learners and leavers of `bucket`, or `None` unless each has one.
+    pub(super) fn highest_of_all<T: Progress>(
+        &self,
+        bucket: Bucket,
+        end: impl Fn(NodeId) -> Option<T>,
+    ) -> Option<T> {
+        let replicas = self.for_bucket(bucket).iter().map(|replica| replica.store);
+        let others = self.other_holders.get(&bucket).into_iter().flatten().copied();
+        let ends: Option<Vec<T>> = replicas.chain(others).map(end).collect();
+        ends?.into_iter().max()
+    }
+
     /// Returns `true` if `store` is a replica of `bucket`.
     pub(super) fn is_replica(&self, store: NodeId, bucket: Bucket) -> bool {
         self.for_bucket(bucket).iter().any(|replica| replica.store == store)

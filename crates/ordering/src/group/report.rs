@@ -5,7 +5,7 @@
 //! [`StoreProgress`], and a digest with which the leader detects a lost report. After a loss or a leader
 //! change, the store starts a new session.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -76,8 +76,8 @@ pub struct StoreProgress {
     /// The logs whose writer has stopped appending and whose final length is not committed yet. Each has the position
     /// of its first record that is not on the store's disk.
     pub ended: BTreeMap<LogId, Sequence>,
-    /// The logs whose final length is committed, and of which the store lacks records.
-    pub incomplete: BTreeSet<LogId>,
+    /// The logs whose final length is committed, and of which the store lacks records. Each has a position as in `ended`.
+    pub incomplete: BTreeMap<LogId, Sequence>,
     /// Updates for some topics. Earlier values stay valid for the topics that are not listed.
     pub topics: Vec<(TopicId, TopicProgress)>,
 }

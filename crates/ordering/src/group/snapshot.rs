@@ -18,6 +18,7 @@ use super::expiry::Generations;
 use super::history::DiscardTracker;
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::TopicProducers;
+use super::recovery::Recovery;
 use super::replicas::GroupLayout;
 use super::report::Run;
 use super::topics::{CompactionState, Topic};
@@ -69,6 +70,8 @@ pub(super) struct Snapshot<'a> {
     pub(super) transactions: Cow<'a, TransactionTable>,
     #[cbor(n(20), skip_if = "is_default")]
     pub(super) generations: Generations,
+    #[cbor(n(30), skip_if = "is_default")]
+    pub(super) recovery: Recovery,
 }
 
 impl Snapshot<'_> {

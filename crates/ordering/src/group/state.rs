@@ -9,7 +9,8 @@ use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
 use trunkline_types::transactions::Advance;
 use trunkline_types::{
-    Bucket, DatacenterName, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
+    Bucket, DatacenterName, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName,
+    hash64,
 };
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
@@ -21,6 +22,7 @@ use super::expiry::{Expiry, Generations};
 use super::history::{DiscardTracker, EventHistory, HistoryRead};
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::{LastPush, ProducerTable, TopicProducers, is_valid_range};
+use super::recovery::{self, Recovery};
 use super::replicas::GroupLayout;
 use super::report::Run;
 use super::retention::Retention;
@@ -34,7 +36,7 @@ use crate::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX};
 /// It holds the topics, how far each store's log has got IDs, the deduplication state of producers, and the recent
 /// results that stores may still need. It holds no payloads.
 ///
-/// **Invariant** (I3): only this type assigns message IDs. Within a partition they have no gaps and are assigned once. Each
+/// **Invariant** (I3): only this type assigns message IDs. Within a partition they are consecutive and are assigned once. Each
 /// log's records are processed once, in log order.
 ///
 /// **Invariant** (I6): of all records with the same partition, producer ID and producer sequence number, only the first to
@@ -55,6 +57,7 @@ pub struct GroupState {
     discards: DiscardTracker,
     cutover: AppliedCutover,
     preferred: Option<DatacenterName>,
+    recovery: Recovery,
 }
 
 /// The latest [`Cutover`] that a group has applied. Both fields are 0 if there is none.
@@ -81,6 +84,7 @@ impl GroupState {
             discards: DiscardTracker::default(),
             cutover: AppliedCutover::default(),
             preferred: None,
+            recovery: Recovery::default(),
         }
     }
 
@@ -110,6 +114,7 @@ impl GroupState {
             discards: stored.discards,
             cutover: AppliedCutover { map_version: stored.cutover.0, index: stored.cutover.1 },
             preferred: stored.preferred,
+            recovery: stored.recovery,
         })
     }
 
@@ -128,6 +133,7 @@ impl GroupState {
             discards,
             cutover,
             preferred,
+            recovery,
         } = self;
         let snapshot = Snapshot {
             layout: *layout,
@@ -144,6 +150,7 @@ impl GroupState {
             preferred: preferred.clone(),
             transactions: Cow::Borrowed(transactions),
             generations: generations.clone(),
+            recovery: recovery.clone(),
         };
         snapshot.encode()
     }
@@ -214,6 +221,11 @@ impl GroupState {
         self.preferred.as_ref()
     }
 
+    /// Returns the state of the latest recovery.
+    pub(super) fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
     /// Returns the state that controls when stores may delete discarded records.
     pub(super) fn discards(&self) -> &DiscardTracker {
         &self.discards
@@ -261,7 +273,10 @@ impl GroupState {
             Entry::Assign(Assignment { map_version, .. }) if *map_version < self.cutover_version() => {
                 ApplyResult::Assigned { records: 0 }
             }
+            // **Invariant** (I3): the lost datacenters may have assigned a partition's next IDs.
+            Entry::Assign(_) if self.recovery.is_pending() => ApplyResult::Assigned { records: 0 },
             Entry::CloseLogs { map_version, .. }
+            | Entry::CutLogs { map_version, .. }
             | Entry::ForgetProducers { map_version, .. }
             | Entry::Trim(Trim { map_version, .. })
                 if *map_version < self.cutover_version() =>
@@ -286,13 +301,7 @@ impl GroupState {
                 );
                 ApplyResult::Changed(changed.into())
             }
-            Entry::CloseLogs { logs, .. } => {
-                for &(number, end) in logs {
-                    let closed = self.logs.close(number, end);
-                    events.extend(closed.map(|log| OrderEvent::LogClosed { number, log: Some(log), end }));
-                }
-                ApplyResult::Changed(events.len() as u64)
-            }
+            Entry::CloseLogs { logs, .. } => self.close_logs(logs, &mut events),
             Entry::ForgetProducers { topic, producers, .. } => {
                 self.forget_producers(*topic, producers, &mut events)
             }
@@ -326,6 +335,11 @@ impl GroupState {
             Entry::AdvanceTransactionAt { advance, commit_ms } => {
                 self.advance_transaction_at(advance, *commit_ms, &mut events)
             }
+            Entry::Recover { number, lost_stores } => {
+                self.recover(&mut events, |recovery, tables| recovery.start(*number, lost_stores, tables))
+            }
+            Entry::ContinueRecovery => self.recover(&mut events, Recovery::step),
+            Entry::CutLogs { logs, .. } => self.cut_logs(logs, &mut events),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -335,6 +349,35 @@ impl GroupState {
     /// leader's blank entry.
     pub fn skip(&mut self, index: u64) {
         self.applied = self.applied.max(index);
+    }
+
+    /// Takes a step of the recovery.
+    fn recover(
+        &mut self,
+        events: &mut Vec<OrderEvent>,
+        step: impl FnOnce(&mut Recovery, &mut recovery::Tables<'_>),
+    ) -> ApplyResult {
+        let (topics, logs, retention_ms) = (&mut self.topics, &mut self.logs, self.time.retention_ms);
+        step(&mut self.recovery, &mut recovery::Tables { topics, logs, retention_ms, events: &mut *events });
+        ApplyResult::Changed(events.len() as u64)
+    }
+
+    fn close_logs(&mut self, logs: &[(u32, Sequence)], events: &mut Vec<OrderEvent>) -> ApplyResult {
+        for &(number, end) in logs {
+            let closed = self.logs.close(number, end);
+            events.extend(closed.map(|log| OrderEvent::LogClosed { number, log: Some(log), end }));
+        }
+        ApplyResult::Changed(events.len() as u64)
+    }
+
+    /// **Invariant** (I10): only a recovery lets readers skip records that no store has.
+    fn cut_logs(&self, logs: &[(LogId, Sequence)], events: &mut Vec<OrderEvent>) -> ApplyResult {
+        for &(log, end) in logs {
+            if self.recovery.has_happened() && self.logs.is_closed(&log) && end >= Sequence::FIRST {
+                events.push(OrderEvent::LogCut { log, end });
+            }
+        }
+        ApplyResult::Changed(events.len() as u64)
     }
 
     /// Ends a transaction at the commit time `commit_ms`, or at the group's if that is later.
@@ -615,6 +658,12 @@ impl GroupState {
 
     /// Checks the condition of a run of the open log `log` that belongs to no transaction (I13).
     fn admit(&mut self, run: &Run, log: u32) -> bool {
+        // The lost datacenters may have ordered and acknowledged the run.
+        if self.recovery.has_happened()
+            && self.logs.get(log).is_some_and(|open| self.recovery.is_lost(open.log_id.node))
+        {
+            return true;
+        }
         let Some(topic) = self.topics.get(run.topic) else { return true };
         let has_seen = |below| topic.last_writer.is_seen(log, below, topic.next_id);
         let Some(expiry) = Expiry::of(run) else {
@@ -806,6 +855,7 @@ impl GroupState {
             return ApplyResult::Configured { id, options: first.options.to_vec(), accepted: false };
         }
         let (name, was_compacted) = (first.name.clone(), first.retention.compaction.is_some());
+        let was_restoring = self.recovery.has_happened() && recovery::is_restoring(first);
         if self.topics.add_partitions(index, id, &name, &starting_at_1(options), retention).is_err() {
             return ApplyResult::TooManyTopics;
         }
@@ -828,6 +878,12 @@ impl GroupState {
             }
         }
         events.extend(self.topics.partitions(id).skip(existing.len()).map(topic_created));
+        if self.recovery.has_happened() {
+            let opened = self.topics.partitions(id).skip(if was_restoring { 0 } else { existing.len() });
+            for partition in Vec::from_iter(opened.map(|partition| partition.id)) {
+                self.recover(events, |recovery, tables| recovery.partition_opened(partition, tables));
+            }
+        }
         if !events.is_empty() {
             self.topics.get_mut(id).expect("the topic was found above").config_index = index;
         }

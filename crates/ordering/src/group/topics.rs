@@ -192,6 +192,16 @@ impl TopicTable {
         self.counter
     }
 
+    /// Returns the counter of the topic to which a partition belongs.
+    pub(super) fn counter_of(&self, partition: TopicId) -> u64 {
+        self.layout.topic_of(partition).counter()
+    }
+
+    /// Leaves the next `count` counters unused. They count as deleted topics.
+    pub(super) fn skip_counters(&mut self, count: u64) {
+        self.counter = self.counter.saturating_add(count).min(TopicId::COUNTER_MAX);
+    }
+
     /// Returns the number of partitions of all existing topics, without the hidden topics.
     pub fn len(&self) -> usize {
         self.len

@@ -306,6 +306,10 @@ impl Catalog {
                 self.logs.stage_ended_incarnations(group, node, counter, rows);
             }
             OrderEvent::LogClosed { number, end, .. } => self.logs.stage_closed(group, number, end, rows)?,
+            OrderEvent::LogCut { log, end } => {
+                // The watermarks pass the lost records once the log's row is on disk, where reads look it up.
+                self.topics.resume_after_write(self.logs.stage_cut(&log, end, rows));
+            }
             OrderEvent::ProducersForgotten { topic, producers } => {
                 for producer in producers {
                     self.producers.forget(topic, &producer);

@@ -23,6 +23,8 @@ pub struct CopiedLog {
     pub number: Option<u32>,
     /// The position of the first record that has neither got an ID nor been discarded.
     pub first_unordered: Sequence,
+    /// The end of a closed log, if a recovery has lost its ordered records from there on.
+    pub cut_at: Option<Sequence>,
 }
 
 /// One topic's metadata and range of message IDs, according to the store from which a [`CopiedIndex`] was copied.

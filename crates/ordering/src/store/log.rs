@@ -281,8 +281,19 @@ impl LogState {
     pub(super) fn written(&mut self, end: Sequence) -> Vec<TopicId> {
         let end = end.min(self.closed.unwrap_or(Sequence::MAX));
         self.durable_end = self.durable_end.max(end);
-        let still_waiting = self.waiting.split_off(&self.durable_end);
+        self.take_waiting()
+    }
+
+    /// Returns the topics whose watermark was waiting for a record that is durable now, or that will never arrive.
+    pub(super) fn take_waiting(&mut self) -> Vec<TopicId> {
+        let awaited_from = if self.is_complete() { Sequence::MAX } else { self.durable_end };
+        let still_waiting = self.waiting.split_off(&awaited_from);
         std::mem::replace(&mut self.waiting, still_waiting).into_values().collect()
+    }
+
+    /// Returns the log's end if it precedes ordered records, which a recovery has lost.
+    pub fn cut_at(&self) -> Option<Sequence> {
+        self.closed.filter(|end| *end < self.staged_end)
     }
 
     /// Closes the log at the exclusive `end`. Returns `true` if this store has records beyond it, which must

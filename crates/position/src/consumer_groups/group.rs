@@ -142,6 +142,11 @@ impl ConsumerGroup {
         if change.owns_growth && added_bytes > 0 { change.owner } else { self.header.owner }
     }
 
+    /// Removes the group coordinator.
+    pub(super) fn fence(&mut self, token: FencingToken) {
+        (self.header.coordinator, self.header.fencing_token, self.save_number) = (None, token, 0);
+    }
+
     pub(super) fn set_owner(&mut self, owner: u64) {
         self.header.owner = owner;
     }
@@ -339,6 +344,7 @@ impl ConsumerGroup {
     pub(super) fn write(
         &mut self,
         index: u64,
+        token: FencingToken,
         hour: u64,
         action: Action,
         by_offset: &mut OffsetIndex,
@@ -347,7 +353,7 @@ impl ConsumerGroup {
         match action {
             Action::Acquire { coordinator, .. } => {
                 self.header.coordinator = Some(coordinator);
-                (self.header.fencing_token, self.save_number) = (FencingToken(index), 0);
+                (self.header.fencing_token, self.save_number) = (token, 0);
                 return Outcome::Acquired(Box::new(self.header.clone()));
             }
             Action::Save { number, membership, .. } => {

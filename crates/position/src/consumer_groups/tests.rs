@@ -308,7 +308,7 @@ fn consumer_group_counts_toward_the_principal_that_makes_it_larger() {
     ];
     for (index, (owner, action, outcome, owner_after)) in (100..).zip(steps) {
         let change = Change { name: name("g"), owner, index_seen: u64::MAX, action, owns_growth: true };
-        assert_eq!(groups.apply(index, change), outcome, "entry {index}");
+        assert_eq!(groups.apply(index, index, change), outcome, "entry {index}");
         assert_eq!(groups.find(&name("g")).unwrap().header().owner, owner_after, "entry {index}");
     }
     assert_eq!((groups.usage.count(1), groups.usage.count(2)), (1, 1));

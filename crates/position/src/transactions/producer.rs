@@ -301,6 +301,13 @@ impl Producer {
         }
     }
 
+    /// Aborts the open transaction, and uses up the epochs. The next [`Action::Init`] thus issues a new producer ID, and never an
+    /// epoch that lost datacenters may have issued.
+    pub(super) fn fence(&mut self, next: TransactionNumber) {
+        (self.identity.epoch, self.previous) = (EPOCH_MAX, None);
+        (self.init, self.number, self.latest) = (next, next, Latest::None);
+    }
+
     fn bump_epoch(&mut self, unused_producer_id: i64) {
         let (id, epoch) = self.epoch();
         self.previous = Some((id, epoch));

@@ -15,10 +15,12 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{ClusterMap, Datacenter, DatacenterName, InvalidMap, Node, Placement, PlacementRef, Role};
+use crate::features::{FeatureState, FeatureVersion};
 use crate::ids::NodeId;
 use crate::limits::{
     CHANGE_MAP_BYTES_MAX, CHANGE_RATE_LIMIT_DEFAULT, DISK_FILL_PERCENT_MAX, REPLACED_NODES_MAX,
 };
+use crate::recovery::{RecoveryNumber, SKIPPED_VERSIONS};
 
 /// The step that a [`Change`] has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -102,6 +104,12 @@ impl Replaced {
     /// Returns "replaced by ID" or "removed", for use in messages.
     pub fn cause(&self) -> String {
         self.by.map_or_else(|| "removed".to_owned(), |by| format!("replaced by {by}"))
+    }
+
+    /// Returns the recovery that has retired the node, if one has.
+    pub fn recovery(&self) -> Option<RecoveryNumber> {
+        let number = RecoveryNumber::of(self.since);
+        (number > RecoveryNumber::NONE && number.first_version() == self.since).then_some(number)
     }
 }
 
@@ -318,6 +326,11 @@ impl ClusterMap {
         self.version > 0 && (!role.is_stateful() || self.member(node).is_some())
     }
 
+    /// Returns the cluster's latest recovery.
+    pub fn recovery(&self) -> RecoveryNumber {
+        RecoveryNumber::of(self.version)
+    }
+
     /// Returns `true` if the node is a member and was in the cluster's first map.
     pub fn is_founder(&self, id: NodeId) -> bool {
         self.member(id).is_some() && !self.added.contains(&id)
@@ -509,6 +522,40 @@ impl ClusterMap {
         }
         self.members().filter(|node| node.datacenter == *name).for_each(|node| next.retire(node, None));
         next.checked().map(Some)
+    }
+
+    /// Returns the map of the next recovery: an immediate edit that removes all datacenters but `survivors`. Its versions
+    /// exceed those that the lost majority may have committed. It activates the feature version that a recovery needs.
+    ///
+    /// # Errors
+    /// Returns a [`ChangeError`] if a survivor is unknown, or if a placement has none of them.
+    pub fn recover(&self, survivors: &[DatacenterName]) -> Result<Self, ChangeError> {
+        if let Some(unknown) = survivors.iter().find(|name| self.any_datacenter(name).is_none()) {
+            return Err(ChangeError::UnknownDatacenter(unknown.clone()));
+        }
+        let number = self.recovery().next();
+        if number > RecoveryNumber::MAX {
+            return Err(InvalidMap::OutOfRange("recovery", number.0.into(), "at most 100").into());
+        }
+        let version = number.first_version();
+        let features = FeatureState {
+            active: self.features.active.max(FeatureVersion::SECOND),
+            required: self.features.required.max(FeatureVersion::SECOND),
+        };
+        let mut next = Self { version, cutover: version, features, ..self.clone() };
+        next.policy.version += SKIPPED_VERSIONS;
+        for lost in self.all_datacenters().filter(|datacenter| !survivors.contains(&datacenter.name)) {
+            next.edit_placements(|placement| placement.remove_datacenter(&lost.name));
+        }
+        next.edit_placements(|placement| {
+            placement.datacenters.iter_mut().for_each(|datacenter| datacenter.lost = false);
+        });
+        if next.datacenters.is_empty() || next.other().is_some_and(|other| other.datacenters.is_empty()) {
+            return Err(ChangeError::NoDatacenterKept);
+        }
+        let lost_nodes = self.members().filter(|node| !survivors.contains(&node.datacenter));
+        lost_nodes.for_each(|node| next.retire(node, None));
+        next.checked()
     }
 
     fn check_replacement(&self, old: &Node, new: &Node) -> Result<(), ChangeError> {

@@ -1,7 +1,7 @@
 //! Group 0, the Raft group that stores the cluster map. Its entries are JSON, and of two kinds:
 //!
 //! - A complete map. It takes effect only if its version is newer than the current one, and keeps the current access
-//!   policy. Only the group's first map brings its own policy.
+//!   policy. Only the group's first map and that of a recovery bring their own policy.
 //! - A [`PolicyEntry`], which changes only the access policy.
 //!
 //! A change of the nodes and a concurrent change of the policy therefore cannot undo or delay each other.
@@ -19,6 +19,7 @@ use trunkline_ports::{Group, NodeContext, StateMachine};
 use trunkline_rpc::{Backoff, Process};
 use trunkline_types::ClusterMap;
 use trunkline_types::access::{AccessPolicy, PolicyAuthor, PolicyChange};
+use trunkline_types::recovery::SKIPPED_VERSIONS;
 
 use crate::error::MapError;
 
@@ -201,7 +202,15 @@ impl MapMachine {
     fn adopt(&mut self, mut newer: ClusterMap) -> bool {
         self.map.send_if_modified(|committed| {
             if let Some(current) = committed {
-                newer.policy = current.policy.clone();
+                if newer.recovery() > current.recovery() {
+                    // This voter's log can have changes of the policy that no node's map had yet.
+                    let version = newer.policy.version;
+                    if version.saturating_sub(SKIPPED_VERSIONS) < current.policy.version {
+                        newer.policy = AccessPolicy { version, ..current.policy.clone() };
+                    }
+                } else {
+                    newer.policy = current.policy.clone();
+                }
                 if newer.cluster != current.cluster || !newer.is_newer_than(current.versions()) {
                     return false;
                 }

@@ -352,7 +352,9 @@ async fn batch_sizes(
         let limit = ScanLimit { rows: ROWS_MAX, bytes: SIZES_BYTES };
         let (batches, _) = rows::batches(storage, run.log, seqs.clone(), limit).await?;
         if batches.is_empty() {
+            let is_cut_off = rows::is_cut_off(storage, run.log, seqs.start).await?;
             let count = match rows::first_row(storage, run.log, rows::possible_keys(seqs.start)).await? {
+                _ if is_cut_off => run.end().min(ids.end) - next,
                 Some((last, None)) => (last + 1).min(seqs.end) - seqs.start,
                 _ => 1,
             };

@@ -104,6 +104,17 @@ pub(crate) async fn index_runs(
     rows.iter().map(run).collect()
 }
 
+/// Returns whether an ordered record lies beyond the end of its closed log. A recovery has then lost it, or skipped its ID.
+pub(crate) async fn is_cut_off(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: Sequence,
+) -> Result<bool, StorageError> {
+    let row = storage.get(keys::LOGS, keys::log_key(log)).await?;
+    let row = row.and_then(|row| keys::decode::<keys::LogRow>(&row));
+    Ok(row.and_then(|row| row.closed).is_some_and(|end| seq >= end))
+}
+
 /// Reads the first `max` ranges of aborted IDs that overlap `ids`, in ascending order. They are not cut to `ids`.
 pub(crate) async fn aborted(
     storage: &dyn Storage,

@@ -403,6 +403,8 @@ pub(crate) struct SourceLog {
     pub(crate) number: Option<u32>,
     /// The exclusive end of the sequenced records.
     pub(crate) ordered: Sequence,
+    /// The end of a closed log, if a recovery has lost its ordered records from there on.
+    pub(crate) cut_at: Option<Sequence>,
 }
 
 /// Consecutive ordered runs of one log, starting at sequence `from`.

@@ -92,6 +92,7 @@ impl RpcContext {
                 cold::read_own_log(self, ReadRequest { max_messages, uncommitted: true, ..*request }).await?;
             if found.first_id == first {
                 (response.batches, response.lost) = (found.batches, found.lost);
+                response.aborted = found.aborted;
             }
         }
         if first + response.count() == gap.start {

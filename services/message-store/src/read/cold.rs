@@ -103,6 +103,17 @@ async fn read(
         if earliest.is_none_or(|earliest| from < earliest) {
             return Ok(response);
         }
+        repairer.flush().await;
+        if rows::is_cut_off(storage, *log, seqs.start).await? {
+            let end = index.find(from).map_or(from, |run| run.end().min(watermark + 1));
+            if topic.is_hidden() {
+                // Its readers replace each lost message with a placeholder.
+                response.lost = requested_id == from;
+            } else {
+                response.aborted = end - from;
+            }
+            return Ok(response);
+        }
         match repairer.repair(*log, seqs.start).await {
             Ok(batch) => {
                 response.batches.extend(index.select(*log, batch, from).await?.map(SelectedBatch::from))

@@ -168,7 +168,8 @@ impl Search<'_> {
         while block.ids.end < ids.end {
             let from = block.ids.end;
             let response = self.read_page(from..ids.end).await?;
-            block.ids.end = from.max(MessageId(response.first_id)) + u64::from(response.lost);
+            block.ids.end =
+                from.max(MessageId(response.first_id)) + u64::from(response.lost) + response.aborted;
             for selected in &response.batches {
                 let first = block.ids.end;
                 let Some(batch) = selected.batch.as_ref().filter(|_| first < ids.end) else { break };

@@ -578,7 +578,12 @@ impl IndexCopy {
                 let log = store.catalog.logs_mut().open(copied_log.name, copied_log.predecessor, rows);
                 stream.numbers.insert(copied_log.stream_number, log);
                 let (number, first_unordered) = (copied_log.number, copied_log.ordered);
-                stream.copied.logs.push(CopiedLog { log, number, first_unordered });
+                stream.copied.logs.push(CopiedLog {
+                    log,
+                    number,
+                    first_unordered,
+                    cut_at: copied_log.cut_at,
+                });
             }
         }
         for ordered in part.ordered {

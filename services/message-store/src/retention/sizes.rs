@@ -13,6 +13,7 @@ use std::ops::Range;
 use trunkline_api::v1::TopicStats;
 use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::access::AccessPolicy;
+use trunkline_types::recovery::without_skipped_ids;
 use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::{BucketSize, MeasureStorageResponse};
 
@@ -92,7 +93,7 @@ impl TopicSize {
 
     fn add(&mut self, messages: u64, bytes: u64) {
         if self.sizes.next() >= self.new_from {
-            self.traffic += Volume { messages, bytes };
+            self.traffic += Volume { messages: without_skipped_ids(messages), bytes };
         }
         self.sizes.add(messages, bytes);
         self.new_from = self.new_from.max(self.sizes.next());
@@ -281,7 +282,8 @@ impl TopicSizes {
                     state.add(messages, bytes);
                     sample += Volume { messages, bytes };
                 }
-                let uncounted = readable_ids(topic).end.saturating_since(state.sizes.next());
+                let uncounted =
+                    without_skipped_ids(readable_ids(topic).end.saturating_since(state.sizes.next()));
                 let is_cached = store.select_cached(topic, state.sizes.next()).is_some();
                 let may_estimate = !state.must_be_exact() && uncounted > EXACT_MESSAGES_MAX && !is_cached;
                 if may_estimate && !has_outlier(sizes, sample) {
@@ -327,7 +329,7 @@ impl TopicSizes {
                 state.replaced_estimate = 0;
             }
             let mut retained = Volume {
-                messages: state.ids.end.saturating_since(state.ids.start),
+                messages: without_skipped_ids(state.ids.end.saturating_since(state.ids.start)),
                 bytes: state.sizes.retained_bytes(state.ids.clone()).max(state.replaced_estimate),
             };
             state.retained_bytes = retained.bytes;

@@ -186,7 +186,9 @@ impl Worker {
                 let records_per_second = self.catch_up_log.records_per_second();
                 let response = PollStoreResponse { drained, progress, records_per_second, ..response };
                 buckets.retain(|_, size| with_buckets && size.bytes > 0);
-                let response = PollStoreResponse { buckets: buckets.into_values().collect(), ..response };
+                let applied = self.sequencer.applied(&self.store).filter(|_| with_buckets).collect();
+                let response =
+                    PollStoreResponse { buckets: buckets.into_values().collect(), applied, ..response };
                 self.change.reply_when_durable(&mut self.store, response, reply);
             }
             ChangeInput::Deleted(buckets) => {

@@ -197,6 +197,16 @@ impl Sequencer {
         }
     }
 
+    /// Returns the last entry of each group whose events this store has, by packed group ID. Its hash is 0 if it is unknown.
+    pub(crate) fn applied(&self, store: &StoreState) -> impl Iterator<Item = (u32, AppliedHash)> {
+        let last = move |&group: &u16| {
+            let index = store.catalog.groups().events_from(group) - 1;
+            let checkpoint = self.checkpoints.get(&group).copied().filter(|known| known.index >= index);
+            (convert::pack_group(group), checkpoint.unwrap_or(AppliedHash { index, hash: 0 }))
+        };
+        self.groups.keys().map(last)
+    }
+
     /// Includes the topic in the next progress report.
     pub(crate) fn topic_changed(&mut self, store: &StoreState, topic: TopicId) {
         if let Some(state) = self.groups.get_mut(&store.catalog.groups().group_of(topic.bucket())) {

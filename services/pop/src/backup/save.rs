@@ -12,6 +12,7 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Message as _, v1};
 use trunkline_frontend::topics::{backups, delays};
 use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::recovery::{is_skipped_range, without_skipped_ids};
 use trunkline_types::releases::{Cutoff, DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
@@ -168,8 +169,16 @@ impl Saver {
         deadline: Instant,
     ) -> Result<v1::GetTopicRangeResponse, PopError> {
         let reference = request.topic.unwrap_or_default();
-        let found = FoundTopic::confirmed(self.shared.topics.client(), &reference, deadline).await?;
+        let found = if request.local {
+            FoundTopic::nearby(self.shared.topics.client(), &reference, deadline).await?
+        } else {
+            FoundTopic::confirmed(self.shared.topics.client(), &reference, deadline).await?
+        };
         let (mut next_id, mut released) = (found.next_id, None);
+        if request.local {
+            let bounds = self.shared.stores.bounds(found.partition_id, deadline).await?;
+            next_id = (bounds.watermark + 1).max(found.earliest_id);
+        }
         if request.with_released {
             let (releases, current_next_id) =
                 delays::releases_and_next_id(self.shared.topics.client(), found.partition_id, deadline)
@@ -194,8 +203,11 @@ impl Saver {
             compacted_below: compaction.map_or(0, |compaction| compaction.below.0),
             tombstones_removed_below: compaction.map_or(0, |compaction| compaction.tombstones_below.0),
             messages: kept
-                + next_id
-                    .saturating_since(compaction.map_or(found.earliest_id, |compaction| compaction.below)),
+                + without_skipped_ids(
+                    next_id.saturating_since(
+                        compaction.map_or(found.earliest_id, |compaction| compaction.below),
+                    ),
+                ),
             next_position,
             open_from: found.open_from.0,
         })
@@ -367,7 +379,7 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
 }
 
 /// Returns the messages of `batch` up to ID `last`. Each aborted ID gets a placeholder, because a restore assigns
-/// consecutive IDs.
+/// consecutive IDs. Of the IDs that a recovery has skipped, only the last gets one, and they are restored as a gap.
 fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     if batch.lost && batch.placeholder.is_none() {
         // A compacted batch always ends with a message. Its other IDs may be gaps, so they get no placeholders.
@@ -376,7 +388,16 @@ fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     }
     let messages = batch.placeholder.iter().chain(&batch.messages).take_while(|message| message.id() <= last);
     let aborted = batch.trailing_gap().unwrap_or_default();
-    let aborted = aborted.start.up_to(aborted.end.min(last + 1));
+    let end = aborted.end.min(last + 1);
+    let is_skipped = is_skipped_range(end.saturating_since(aborted.start));
+    // The next read returns that placeholder, because one lookup of commit times cannot span the skipped IDs.
+    let has_messages = batch.placeholder.is_some() || !batch.messages.is_empty();
+    let first = match (is_skipped, has_messages) {
+        (true, true) => end,
+        (true, false) => end - 1,
+        (false, _) => aborted.start,
+    };
+    let aborted = first.up_to(end);
     let aborted = aborted.map(|id| v1::SavedMessage { aborted: true, ..record::placeholder(id) });
     messages
         .map(|message| {

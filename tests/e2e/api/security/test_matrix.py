@@ -32,6 +32,7 @@ INTERNAL = {
     # Every node has this method, and all but message-id nodes reject the request itself.
     **rows("NodeService", {*ROLES}, ("Bootstrap", {OPERATOR})),
     **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
+    **rows("RecoveryService", VOTERS, ("InspectGroup RecoverGroup", {ID})),
     **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
     **rows("MapService", {ID}, ("ChangeCluster GetChange CancelChange SetChangeRate GetFence ChangePolicy GetPolicy", {ID})),
     **rows("MapService", {ID}, ("ConfirmMap", VOTERS), ("FinalizeUpgrade", {ID})),
@@ -78,7 +79,7 @@ INTERNAL = {
 }
 ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
-    *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate FinalizeUpgrade".split()),
+    *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate FinalizeUpgrade RecoverCluster".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas DescribeCaller".split()),
     *(f"AccessService/{name}" for name in "AddRevocation DeleteRevocation ListRevocations".split()),
 }

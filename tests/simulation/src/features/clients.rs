@@ -264,7 +264,7 @@ impl Clients {
     ) -> Result<v1::GetTopicRangeResponse, Status> {
         let topic =
             Some(v1::TopicReference { name: topic.to_owned(), topic_id: 0, partition: partition.get() });
-        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: false })
+        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, ..Default::default() })
             .await
     }
 

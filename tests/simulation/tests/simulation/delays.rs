@@ -306,7 +306,10 @@ fn waiting_messages_are_saved_and_restored() {
 
         let topic = Some(v1::TopicReference { name: TOPIC.to_owned(), ..Default::default() });
         let range = client
-            .call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: true })
+            .call(
+                backup_service::GET_TOPIC_RANGE,
+                &v1::GetTopicRangeRequest { topic, with_released: true, local: false },
+            )
             .await
             .expect("a range");
         let released = range.released.expect("it was requested");

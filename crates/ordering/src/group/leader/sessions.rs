@@ -1,7 +1,7 @@
 //! The leader's view of each store's report session and latest progress report. This is soft state, and a new
 //! leader starts without it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
 use trunkline_types::{Incarnation, LogId, NodeId, Sequence, TopicId};
@@ -241,7 +241,17 @@ impl Sessions {
             .get(&store)
             .map(|latest| &latest.report)
             .filter(|progress| progress.event_index >= index)?;
-        progress.ended.get(log).filter(|_| !progress.incomplete.contains(log)).copied()
+        progress.ended.get(log).filter(|_| !progress.incomplete.contains_key(log)).copied()
+    }
+
+    /// Returns the exclusive durable end that `store` has reported for a closed log of which it lacks records.
+    pub(super) fn incomplete_end(&self, store: NodeId, log: &LogId) -> Option<Sequence> {
+        self.progress.get(&store)?.report.incomplete.get(log).copied()
+    }
+
+    /// Returns the closed logs of which any store lacks records.
+    pub(super) fn incomplete(&self) -> BTreeSet<LogId> {
+        self.progress.values().flat_map(|latest| latest.report.incomplete.keys().copied()).collect()
     }
 
     /// Returns the number of (store, closed log) pairs for which the store reports missing records.

@@ -151,7 +151,7 @@ impl Group {
     ) {
         let (ended, incomplete) = (
             ended.iter().map(|&(log, end)| (log, Sequence(end))).collect(),
-            incomplete.iter().copied().collect(),
+            incomplete.iter().map(|&log| (log, Sequence::FIRST)).collect(),
         );
         let progress = StoreProgress { event_index, ended, incomplete, topics: Vec::new() };
         assert_eq!(self.leader.progress(source(store), progress), ReportOutcome::Accepted);

@@ -106,9 +106,10 @@ impl LogCatalog {
 
     /// Returns the position of the first message of an [origin log](crate#logs) that is not on this store's disk.
     /// Returns `Sequence::MAX` if [`LogCatalog::forget`] has dropped the log, because all its messages are then on
-    /// disk.
+    /// disk. The same holds for a complete log that a recovery has cut, because its other records will never arrive.
     pub fn durable_end(&self, no: LogNo) -> Sequence {
-        self.get(no).map_or(Sequence::MAX, LogState::durable_end)
+        let awaited = self.get(no).filter(|log| !(log.is_complete() && log.cut_at().is_some()));
+        awaited.map_or(Sequence::MAX, LogState::durable_end)
     }
 
     /// Returns the number that this store will give the next [origin log](crate#logs) that it starts to write or
@@ -479,6 +480,19 @@ impl LogCatalog {
         Ok(())
     }
 
+    /// Stages the shortening of a closed log. Returns the topics whose watermarks no longer wait for its records.
+    pub(super) fn stage_cut(
+        &mut self,
+        log_id: &LogId,
+        end: Sequence,
+        rows: &mut Vec<RowWrite>,
+    ) -> Vec<TopicId> {
+        let is_longer = |no: &LogNo| self.log(*no).closed.is_some_and(|closed| closed > end);
+        let Some(no) = self.find(log_id).filter(is_longer) else { return Vec::new() };
+        self.close_log(no, end, rows);
+        self.log_mut(no).take_waiting()
+    }
+
     pub(super) fn stage_ended_incarnations(
         &mut self,
         group: u16,
@@ -509,7 +523,7 @@ impl LogCatalog {
             if let Some(number) = before {
                 self.remove_number(group, number, rows);
             }
-            self.close_log(source.log, source.first_unordered, rows);
+            self.close_log(source.log, source.cut_at.unwrap_or(source.first_unordered), rows);
         }
         self.log_registered(source.log);
         true

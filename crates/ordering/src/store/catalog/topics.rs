@@ -310,6 +310,11 @@ impl TopicCatalog {
         }
     }
 
+    /// Makes the next [`Self::index_written`] advance the watermarks of `topics`.
+    pub(super) fn resume_after_write(&mut self, topics: Vec<TopicId>) {
+        self.index_late.extend(topics);
+    }
+
     /// Resumes the topics that were waiting for index rows to become durable.
     pub(super) fn index_written(&mut self, logs: &mut LogCatalog, effects: &mut Vec<CatalogEffect>) {
         self.index_loading.values_mut().for_each(|written_since| *written_since = true);

@@ -36,7 +36,7 @@ fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo 
         transactions: TransactionBounds::default(),
     };
     let copied = CopiedIndex {
-        logs: vec![CopiedLog { log, number: Some(5), first_unordered: Sequence(4) }],
+        logs: vec![CopiedLog { log, number: Some(5), first_unordered: Sequence(4), cut_at: None }],
         topics: vec![copied_topic],
         producers: [((topic(1), PRODUCER), std::iter::once(1..4).collect::<IntervalSet>())].into(),
         event_index,

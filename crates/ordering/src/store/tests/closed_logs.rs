@@ -104,8 +104,8 @@ fn copy_closes_logs_and_tolerates_replay() {
         transactions: TransactionBounds::default(),
     };
     let logs = vec![
-        CopiedLog { log, number: None, first_unordered: Sequence(3) },
-        CopiedLog { log: later, number: Some(7), first_unordered: Sequence(2) },
+        CopiedLog { log, number: None, first_unordered: Sequence(3), cut_at: None },
+        CopiedLog { log: later, number: Some(7), first_unordered: Sequence(2), cut_at: None },
     ];
     store
         .index

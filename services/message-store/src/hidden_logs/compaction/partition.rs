@@ -315,10 +315,10 @@ impl Partition {
         };
         while request.from < end.0 && bytes < HELD_BYTES_MAX {
             let read = cold::read_own_log(&self.context.rpc, request).await?;
-            if read.batches.is_empty() {
+            if read.batches.is_empty() && read.aborted == 0 {
                 sleep(RECHECK_INTERVAL).await;
             }
-            request.from = read.first_id + read.count() + u64::from(read.lost);
+            request.from = read.first_id + read.count() + u64::from(read.lost) + read.aborted;
             for batch in read.batches.into_iter().filter_map(|selected| selected.batch) {
                 bytes += u64::from(batch.uncompressed_bytes);
                 let opened = batch.open()?;

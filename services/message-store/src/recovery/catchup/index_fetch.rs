@@ -362,7 +362,8 @@ impl CopyValidator {
         }
         let predecessor = convert::predecessor(copied.predecessor);
         let number = (!copied.closed).then_some(copied.group_number);
-        Ok(SourceLog { stream_number: copied.number, name, predecessor, number, ordered })
+        let cut_at = Some(Sequence(copied.cut_at)).filter(|end| (Sequence::FIRST..ordered).contains(end));
+        Ok(SourceLog { stream_number: copied.number, name, predecessor, number, ordered, cut_at })
     }
 
     fn sequences(&self, copied: &internal::CopiedSequences) -> Result<SourceSequences, Malformed> {

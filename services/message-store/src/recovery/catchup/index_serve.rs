@@ -11,7 +11,7 @@ use trunkline_api::v1::Topic;
 use trunkline_ordering::store::{Hold, LogNo};
 use trunkline_ports::{Storage, StorageError};
 use trunkline_rpc::{Receiver, Responder};
-use trunkline_types::limits::PAGE_BYTES_MAX;
+use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX};
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
@@ -48,6 +48,7 @@ pub(super) fn snapshot(
         group_number: log.number().unwrap_or(0),
         ordered: log.staged_end().0,
         closed: log.closed.is_some(),
+        cut_at: log.cut_at().map_or(0, |end| end.0),
     });
     let topics = store.catalog.topics().iter().filter(|(id, _)| buckets.contains(&id.bucket()));
     let topics: Vec<_> = topics.collect();
@@ -210,13 +211,16 @@ async fn closed_logs(
         }
         let row = storage.get(keys::LOGS, keys::log_key(log)).await?;
         let row: LogRow = row.as_deref().and_then(keys::decode).ok_or_else(|| rows::corrupt("logs"))?;
+        let last = rows::order_at(storage, log, Sequence(PEER_NUMBER_MAX)).await?;
+        let ordered = last.map_or(end, |(first, run)| end.max(first + run.count));
         closed.push(CopiedLog {
             number: log.0,
             log: Some(name.into()),
             predecessor: convert::to_predecessor(row.predecessor),
             group_number: 0,
-            ordered: end.0,
+            ordered: ordered.0,
             closed: true,
+            cut_at: if end < ordered { end.0 } else { 0 },
         });
     }
     Ok(closed)
