@@ -111,14 +111,15 @@ impl Integrity {
     pub(super) fn record_manifest(&self) {
         let mut progress = self.progress.locked();
         let synced = &mut progress.synced;
+        let Some((file, (number, bytes))) = current_manifest(&self.store) else { return };
+        let is_same_file = number == synced.manifest.0;
+        let recorded_bytes = if is_same_file { synced.manifest.1 } else { 0 };
         // RocksDB may be between a write and its fsync, or between switching to this file and syncing the folder.
-        if let Some((file, manifest)) = current_manifest(&self.store)
-            && manifest != synced.manifest
-            && File::open(file).and_then(|file| file.sync_data()).is_ok()
-            && (manifest.0 == synced.manifest.0
-                || File::open(&self.store).and_then(|folder| folder.sync_all()).is_ok())
+        if bytes > recorded_bytes
+            && let Ok(durable_bytes) = wal::durable_manifest_bytes(&file, recorded_bytes, bytes)
+            && (is_same_file || File::open(&self.store).and_then(|folder| folder.sync_all()).is_ok())
         {
-            synced.manifest = manifest;
+            synced.manifest = (number, durable_bytes);
             self.sequence.update(*synced);
         }
     }

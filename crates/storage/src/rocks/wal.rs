@@ -3,7 +3,7 @@
 //! Such a file, like the MANIFEST, consists of blocks of 32 KiB. A record is split into one fragment per block.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use crate::error::OpenError;
@@ -105,6 +105,18 @@ pub(super) fn drop_torn_manifest_record(file: &Path, synced_bytes: u64) -> io::R
     }
 }
 
+/// Returns the end of the intact records of a MANIFEST that are on the disk, between the end of a record at `from` and
+/// `to`. The size of the file would include a record whose fsync has failed.
+pub(super) fn durable_manifest_bytes(path: &Path, from: u64, to: u64) -> io::Result<u64> {
+    let (mut file, mut content) = (File::open(path)?, Vec::new());
+    page_cache::sync_and_evict(&file)?;
+    let block_start = from - from % BLOCK_BYTES as u64;
+    file.seek(SeekFrom::Start(block_start))?;
+    file.take(to.saturating_sub(block_start)).read_to_end(&mut content)?;
+    let (end, _) = skip_intact(&content, usize::try_from(from - block_start).expect("an offset in a block"));
+    Ok(block_start + end as u64)
+}
+
 fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut content) = (File::open(path)?, Vec::new());
     page_cache::sync_and_evict(&file)?;
@@ -131,14 +143,7 @@ enum Ending {
 }
 
 fn examine(content: &[u8]) -> Ending {
-    let (mut at, mut offset) = (0, 0);
-    while let Some((kind, end)) = fragment(content, offset) {
-        if kind != FIRST && kind != MIDDLE {
-            at = end;
-        }
-        let has_room = BLOCK_BYTES - end % BLOCK_BYTES >= HEADER_BYTES;
-        offset = if has_room { end } else { end.next_multiple_of(BLOCK_BYTES) };
-    }
+    let (at, offset) = skip_intact(content, 0);
     if content[at..].iter().all(|&byte| byte == 0) {
         return Ending::Intact;
     }
@@ -147,6 +152,21 @@ fn examine(content: &[u8]) -> Ending {
             && fragment(content, start).is_some()
     };
     if (offset..content.len()).any(starts_record) { Ending::Damaged { at } } else { Ending::Torn { at } }
+}
+
+/// Skips the intact fragments from `start` on. Returns the end of the last whole record, and the next fragment's offset.
+fn skip_intact(content: &[u8], start: usize) -> (usize, usize) {
+    let (mut record_end, mut offset) = (start, start);
+    loop {
+        if BLOCK_BYTES - offset % BLOCK_BYTES < HEADER_BYTES {
+            offset = offset.next_multiple_of(BLOCK_BYTES);
+        }
+        let Some((kind, end)) = fragment(content, offset) else { return (record_end, offset) };
+        if kind != FIRST && kind != MIDDLE {
+            record_end = end;
+        }
+        offset = end;
+    }
 }
 
 /// Returns the type and the end of the fragment at `start`, if it is intact.
@@ -172,4 +192,22 @@ fn log_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
     files.sort_unstable();
     Ok(files.into_iter().map(|(_, path)| path).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unwritten_record_of_a_manifest_is_not_durable() {
+        let directory = tempfile::tempdir().unwrap();
+        drop(rocksdb::DB::open_default(directory.path()).unwrap());
+        let name = fs::read_to_string(directory.path().join("CURRENT")).unwrap();
+        let path = directory.path().join(name.trim_end());
+        let bytes = path.metadata().unwrap().len();
+        File::options().write(true).open(&path).unwrap().set_len(bytes + 100).unwrap();
+        for from in [0, bytes] {
+            assert_eq!(durable_manifest_bytes(&path, from, bytes + 100).unwrap(), bytes);
+        }
+    }
 }
