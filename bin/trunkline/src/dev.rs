@@ -297,7 +297,7 @@ impl Cluster {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
-            placement: threads.placement(),
+            runtimes: threads.runtimes(),
             retirements: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),

@@ -27,7 +27,7 @@ use trunkline_types::{ClusterMap, DatacenterName, NodeId, Role};
 
 use self::metrics::Metrics;
 use self::security::ProcessSecurity;
-use self::threads::Placement;
+use self::threads::Runtimes;
 use self::webhooks::WebhookFiles;
 use crate::events::Events;
 use crate::options::Options;
@@ -70,7 +70,7 @@ pub(crate) struct Environment {
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) runtimes: Arc<Runtimes>,
     /// The ticks that the nodes of the process share.
     pub(crate) batching: Batching,
     /// The pressure on the CPU, which they also share.
@@ -102,7 +102,7 @@ impl Environment {
     /// Starts the tasks that measure the CPU, write the audit log and reload credentials, and registers their metrics and the
     /// tracer's. The tasks run until the process exits.
     pub(crate) fn start(&self) {
-        self.placement.measure_cpu(&self.load);
+        self.runtimes.measure_cpu(&self.load);
         let mut registry = Registry::with_prefix("trunkline");
         self.tracer.register(&mut registry);
         self.metrics.put("tracer of the process".to_owned(), registry);

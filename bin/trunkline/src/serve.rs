@@ -159,7 +159,7 @@ impl Server {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
-            placement: threads.placement(),
+            runtimes: threads.runtimes(),
             retirements: Arc::default(),
             wan: None,
             in_process: InProcessTransport::default(),

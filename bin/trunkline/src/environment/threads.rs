@@ -44,49 +44,48 @@ pub(crate) fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
 /// The running threads. Dropping it ends their tasks, and waits for them to exit.
 #[derive(Debug, Default)]
 pub(crate) struct Threads {
-    placement: Arc<Placement>,
+    runtimes: Arc<Runtimes>,
     stop: CancellationToken,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Assigns the threads to the nodes of a process.
 #[derive(Debug, Default)]
-pub(crate) struct Placement {
+pub(crate) struct Runtimes {
     /// The shards of each datacenter. Its nodes call each other in memory, so they share their threads.
     datacenters: BTreeMap<String, Shards>,
     voters: Shards,
-    runtimes: Vec<Handle>,
+    all: Vec<Handle>,
 }
 
 impl Threads {
     /// Starts `count` shards and divides them among `datacenters`. If all `roles` are voters, they get that many threads
     /// instead.
     pub(crate) fn start(count: usize, datacenters: &[String], roles: &[Role]) -> io::Result<Self> {
-        let (mut threads, mut placement) = (Self::default(), Placement::default());
+        let (mut threads, mut runtimes) = (Self::default(), Runtimes::default());
         let mut voter_threads = count;
         if !roles.iter().copied().all(is_voter) {
             for index in 0..count {
-                placement.runtimes.push(threads.start_runtime(format!("shard-{index}"), 1)?);
+                runtimes.all.push(threads.start_runtime(format!("shard-{index}"), 1)?);
             }
             for (index, datacenter) in datacenters.iter().enumerate() {
-                let own =
-                    share(index, datacenters.len(), count).map(|shard| placement.runtimes[shard].clone());
+                let own = share(index, datacenters.len(), count).map(|shard| runtimes.all[shard].clone());
                 let shards = Shards::new(own.collect());
-                placement.datacenters.insert(datacenter.clone(), shards);
+                runtimes.datacenters.insert(datacenter.clone(), shards);
             }
             voter_threads = count.div_ceil(SHARDS_PER_VOTER_THREAD);
         }
         if roles.iter().copied().any(is_voter) {
             let runtime = threads.start_runtime("voters".to_owned(), voter_threads)?;
-            placement.voters = Shards::new(vec![runtime.clone()]);
-            placement.runtimes.push(runtime);
+            runtimes.voters = Shards::new(vec![runtime.clone()]);
+            runtimes.all.push(runtime);
         }
-        threads.placement = Arc::new(placement);
+        threads.runtimes = Arc::new(runtimes);
         Ok(threads)
     }
 
-    pub(crate) fn placement(&self) -> Arc<Placement> {
-        self.placement.clone()
+    pub(crate) fn runtimes(&self) -> Arc<Runtimes> {
+        self.runtimes.clone()
     }
 
     /// Starts a runtime with `workers` threads. Several workers steal each other's tasks.
@@ -110,7 +109,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        self.placement.datacenters.values().chain([&self.placement.voters]).for_each(Shards::stop);
+        self.runtimes.datacenters.values().chain([&self.runtimes.voters]).for_each(Shards::stop);
         self.stop.cancel();
         // A thread may be closing a database, which must not overlap with the exit of the process.
         for thread in self.threads.drain(..) {
@@ -119,7 +118,7 @@ impl Drop for Threads {
     }
 }
 
-impl Placement {
+impl Runtimes {
     /// Returns the shards of a node, or of the listener that serves its clients.
     pub(crate) fn shards(&self, role: Role, datacenter: &str) -> Shards {
         if is_voter(role) { self.voters.clone() } else { self.datacenters[datacenter].clone() }
@@ -127,7 +126,7 @@ impl Placement {
 
     /// Measures how long tasks wait on each runtime, until the threads stop.
     pub(crate) fn measure_cpu(&self, load: &Load) {
-        for runtime in &self.runtimes {
+        for runtime in &self.all {
             runtime.spawn(load.clone().measure_cpu());
         }
     }
@@ -151,7 +150,7 @@ mod tests {
     use super::*;
 
     fn process(threads: &Threads, role: Role) -> Process {
-        OsProcess::new(|_| ()).with_shards(threads.placement.shards(role, "nyc")).process()
+        OsProcess::new(|_| ()).with_shards(threads.runtimes.shards(role, "nyc")).process()
     }
 
     fn thread_name() -> String {

@@ -53,7 +53,7 @@ impl ClientListener {
     ) -> Result<Self, StartupError> {
         let bound = BoundSocket::bind(address).await?;
         let policies = Policies::default();
-        let os_process = OsProcess::new(|_| ()).with_shards(env.placement.shards(roles[0], datacenter));
+        let os_process = OsProcess::new(|_| ()).with_shards(env.runtimes.shards(roles[0], datacenter));
         let mut protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         // A call that reaches a node gets the name of that node instead.
         protection.traces = env.tracer.traces(&format!("{datacenter}-clients"));

@@ -23,7 +23,7 @@ pub(super) fn os_process(spec: &NodeSpec, env: &Environment, retired: Cancellati
         }
     };
     OsProcess::new(abort_handler(spec.name.clone()))
-        .with_shards(env.placement.shards(spec.role, &spec.datacenter.0))
+        .with_shards(env.runtimes.shards(spec.role, &spec.datacenter.0))
         .with_node_name(&spec.name)
         .with_refusal_handler(exit_handler(spec.name.clone()))
         .with_retirement_handler(on_retirement)
