@@ -1,7 +1,7 @@
 //! Limits the rate of pushes to a store while it, or this server, is overloaded.
 //!
-//! The limit is the recently admitted rate, scaled by the [`Pressure`]: twice that rate without pressure, the same at
-//! 100%, and nothing at 200%. It therefore settles at the rate that the bottleneck can carry, whichever that is. Each
+//! The limit is the recently admitted rate, scaled by the [`Pressure`]: a little more without pressure, the same at the
+//! *target*, and nothing at 200%. It therefore settles at the rate that the bottleneck can carry, whichever that is. Each
 //! *tenant* is guaranteed an equal share of the limit, and any tenant may use what the others leave.
 //!
 //! A limit starts at once only if the load has *surged*. Otherwise the pressure has another cause, such as a backlog or a
@@ -21,6 +21,14 @@ const STEADY_LOAD_GRACE: Duration = Duration::from_millis(1_500);
 /// A load surges if it exceeds this multiple of the admitted rate by more than a [`BURST`] and this cost.
 const SURGE_FACTOR: f64 = 1.5;
 const SURGE_MIN: f64 = 65_536.0;
+/// The target pressure after a surge, in percent. It leaves room for the swings of the queue. Another load has 100.
+const SURGE_TARGET_PERCENT: f64 = 80.0;
+/// The share by which the limit exceeds the admitted rate without pressure. The pressure arrives up to a few hundred
+/// milliseconds late, so with much more the queue would swing between empty and overfull. It doubles with each
+/// [`IDLE_AFTER`] without congestion.
+const HEADROOM: f64 = 0.4;
+/// The time constant of the average pressure.
+const AVERAGE_OVER: Duration = Duration::from_secs(1);
 /// The lowest limit, in cost per second: two or three messages of 5 kB. It must be below the capacity of any cluster.
 const LIMIT_MIN: f64 = 32_768.0;
 /// The longest time for which one large batch blocks later ones.
@@ -44,6 +52,9 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 /// The limit ends when no resource has been congested for this long. A tenant that pushes nothing for this long no
 /// longer has a share.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// After a surge, the limit stays for up to this long without congestion while pushes use all of it. Lifting it would let the
+/// next burst in.
+const USED_LIMIT_KEPT_FOR: Duration = Duration::from_secs(8);
 /// The pause of a stream between attempts. It grows so that many waiting streams cost little.
 const STREAM_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(500));
 
@@ -159,6 +170,8 @@ impl Throttle {
 struct State {
     now: Instant,
     store: Pressure,
+    /// The pressure over the last second, in percent.
+    average_percent: f64,
     admitted: RateMeter<Instant>,
     surge: Surge,
     /// Whether the load is surging, or has surged during the current limit.
@@ -197,6 +210,25 @@ struct Limit {
     debt: f64,
     bottleneck: Resource,
     congested_at: Instant,
+    /// When pushes last used all of the rate.
+    exhausted_at: Instant,
+}
+
+impl Limit {
+    /// Returns whether the overload is over.
+    fn has_ended(&self, has_surged: bool, now: Instant) -> bool {
+        let is_needed = has_surged && now < self.exhausted_at + IDLE_AFTER;
+        now >= self.congested_at + if is_needed { USED_LIMIT_KEPT_FOR } else { IDLE_AFTER }
+    }
+
+    /// Returns the ratio of the limit to the admitted rate, at a pressure of `percent`.
+    fn factor(&self, percent: f64, target_percent: f64, now: Instant) -> f64 {
+        if percent >= target_percent {
+            return (200.0 - percent) / (200.0 - target_percent);
+        }
+        let headroom = HEADROOM * (now - self.congested_at).div_duration_f64(IDLE_AFTER).exp2();
+        1.0 + headroom * (1.0 - percent / target_percent)
+    }
 }
 
 impl State {
@@ -205,6 +237,7 @@ impl State {
         Self {
             now,
             store,
+            average_percent: 0.0,
             admitted: RateMeter::new(now),
             surge: Surge::default(),
             has_surged: false,
@@ -224,10 +257,18 @@ impl State {
             self.tenants.retain(|_, rate| rate.idle_time(now) < IDLE_AFTER);
             self.pruned_at = now;
         }
-        self.limit.take_if(|limit| now >= limit.congested_at + IDLE_AFTER);
+        let percent = f64::from(pressure.percent);
+        self.average_percent =
+            percent + (self.average_percent - percent) * (-elapsed.div_duration_f64(AVERAGE_OVER)).exp();
+        self.limit.take_if(|limit| limit.has_ended(self.has_surged, now));
         if self.needs_limit(pressure, elapsed) && self.limit.is_none() {
-            self.limit =
-                Some(Limit { rate: 0.0, debt: 0.0, bottleneck: pressure.resource, congested_at: now });
+            self.limit = Some(Limit {
+                rate: 0.0,
+                debt: 0.0,
+                bottleneck: pressure.resource,
+                congested_at: now,
+                exhausted_at: now,
+            });
         }
         let Some(limit) = &mut self.limit else { return };
         if pressure.is_congested() {
@@ -239,13 +280,21 @@ impl State {
         } else {
             LIMIT_MIN
         };
-        limit.rate =
-            rate_min.max(self.admitted.per_second(now) * (2.0 - f64::from(pressure.percent) / 100.0));
+        // Short peaks under a steady load come from other work, such as a backlog, and must not get pushes rejected (I7).
+        let factor = if self.has_surged {
+            limit.factor(percent, SURGE_TARGET_PERCENT, now)
+        } else {
+            limit.factor(percent.min(self.average_percent), 100.0, now)
+        };
+        limit.rate = rate_min.max(self.admitted.per_second(now) * factor);
         // An unused limit allows a burst, but only a short one.
         limit.debt = (limit.debt - limit.rate * elapsed.as_secs_f64()).max(-limit.rate * BURST.as_secs_f64());
         // Once the queue is short again, a large debt would block pushes for as long as other work keeps it congested.
         let debt_max = if pressure.is_overloaded() { DEBT_MAX } else { RETRY_AFTER_MAX };
         limit.debt = limit.debt.min(limit.rate * debt_max.as_secs_f64());
+        if limit.debt > 0.0 {
+            limit.exhausted_at = now;
+        }
     }
 
     /// Tracks the surge and the overload, and returns whether they require a limit.
@@ -255,7 +304,8 @@ impl State {
         self.overloaded_at.take_if(|_| !pressure.is_congested());
         pressure.is_overloaded()
             && (rate > LIGHT_RATE_MAX || is_local(pressure.resource))
-            && (self.now >= *self.overloaded_at.get_or_insert(self.now) + STEADY_LOAD_GRACE
+            && ((self.now >= *self.overloaded_at.get_or_insert(self.now) + STEADY_LOAD_GRACE
+                && self.average_percent >= 100.0)
                 || self.has_surged)
     }
 
@@ -345,7 +395,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn limit_settles_at_the_capacity_and_ends_with_the_overload() {
-        for (factor, lag_ms) in [(3, 50), (10, 50), (3, 200), (10, 200)] {
+        for (factor, lag_ms) in [(3, 50), (10, 50), (3, 200), (10, 200), (10, 350)] {
             let mut model = Model::new(lag_ms);
             assert_eq!(model.run(10, [CAPACITY * 9 / 10]).0, [CAPACITY * 9 / 10]);
             model.run(15, [CAPACITY * factor]);
@@ -375,6 +425,24 @@ mod tests {
             model.run(10, [CAPACITY / 2]);
             model.queue_ms += other_work_ms;
             assert_eq!(model.run(4, [CAPACITY / 2]).0 < [CAPACITY / 2], is_limited);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_peaks_of_pressure_reject_no_steady_load() {
+        let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 5_000, 1));
+        for step in 0..3_000 {
+            let percent = if step < 1_000 {
+                0
+            } else if step % 100 < 20 {
+                200
+            } else {
+                60
+            };
+            state.store = Pressure { resource: Resource::Cpu, percent };
+            state.advance(state.now + Duration::from_millis(10), Pressure::default());
+            assert!(state.check(demand).is_ok());
+            state.charge(demand);
         }
     }
 
