@@ -21,6 +21,7 @@ use crate::error::{PushError, Rejection};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::overload::capacity::Capacity;
+use crate::overload::rejections::Rejections;
 use crate::overload::throttle::Throttle;
 use crate::request::encoder::PushTime;
 use crate::request::sequences::{FirstBatches, Gaps};
@@ -41,6 +42,7 @@ pub(crate) struct PushContext {
     pub(crate) node: NodeContext,
     pub(crate) options: Options,
     pub(crate) capacity: Capacity,
+    pub(crate) rejections: Rejections,
     pub(crate) drain: Drain,
     pub(crate) authorizer: Authorizer,
     pub(crate) quotas: QuotaTracker,

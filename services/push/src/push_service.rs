@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use trunkline_api::Status;
 use trunkline_api::gateway_v1::{PushBatchesRequest, PushBatchesResponse};
 use trunkline_api::v1::{
     GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
 };
+use trunkline_api::{Code, Status};
 use trunkline_cluster::respond_by;
 use trunkline_ports::services::{BatchService, PushService};
 use trunkline_rpc::{
@@ -15,6 +15,7 @@ use trunkline_rpc::{
 
 use crate::context::PushContext;
 use crate::error::PushError;
+use crate::overload::rejections::Fingerprint;
 use crate::request::spans::SendSpans;
 use crate::{receipt, stream, unary};
 
@@ -30,6 +31,18 @@ impl PushHandlers {
             self.0.metrics.record_error(&status);
         }
         spans.fail_remaining(&status);
+        status
+    }
+
+    /// Returns the error of a unary push. One that reports an overload or a quota can take a while.
+    async fn hold_back(&self, status: Status, call: &CallContext, request: Fingerprint) -> Status {
+        if status.code() == Code::ResourceExhausted {
+            tokio::select! {
+                biased;
+                () = self.0.rejections.hold(&call.caller, request, call.deadline) => {}
+                () = self.0.drain.begun() => {}
+            }
+        }
         status
     }
 }
@@ -48,8 +61,14 @@ impl PushService for PushHandlers {
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.drain.enter()?;
         let spans = SendSpans::new(&self.0.node.traces, &call.caller);
-        let results = unary::push(&self.0, &call.caller, &spans, request, respond_by(call.deadline)).await;
-        let results = results.map_err(|error| self.to_status(error, &spans))?;
+        let fingerprint = Fingerprint::of(&request);
+        let results =
+            match unary::push(&self.0, &call.caller, &spans, request, respond_by(call.deadline)).await {
+                Ok(results) => results,
+                Err(error) => {
+                    return Err(self.hold_back(self.to_status(error, &spans), &call, fingerprint).await);
+                }
+            };
         spans.finish((0_u64..).zip(&results));
         Ok(PushResponse { results })
     }

@@ -30,6 +30,20 @@ async fn excess_pushes_are_rejected_and_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_that_retry_at_once_are_held_back() {
+    let (cluster, until) = (&overloaded().await, Instant::now() + Duration::from_secs(5));
+    let clients = (0..100).map(|_| async move {
+        let mut rejections = 0;
+        while Instant::now() < until {
+            rejections += u32::from(cluster.push("a", AckLevel::Ordered, TIMEOUT).await.is_err());
+        }
+        rejections
+    });
+    let rejections: u32 = join_all(clients).await.into_iter().sum();
+    assert!((200..1_200).contains(&rejections), "{rejections}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_push_at_a_time_is_never_rejected() {
     let cluster = overloaded().await;
     for _ in 0..5 {
