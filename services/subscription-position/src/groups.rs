@@ -18,6 +18,7 @@ use trunkline_types::stored::DecodeError;
 use trunkline_types::{ConsumerName, GroupId, MutexExt as _, TopicId};
 use trunkline_wire::internal::{Envelope, MetadataChange};
 
+use crate::decoded::DecodedEntries;
 use crate::error::{PositionError, StartError};
 use crate::metrics::Metrics;
 
@@ -57,6 +58,7 @@ impl PositionGroups {
             let state = SharedState::default();
             let machine = PositionStateMachine {
                 state: state.clone(),
+                decoded: DecodedEntries::default(),
                 process: ctx.process.clone(),
                 metrics: metrics.clone(),
                 group,
@@ -179,6 +181,7 @@ impl View for SharedState {
 /// The Raft state machine of one position group.
 pub(crate) struct PositionStateMachine {
     state: SharedState,
+    decoded: DecodedEntries,
     process: Process,
     metrics: Metrics,
     group: GroupId,
@@ -207,11 +210,12 @@ impl PositionStateMachine {
 
 impl StateMachine for PositionStateMachine {
     fn validator(&self) -> EntryValidator {
-        Box::new(|entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string()))
+        let decoded = self.decoded.clone();
+        Box::new(move |entry| decoded.validate(entry).map_err(|error| error.to_string()))
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
-        match Entry::decode(entry) {
+        match self.decoded.take(entry) {
             Ok(entry) => {
                 let change = subscription_change(index, &entry);
                 let result = self.change(|positions| positions.apply(index, entry).encode().into());

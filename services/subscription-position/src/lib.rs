@@ -13,6 +13,7 @@
 mod cleanup;
 mod commits;
 mod convert;
+mod decoded;
 mod error;
 mod groups;
 mod metrics;
