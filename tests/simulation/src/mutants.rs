@@ -369,6 +369,8 @@ crate::named_enum! {
         LateHeartbeatsIgnored = "overload: ignore late heartbeats",
         /// A store that is cut off reports its backlog as pressure.
         CutReportedAsPressure = "overload: take a cut for a slow WAN",
+        /// A store does not report that its disk is much slower than its sibling's.
+        SlowStoreKept = "overload: keep a primary with a slow disk",
         /// The ordering groups abort the records of a committed transaction.
         CommitMissesRecords = "transactions: commit only the offsets",
         /// The position groups drop the offsets of a committed transaction.

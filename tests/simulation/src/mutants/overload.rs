@@ -47,6 +47,9 @@ pub(super) fn tamper(mutant: Mutant, ctx: &NodeContext) -> Option<Arc<dyn Tamper
         Mutant::WanPressureIgnored => {
             hides(|resource| matches!(resource, Resource::Wan | Resource::Ordering))
         }
+        Mutant::SlowStoreKept => {
+            edits_responses(APPEND.path(), |response: &mut AppendResponse| response.disk_slow = false)
+        }
         Mutant::SlowReplicationRewound => Arc::new(Rewinds::default()),
         Mutant::SlowReadsRepeated => {
             edits_responses(READS.path(), |response: &mut ReadsResponse| response.disk_stalled = true)

@@ -80,6 +80,8 @@ pub enum Script {
     Outage(Bottleneck),
     /// Many consumers pause, and return to messages that are no longer cached.
     Backlog,
+    /// Each fsync of one store takes 0.5 s, at an unchanged load.
+    SlowStore,
 }
 
 impl Script {
@@ -96,6 +98,7 @@ impl Script {
             Self::Cut(bottleneck, _) => speeds(bottleneck, 1),
             Self::Outage(bottleneck) => speeds(bottleneck, 2),
             Self::Backlog => [400, 100, 440],
+            Self::SlowStore => [400, 400, 440],
         }
     }
 
@@ -143,6 +146,7 @@ pub(super) async fn run(Setup { world, hooks }: Setup, script: Script) -> Vec<St
             run.interrupt(false, Duration::from_secs(seconds)).await;
         }
         Script::Outage(_) => run.interrupt(true, Duration::from_secs(30)).await,
+        Script::SlowStore => run.slow_down_store().await,
         Script::Backlog => {
             run.offer(50, 0, Duration::from_secs(10)).await;
             run.offer(10, 100, Duration::from_secs(16)).await;
@@ -283,6 +287,22 @@ impl Run {
         ];
         drop(record);
         self.report(OVERLOAD_IS_SHED, findings.into_iter().flatten());
+    }
+
+    /// Slows down the disk of one store, and checks that no push fails after the first 5 s, also when the store recovers.
+    async fn slow_down_store(&mut self) {
+        let store = self.cluster.names_where(|node| node.role == Role::MessageStore).swap_remove(0);
+        let set_fsync =
+            |ms| drop(self.cluster.disk(&store).clone().with_sync_latency(Duration::from_millis(ms)));
+        self.offer(100, 50, Duration::from_secs(4)).await;
+        set_fsync(500);
+        let start = self.offer(100, 50, Duration::from_secs(5)).await.end;
+        self.offer(100, 50, Duration::from_secs(10)).await;
+        set_fsync(1);
+        self.offer(50, 50, Duration::from_secs(18)).await;
+        let failed = self.traffic.record().pushes[start.pushes..].iter().filter_map(error_of).count();
+        let finding = format!("{failed} pushes fail because of one slow disk");
+        self.report(LOCAL_AVAILABILITY, (failed > 0).then_some(finding));
     }
 
     /// Cuts off a datacenter for `duration`, and checks that no push fails until its backlog has drained.

@@ -224,6 +224,11 @@ mod slow {
     }
 
     #[test]
+    fn slow_store_fails_no_push() {
+        check(2, Scenario::Overload(Script::SlowStore));
+    }
+
+    #[test]
     fn backlog_is_read_from_the_local_stores() {
         check(2, Scenario::Overload(Script::Backlog));
     }

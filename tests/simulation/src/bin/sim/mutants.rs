@@ -181,12 +181,13 @@ fn transaction_script(mutant: Mutant) -> Option<transactions::Script> {
 }
 
 fn overload_script(mutant: Mutant) -> Option<overload::Script> {
-    use overload::Script::{Backlog, Cut, Excess};
+    use overload::Script::{Backlog, Cut, Excess, SlowStore};
     match mutant {
         Mutant::PushesNeverThrottled | Mutant::LateHeartbeatsIgnored => Some(Excess(Bottleneck::Cpu, 10)),
         Mutant::DiskPressureIgnored => Some(Excess(Bottleneck::Disk, 3)),
         Mutant::WanPressureIgnored | Mutant::SlowReplicationRewound => Some(Excess(Bottleneck::Wan, 3)),
         Mutant::SlowReadsRepeated => Some(Backlog),
+        Mutant::SlowStoreKept => Some(SlowStore),
         Mutant::CutReportedAsPressure => Some(Cut(Bottleneck::Cpu, 4)),
         _ => None,
     }
