@@ -227,7 +227,8 @@ async fn list(
         is_cut_off |= page.cut_off;
         for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
             let (options, stats) = (topic.options.clone().unwrap_or_default(), page.stats.get(&topic.name));
-            let mut cells = vec![topic.name.clone(), topic.topic_id.to_string(), options::level(&options)];
+            let name = topic.name.clone() + if topic.is_restoring() { " (restore unfinished)" } else { "" };
+            let mut cells = vec![name, topic.topic_id.to_string(), options::level(&options)];
             cells.extend(stats_cells(stats));
             let line = || with_fields(json!({"topic": to_json(topic)}), json!({"stats": stats.map(to_json)}));
             context.out.add_row(&mut table, line, cells)?;

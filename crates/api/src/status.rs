@@ -209,7 +209,9 @@ pub fn is_wrong_address(status: &Status) -> bool {
 pub fn topic_restoring(topic: &str) -> Status {
     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
     details.set_error_info(reason::TOPIC_RESTORING, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
-    let message = format!("topic {topic} is being restored; retry when the restore is complete");
+    let message = format!(
+        "topic {topic} is being restored or imported; if that has stopped, repeat it or delete the topic"
+    );
     Status::with_error_details(Code::Unavailable, message, details)
 }
 

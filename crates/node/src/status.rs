@@ -61,6 +61,7 @@ impl NodeStatus {
             ready: self.is_ready(),
             bottleneck: ctx.load.bottleneck().map_or("", Resource::as_str).to_owned(),
             throttled_by: ctx.load.throttled_by().map_or("", Resource::as_str).to_owned(),
+            disk_slow: ctx.load.disk().is_slow(),
             version: self.version.clone(),
             ..service_report
         }

@@ -34,7 +34,7 @@ use crate::options::Options;
 use crate::reports::link;
 use crate::routing::{ReportRouter, RoutedReport};
 use crate::topics::compaction::CompactionServer;
-use crate::topics::{Topics, transactions};
+use crate::topics::{Topics, restore, transactions};
 use crate::voter::Voter;
 
 /// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
@@ -263,6 +263,7 @@ fn status(members: &Members, map_group: Option<&MapGroup>) -> NodeReport {
     NodeReport {
         groups: groups.map(group_status).collect(),
         long_transactions: transactions::long(members),
+        restoring_topics: restore::unfinished(members),
         ..NodeReport::default()
     }
 }

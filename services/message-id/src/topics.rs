@@ -2,7 +2,7 @@
 
 pub(crate) mod compaction;
 pub(crate) mod releases;
-mod restore;
+pub(crate) mod restore;
 pub(crate) mod transactions;
 mod update;
 

@@ -250,7 +250,7 @@ class Connection:
                 attempt.endpoint.record_cut_off()
             if response.topic.options.HasField("restore") and not response.topic.options.restore.complete:
                 # Its newest IDs are not the end of the topic.
-                message = f"topic {topic} is being restored; retry when the restore is complete"
+                message = f"topic {topic} is being restored; if that has stopped, repeat it or delete the topic"
                 raise TrunklineError(grpc.StatusCode.UNAVAILABLE, message, "TOPIC_RESTORING")
             return response
 

@@ -75,7 +75,8 @@ pub(super) async fn list(session: Session, Query(Offset { offset }): Query<Offse
 
 /// Returns the subscriptions with a policy, those with the largest dead-letter topic first.
 async fn policies(client: &Client) -> Result<Vec<Policy>, Status> {
-    let stats: BTreeMap<_, _> = topics::all(client).await?.into_iter().collect();
+    let stats: BTreeMap<_, _> =
+        topics::all(client).await?.into_iter().map(|(name, stats, _)| (name, stats)).collect();
     let (mut request, mut policies) = (ListSubscriptionsRequest::default(), Vec::new());
     loop {
         let page = client.list_subscriptions(&request).await?;

@@ -11,7 +11,7 @@ use trunkline_client::api::{ListTopicsRequest, TopicStats};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, empty, heading, notice, paged, table};
+use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, paged, table};
 use crate::session::Session;
 use crate::urls;
 
@@ -31,8 +31,8 @@ pub(super) struct Search {
     deleted: bool,
 }
 
-/// A topic's name, and its statistics unless no store has reported them.
-pub(super) type Row = (String, Option<TopicStats>);
+/// A topic's name, its statistics unless no store has reported them, and whether its restore is unfinished.
+pub(super) type Row = (String, Option<TopicStats>, bool);
 
 /// Returns the topics that the user may see, sorted by name.
 pub(super) async fn all(client: &Client) -> Result<Vec<Row>, Status> {
@@ -41,8 +41,8 @@ pub(super) async fn all(client: &Client) -> Result<Vec<Row>, Status> {
     loop {
         let mut page = client.list_topics(&request).await?;
         for topic in page.topics {
-            let stats = page.stats.remove(&topic.name);
-            rows.push((topic.name, stats));
+            let (stats, is_restoring) = (page.stats.remove(&topic.name), topic.is_restoring());
+            rows.push((topic.name, stats, is_restoring));
         }
         if page.next_page_token.is_empty() || rows.len() > TOPICS_MAX {
             return Ok(rows);
@@ -54,7 +54,7 @@ pub(super) async fn all(client: &Client) -> Result<Vec<Row>, Status> {
 pub(super) async fn list(session: Session, Query(search): Query<Search>) -> Result<Page, Page> {
     let mut rows = all(&session.client()?).await?;
     let (is_incomplete, part) = (rows.len() > TOPICS_MAX, search.q.trim().to_ascii_lowercase());
-    rows.retain(|(name, _)| {
+    rows.retain(|(name, ..)| {
         name.to_ascii_lowercase().contains(&part)
             && (!name.starts_with(PROBE_TOPIC_PREFIX) || part.contains("probe"))
     });
@@ -109,9 +109,12 @@ pub(super) async fn list(session: Session, Query(search): Query<Search>) -> Resu
     Ok(Page::new(Section::Topics, "Topics", body))
 }
 
-fn cells((name, stats): &Row) -> Markup {
+fn cells((name, stats, is_restoring): &Row) -> Markup {
     html! {
-        td.name { a href=(urls::topic(name)) { (name) } }
+        td.name {
+            a href=(urls::topic(name)) { (name) }
+            @if *is_restoring { " " (badge(Tone::Warning, "Restore unfinished")) }
+        }
         @for value in values(*stats) { td.number { (value) } }
     }
 }

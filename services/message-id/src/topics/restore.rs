@@ -18,7 +18,7 @@ use super::update::with_implied_retention;
 use super::{Topics, UPDATE_ATTEMPTS, check_options};
 use crate::convert::{options_bytes, partition_options_bytes, retention, topic_message};
 use crate::error::{GroupError, InvalidField, TopicError};
-use crate::groups::member::Member;
+use crate::groups::member::{Member, Members};
 
 /// Maximum number of ranges of sequence numbers in one `RestoreProducers` request, summed over its producers.
 const RESTORE_RANGES_MAX: usize = 10_000;
@@ -26,6 +26,23 @@ const RESTORE_RANGES_MAX: usize = 10_000;
 const SOURCE_COUNTER_MAX: u64 = 1 << 35;
 /// A restore from another cluster skips fewer than this many further topic counters.
 const CLUSTER_OFFSET_END: u64 = 1 << 24;
+/// The most topics of one group that the status names.
+const UNFINISHED_MAX: usize = 20;
+
+/// Returns the names of topics whose restore is incomplete. Only a leader reports them, because a voter that is cut off does
+/// not learn of their completion.
+pub(crate) fn unfinished(members: &Members) -> Vec<String> {
+    let mut names = Vec::new();
+    for member in members.iter().filter(|member| member.leadership().is_leader) {
+        member.read(|state| {
+            let restoring = state.topics().list("", "").filter(|topic| {
+                TopicOptions::decode(&topic.options[..]).is_ok_and(|options| options.is_restoring())
+            });
+            names.extend(restoring.take(UNFINISHED_MAX).map(|topic| topic.name.to_string()));
+        });
+    }
+    names
+}
 
 impl Topics {
     /// Creates a topic whose restore is incomplete, or returns the one that an earlier call has created.
