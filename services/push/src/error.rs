@@ -65,8 +65,9 @@ pub(crate) enum PushError {
     // The message may have been stored.
     #[error("the connection to the primary was lost; the message may have been stored")]
     PrimaryLost,
-    #[error("{} was not reached before the deadline, {}", level_name(*.requested), describe_progress(*.reached))]
-    LevelNotReached { requested: AckLevel, reached: AckLevel },
+    /// `missing` has the datacenters that an ordered message has not reached, if they are known.
+    #[error("{} was not reached before the deadline, {}{}", level_name(*.requested), describe_progress(*.reached), describe_missing(.missing))]
+    LevelNotReached { requested: AckLevel, reached: AckLevel, missing: Vec<String> },
     #[error("this datacenter is cut off from the others, so {} was not reached, {}", level_name(*.requested), describe_progress(*.reached))]
     CutOffWhileWaiting { requested: AckLevel, reached: AckLevel },
     /// The message will never be delivered.
@@ -301,6 +302,14 @@ fn describe_progress(reached: AckLevel) -> &'static str {
         AckLevel::None => "the message is in the memory of one store",
         AckLevel::Local => "the message is stored, but has no ID yet",
         AckLevel::Ordered | AckLevel::Everywhere => "the message is ordered",
+    }
+}
+
+fn describe_missing(datacenters: &[String]) -> String {
+    match datacenters {
+        [] => String::new(),
+        [one] => format!(", but has not reached datacenter {one}"),
+        several => format!(", but has not reached datacenters {}", several.join(", ")),
     }
 }
 

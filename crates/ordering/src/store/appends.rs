@@ -212,6 +212,13 @@ impl<T: Copy + Ord> PendingAppends<T> {
         self.drop_done();
     }
 
+    /// Returns the pushes that are ordered and wait to be fsynced in every datacenter, each with its deadline and the
+    /// position after its records.
+    pub fn awaiting_everywhere(&self) -> impl Iterator<Item = (T, Duration, Sequence)> + '_ {
+        let ordered = self.waiting.iter().filter(|waiting| waiting.ordered && !waiting.done);
+        ordered.map(|waiting| (waiting.push, waiting.deadline, waiting.end))
+    }
+
     /// Forgets which messages are fsynced in every datacenter. Call it when the list of datacenters has changed, so
     /// that pushes at ack level `EVERYWHERE` wait for the new list.
     pub fn reset_everywhere(&mut self) {

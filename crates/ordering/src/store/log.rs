@@ -417,11 +417,17 @@ impl LogState {
     /// Returns the log position below which all messages are fsynced in every datacenter, as an `EVERYWHERE` push
     /// requires. `here` is the index of this store's datacenter, and `datacenters` is the number of datacenters.
     pub fn everywhere_end(&self, here: u16, datacenters: u16) -> Sequence {
-        let end = |datacenter| {
-            let acks = self.datacenters.get(&datacenter).copied().unwrap_or(Sequence::FIRST);
-            if datacenter == here { acks.max(self.durable_end) } else { acks }
-        };
-        (0..datacenters).map(end).min().unwrap_or(Sequence::FIRST)
+        (0..datacenters)
+            .map(|datacenter| self.datacenter_end(datacenter, here))
+            .min()
+            .unwrap_or(Sequence::FIRST)
+    }
+
+    /// Returns the log position below which all messages are fsynced in `datacenter`. `here` is the index of this store's
+    /// datacenter.
+    pub fn datacenter_end(&self, datacenter: u16, here: u16) -> Sequence {
+        let acks = self.datacenters.get(&datacenter).copied().unwrap_or(Sequence::FIRST);
+        if datacenter == here { acks.max(self.durable_end) } else { acks }
     }
 
     /// Returns the log position below which all messages are fsynced in at least one other datacenter. `here` is the

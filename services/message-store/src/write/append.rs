@@ -660,6 +660,31 @@ impl Primary {
         let stopped = self.conditional.drop_missed(&mut store.catalog);
         self.stop_flows(stopped);
         self.expire_pushes(store.now());
+        self.report_missing_datacenters(store);
+    }
+
+    /// Tells each stream which datacenters its oldest `EVERYWHERE` push waits for, so that the push's error can name them.
+    fn report_missing_datacenters(&mut self, store: &StoreState) {
+        let mut oldest = BTreeMap::new();
+        for (&log, appends) in &self.appends {
+            for (push, deadline, end) in appends.awaiting_everywhere() {
+                let found = oldest.entry(push.stream).or_insert((deadline, log, end));
+                if deadline < found.0 {
+                    *found = (deadline, log, end);
+                }
+            }
+        }
+        let here = store.topology().local_datacenter();
+        for (id, (_, log, end)) in oldest {
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            let missing_datacenters = (0..store.layout.datacenters)
+                .filter(|datacenter| store.catalog.log(log).datacenter_end(*datacenter, here) < end)
+                .map(|datacenter| store.layout.datacenter_name(datacenter).to_owned())
+                .collect();
+            if stream.tx.has_capacity() {
+                stream.tx.send(AppendResponse { missing_datacenters, ..AppendResponse::default() });
+            }
+        }
     }
 
     /// Drops pushes that have timed out or whose stream has closed.

@@ -11,8 +11,8 @@ mod linger;
 mod pending;
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -23,7 +23,7 @@ use trunkline_ports::{Batching, NodeContext, Pressure, Resource, Span};
 use trunkline_rpc::process::{TaskGuard, next_multiple};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{Node, NodeId};
+use trunkline_types::{MutexExt as _, Node, NodeId};
 use trunkline_wire::internal::{AppendRequest, AppendResponse, TaggedBatch, store_service};
 
 use crate::error::{PushError, level_name};
@@ -42,6 +42,11 @@ const LINGERING_MAX: usize = 8;
 /// See [`Batching::slower`].
 const LINGER_TICKS: u32 = 2;
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// The time for which a store's report of missing datacenters holds.
+const MISSING_KEPT: Duration = Duration::from_secs(3);
+
+/// The last `AppendResponse.missing_datacenters` that was not empty, and when it arrived.
+type Missing = Arc<Mutex<Option<(Instant, Vec<String>)>>>;
 
 /// The state of the connection to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +83,7 @@ pub(crate) struct Link {
     /// The highest `AppendResponse.foreign_writes` of the current stream.
     foreign_writes: Arc<AtomicU64>,
     is_slow: Arc<AtomicBool>,
+    missing: Missing,
     state: watch::Receiver<LinkState>,
     throttle: Throttle,
     _task: TaskGuard,
@@ -89,6 +95,7 @@ impl Link {
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let foreign_writes = Arc::new(AtomicU64::new(0));
         let (throttle, is_slow) = (Throttle::new(ctx), Arc::new(AtomicBool::new(false)));
+        let missing = Missing::default();
         let task = LinkTask {
             throttle: throttle.clone(),
             ctx: ctx.clone(),
@@ -97,6 +104,7 @@ impl Link {
             queue,
             foreign_writes: foreign_writes.clone(),
             is_slow: is_slow.clone(),
+            missing: missing.clone(),
             state: state_tx,
             lingering: Vec::new(),
             linger: Linger::new(Instant::now()),
@@ -111,6 +119,7 @@ impl Link {
             appends,
             foreign_writes,
             is_slow,
+            missing,
             state,
             throttle,
             _task: task.abort_on_drop(),
@@ -132,6 +141,12 @@ impl Link {
     /// Returns whether the store has last reported that its disk is much slower than a sibling's.
     pub(crate) fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
+    }
+
+    /// Returns the datacenters that `EVERYWHERE` pushes at this store are waiting for.
+    pub(crate) fn missing_datacenters(&self) -> Vec<String> {
+        let recent = self.missing.locked().clone().filter(|(at, _)| at.elapsed() < MISSING_KEPT);
+        recent.map(|(_, names)| names).unwrap_or_default()
     }
 
     pub(crate) fn state(&self) -> LinkState {
@@ -186,6 +201,7 @@ struct LinkTask {
     queue: mpsc::Receiver<Queued>,
     foreign_writes: Arc<AtomicU64>,
     is_slow: Arc<AtomicBool>,
+    missing: Missing,
     state: watch::Sender<LinkState>,
     throttle: Throttle,
     /// The appends that wait for the next tick.
@@ -283,6 +299,9 @@ impl LinkTask {
         self.throttle.set_store_pressure(Pressure { resource, percent: response.pressure_percent });
         self.is_slow.store(response.disk_slow, Ordering::Relaxed);
         self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
+        if !response.missing_datacenters.is_empty() {
+            *self.missing.locked() = Some((Instant::now(), response.missing_datacenters));
+        }
         if !response.results.is_empty() {
             self.linger.on_results(Instant::now());
         }

@@ -18,6 +18,7 @@ use futures::FutureExt as _;
 use futures::future::select_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
+use trunkline_api::v1::AckLevel;
 use trunkline_placement::{holders_in, is_replica, replicas_in};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Backoff;
@@ -106,6 +107,16 @@ impl Primaries {
     /// Returns whether any store is reachable and accepts records.
     pub(crate) fn any_reachable(&self) -> bool {
         self.links.borrow().values().any(|link| link.stream().is_some())
+    }
+
+    /// Adds the datacenters that `EVERYWHERE` pushes are waiting for to `error`, if it is that of such a push.
+    pub(crate) fn name_missing_datacenters(&self, error: &mut PushError) {
+        if let PushError::LevelNotReached { reached: AckLevel::Ordered, missing, .. } = error {
+            let links = self.links.borrow();
+            let names: BTreeSet<String> =
+                links.values().flat_map(|link| link.missing_datacenters()).collect();
+            *missing = names.into_iter().collect();
+        }
     }
 
     /// Returns the link to `store`, if that is in this datacenter.

@@ -269,7 +269,7 @@ impl MessageProgress {
         self.failed(if is_cut_off {
             PushError::CutOffWhileWaiting { requested, reached }
         } else {
-            PushError::LevelNotReached { requested, reached }
+            PushError::LevelNotReached { requested, reached, missing: Vec::new() }
         })
     }
 

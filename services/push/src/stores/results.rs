@@ -15,6 +15,7 @@ use trunkline_types::{ClusterId, Lane};
 
 use crate::request::batch::Batch;
 use crate::stores::append::{Append, AppendContent, AppendOutcome, AppendUpdate};
+use crate::stores::primary::Primaries;
 use crate::stores::progress::{BatchProgress, BatchRules, MessageResult, Step};
 use crate::stores::replicas::Replicas;
 
@@ -83,13 +84,16 @@ impl AppendProgress {
     }
 
     /// Adds the results of the messages that must not wait any longer to `done`. At the deadline, those are all.
-    pub(crate) fn check(&mut self, is_cut_off: bool, done: &mut Vec<RangeResult>) {
+    pub(crate) fn check(&mut self, is_cut_off: bool, primaries: &Primaries, done: &mut Vec<RangeResult>) {
         let (now, is_cut_off) = (Instant::now(), is_cut_off && self.level >= AckLevel::Ordered);
         let gives_up = now >= self.deadline || (is_cut_off && !self.is_extended);
         for (position, batch) in self.batches.iter_mut().enumerate() {
             let mut failed = batch.fail_lost();
             if gives_up {
                 failed.append(&mut batch.give_up(is_cut_off));
+                for error in failed.iter_mut().filter_map(|(_, result)| result.error.as_mut()) {
+                    primaries.name_missing_datacenters(error);
+                }
             }
             done.extend(failed.into_iter().map(|(offsets, result)| (position, offsets, result)));
         }

@@ -220,7 +220,11 @@ impl<'a> Writer<'a> {
         while let Some((at, first)) = self.checks.first().copied().filter(|(at, _)| *at <= now) {
             let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
             let mut done = Vec::new();
-            sent.progress.check(self.ctx.topics.client().is_cut_off(&sent.topic.0), &mut done);
+            sent.progress.check(
+                self.ctx.topics.client().is_cut_off(&sent.topic.0),
+                &self.ctx.primaries,
+                &mut done,
+            );
             self.checks.remove(&(at, first));
             self.checks.insert((sent.progress.check_at(), first));
             self.complete(first, done);

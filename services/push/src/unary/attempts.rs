@@ -157,7 +157,7 @@ impl UnaryPush<'_> {
                 biased;
                 Some(update) = outcomes.next() => outcomes.apply(&mut progress, &update, &mut done),
                 () = sleep_until(progress.check_at()) => {
-                    progress.check(ctx.topics.client().is_cut_off(&self.target.name), &mut done);
+                    progress.check(ctx.topics.client().is_cut_off(&self.target.name), &ctx.primaries, &mut done);
                 }
             }
         }
