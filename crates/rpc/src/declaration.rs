@@ -249,13 +249,6 @@ pub enum Audit<Q> {
     Target(fn(&Q) -> String),
 }
 
-/// Returns all fields of a request that holds no secret, as the target of an audit record. Only for methods of
-/// administrators, because the result has no size limit.
-pub fn all_fields(request: &impl Debug) -> String {
-    let text = format!("{request:?}");
-    text.split_once(" { ").and_then(|(_, fields)| fields.strip_suffix(" }")).unwrap_or_default().to_owned()
-}
-
 /// Returns `name=value`, for the target of an audit record. A long value is truncated, and one that could be mistaken
 /// for several fields is quoted.
 pub fn target(name: &str, value: &str) -> String {
@@ -297,8 +290,6 @@ pub fn dead_letter_target(topic: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::v1::GetTopicRequest;
-
     use super::*;
 
     #[test]
@@ -306,11 +297,5 @@ mod tests {
         assert_eq!(subscription_target("orders", "billing"), "topic=orders consumer=billing");
         assert_eq!(target("topic", "a consumer=b\n"), r#"topic="a consumer=b\n""#);
         assert!(target("topic", &"é".repeat(10_000)).len() < 2 * VALUE_BYTES_MAX);
-    }
-
-    #[test]
-    fn all_fields_of_a_request_are_its_target() {
-        assert_eq!(all_fields(&GetTopicRequest { topic: "sea".into() }), r#"topic: "sea""#);
-        assert!(all_fields(&GetTopicRequest { topic: "x".repeat(100_000) }).len() > 100_000);
     }
 }

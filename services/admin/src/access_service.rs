@@ -22,7 +22,7 @@ use trunkline_api::{Status, status};
 use trunkline_cluster::respond_by;
 use trunkline_frontend::storage_quotas::measure;
 use trunkline_ports::services::AccessService;
-use trunkline_rpc::declaration::{all_fields, target};
+use trunkline_rpc::declaration::target;
 use trunkline_rpc::{
     Audit, Authentication, CallContext, CallOptions, Declaration, Limits, Needs, Peer, TrafficClass,
 };
@@ -38,6 +38,7 @@ use trunkline_wire::internal::{
     AwaitPolicyRequest, ChangePolicyRequest, GetPolicyRequest, MeasureStorageResponse,
 };
 
+use crate::audit::all_fields;
 use crate::node_query::NodeInfo;
 use crate::state::{AdminState, administrative};
 use crate::{map_voters, stopped};

@@ -16,7 +16,7 @@ use trunkline_api::admin_v1::{
 use trunkline_api::{Code, Status, status};
 use trunkline_cluster::respond_by;
 use trunkline_ports::services::AdminService;
-use trunkline_rpc::declaration::{all_fields, target};
+use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, CallOptions, Declaration, Peer, TrafficClass};
 use trunkline_transport::Wan;
 use trunkline_types::{DatacenterName, FeatureVersion, Role};
@@ -27,6 +27,7 @@ use trunkline_wire::internal::{
     OrderConfirmCommitTimeRequest, OrderDeclareDatacenterRequest, StartScrubRequest, map_service,
 };
 
+use crate::audit::all_fields;
 use crate::change::{self, cluster_id, forward};
 use crate::fan_out::{self, query_nodes};
 use crate::map_voters;

@@ -12,6 +12,7 @@
 
 mod access_service;
 mod admin_service;
+mod audit;
 mod change;
 mod fan_out;
 mod map_voters;

@@ -157,7 +157,8 @@ def test_policy_changes_have_records(secured, tenant):
     grant, quota, revoke = secured.records("nyc-id", principal=tenant.name, outcome="Ok")
     assert (grant["action"], quota["action"]) == ("AccessService/Grant", "AccessService/SetPrefixQuota")
     assert all(word in grant["resource"].lower() for word in ("bob", "push", tenant.prefix))
-    assert tenant.prefix in quota["resource"] and "bob" in revoke["resource"]
+    assert {f"prefix={tenant.prefix}", "topics=3"} <= set(quota["resource"].split()), quota
+    assert "bob" in revoke["resource"]
 
 
 def test_bootstrap_has_a_record(secured):
