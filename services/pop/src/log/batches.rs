@@ -209,7 +209,7 @@ impl BatchReader<'_> {
 
     /// Waits for messages in all partitions, until the response is complete. Returning cancels the remaining reads.
     ///
-    /// Of many partitions, only those have a read for which `watch` reports a message, or cannot report one.
+    /// With many partitions, one is read only if `watch` reports a message in it, or does not know its end.
     async fn wait(&self, response: &mut Response, watch: &mut EndWatch, until: Instant) {
         let uses_watch = response.partitions().count() > POLLED_PARTITIONS_MAX;
         let (mut reads, mut bytes) = (FuturesUnordered::new(), size_of_val(response.cursors.as_slice()));
