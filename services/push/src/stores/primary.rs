@@ -56,6 +56,8 @@ struct Choice {
     current: Option<(NodeId, u64)>,
     /// The store that was the primary until its disk became slow.
     left_slow: Option<NodeId>,
+    /// The store that was the primary until the slow one returned. Open streams stay there.
+    stand_in: Option<NodeId>,
     /// When each store last reported that it is not a replica. Entries expire after [`REJECTION_KEPT`].
     rejections: BTreeMap<NodeId, Instant>,
     /// The time since which `rejections` has not been empty.
@@ -163,6 +165,24 @@ impl Primaries {
         }
     }
 
+    /// Like [`Self::for_bucket`], for a PushStream that has last used `previous`. The return of a store whose disk was slow
+    /// does not move it, because that would end it.
+    pub(crate) async fn for_stream(
+        &self,
+        bucket: Bucket,
+        previous: Option<AppendStreamId>,
+        deadline: Instant,
+    ) -> Result<Primary, PushError> {
+        let primary = self.for_bucket(bucket, deadline).await?;
+        let Some(stream) = previous.filter(|previous| *previous != primary.stream) else {
+            return Ok(primary);
+        };
+        let stand_in = self.choices.locked().get(&bucket).and_then(|choice| choice.stand_in);
+        let link = stand_in.and_then(|store| self.link(store));
+        let link = link.filter(|link| link.stream() == Some(stream) && !link.is_slow());
+        Ok(link.map_or(primary, |link| Primary { link, stream }))
+    }
+
     /// Moves `bucket` to another primary after the store `rejected` has rejected an append. Returns
     /// `None` if no other replica is reachable.
     pub(crate) fn fail_over(&self, rejected: NodeId, bucket: Bucket) -> Option<Primary> {
@@ -259,6 +279,9 @@ impl Primaries {
             Some(kept) => kept,
             None => first()?,
         };
+        let chosen = Some(found.link.node());
+        let stand_in = if is_returning { previous } else { choice.stand_in.filter(|_| chosen == previous) };
+        choice.stand_in = stand_in.filter(|store| candidates.contains(store));
         choice.current = Some((found.link.node(), map.version));
         Some(found)
     }

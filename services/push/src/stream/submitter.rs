@@ -190,14 +190,16 @@ impl<'a> Submitter<'a> {
         partition_id(self.ctx, &submission.destination().topic, part.partition)
     }
 
+    async fn primary(&self, bucket: Bucket, deadline: Instant) -> Result<Primary, PushError> {
+        let previous = self.last_sent.get(&bucket).map(|last| last.stream);
+        self.ctx.primaries.for_stream(bucket, previous, deadline).await
+    }
+
     async fn route(&self, submission: &Submission<'a>) -> Result<Route, PushError> {
         let mut route = Route::new();
         for part in submission.parts() {
             let bucket = self.id_of(submission, part).bucket();
-            route.insert(
-                bucket,
-                self.ctx.primaries.for_bucket(bucket, submission.destination().deadline).await?,
-            );
+            route.insert(bucket, self.primary(bucket, submission.destination().deadline).await?);
         }
         Ok(route)
     }
@@ -213,7 +215,7 @@ impl<'a> Submitter<'a> {
         self.enter_window(submission).await;
         let (topic, destination) = (self.id_of(submission, &submission.parts()[0]), submission.destination());
         let (ctx, bucket) = (self.ctx, topic.bucket());
-        let mut primary = ctx.primaries.for_bucket(bucket, destination.deadline).await?;
+        let mut primary = self.primary(bucket, destination.deadline).await?;
         let mut search = ReplicaSearch::new(&ctx.node, destination.deadline);
         let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
         while attempts_left > 0 {

@@ -1,4 +1,4 @@
-//! Checks that a store or a voter with a slow disk does no more harm than a dead one.
+//! Checks that work moves away from a store or a voter with a slow disk, and returns.
 
 use std::sync::Arc;
 use std::time::Duration;

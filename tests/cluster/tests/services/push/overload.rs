@@ -1,8 +1,9 @@
 //! Tests that pushes are throttled while the server is short of CPU, and batched while it is busy.
 
 use trunkline_ports::Resource;
+use trunkline_wire::internal::AppendResponse;
 
-use super::streaming::{error, request, results};
+use super::streaming::{error, open, request, results};
 use super::*;
 
 async fn overloaded() -> Cluster {
@@ -98,5 +99,26 @@ async fn callers_that_wait_for_their_results_soon_stop_waiting_for_ticks() {
             waits += u32::from(started.elapsed() > Duration::from_millis(16));
         }
         assert!(waits <= 3, "{callers} callers wait {waits} times");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn return_of_a_slow_store_ends_no_stream() {
+    let cluster = Cluster::start().await;
+    let push = async || drop(cluster.push("a", AckLevel::Local, TIMEOUT).await.expect("pushed"));
+    let appended = |store: &TestNode| store.metric("message_store_records_appended_total");
+    push().await;
+    let first =
+        cluster.stores().find(|store| appended(store) == Some(1.0)).expect("one store is the primary");
+    let mut stream = open(&cluster).await;
+    for (is_slow, expected) in [(true, 1.0), (false, 2.0)] {
+        first.edit_responses(store_service::APPEND, move |response: &mut AppendResponse| {
+            response.disk_slow = is_slow
+        });
+        sleep(Duration::from_secs(2)).await;
+        push().await;
+        stream.0.send(&request("a", AckLevel::Local, &[1])).await.expect("sent");
+        assert!(error(&results(&mut stream, 1).await[0]).is_none());
+        assert_eq!(appended(first), Some(expected), "only the unary push returns");
     }
 }
