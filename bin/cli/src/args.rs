@@ -12,7 +12,7 @@ use trunkline_client::{Client, Credentials, Endpoints, InvalidEndpoints, Invalid
 use trunkline_types::limits::PARTITIONS_MAX;
 use trunkline_types::{Partition, PartitionCount, PartitionedId, ProducerId};
 
-use crate::failure::Failure;
+use crate::failure::{DEV_ADMIN_ADDRESSES, Failure};
 
 /// The credentials with which a command connects to a secured cluster. Any of them turns TLS on.
 ///
@@ -180,7 +180,7 @@ impl Admin {
     pub(crate) fn addresses(&self, is_other_cluster: bool) -> Option<Vec<String>> {
         match (self.admin.is_empty(), is_other_cluster) {
             (false, _) => Some(self.admin.clone()),
-            (true, false) => Some(["7120", "7220", "7320"].map(|port| format!("127.0.0.1:{port}")).to_vec()),
+            (true, false) => Some(DEV_ADMIN_ADDRESSES.map(str::to_owned).to_vec()),
             (true, true) => None,
         }
     }

@@ -8,9 +8,11 @@ use trunkline_api::status::{
     code_name, is_not_stored, maybe_stored, reason, reason_of, unavailable, with_metadata,
 };
 use trunkline_client::status::is_connect_failure;
-use trunkline_client::{Code, PushError, Status, UnknownDatacenter};
+use trunkline_client::{Code, Endpoints, PushError, Status, UnknownDatacenter};
 use trunkline_json::{describe_error, http_status, with_fields};
 
+/// The admin addresses of `trunkline dev` on its default ports.
+pub(crate) const DEV_ADMIN_ADDRESSES: [&str; 3] = ["127.0.0.1:7120", "127.0.0.1:7220", "127.0.0.1:7320"];
 const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
 /// The text of the error or warning about a result from a datacenter that is cut off.
 pub(crate) const CUT_OFF: &str = "this datacenter is cut off from the others, so the result may be out of date; use another datacenter, or retry later";
@@ -129,7 +131,11 @@ impl ErrorLine {
     /// Describes the error of a call. `setting` names the flag and the variable that select the called address.
     fn of_call(status: &Status, setting: &str) -> Self {
         let hint = is_connect_failure(status).then(|| {
-            format!("If no server is running, start one with `trunkline dev`. To use another cluster, set {setting}.")
+            if names_dev_address(status.message()) {
+                format!("If no server is running, start one with `trunkline dev`. To use another cluster, set {setting}.")
+            } else {
+                format!("Check that the server is running. To try other servers too, list their addresses in {setting}.")
+            }
         });
         Self { status: status.clone(), subject: None, hint }
     }
@@ -256,8 +262,29 @@ impl From<UnknownDatacenter> for Failure {
     }
 }
 
+/// Returns whether `message` names one of the addresses that commands use by default, which are those of `trunkline dev`.
+fn names_dev_address(message: &str) -> bool {
+    let endpoints = Endpoints::dev();
+    let defaults = endpoints.iter().map(|endpoint| endpoint.address.as_str()).chain(DEV_ADMIN_ADDRESSES);
+    let defaults = Vec::from_iter(defaults);
+    message.split_whitespace().any(|word| defaults.contains(&word.trim_end_matches([':', ',', ';'])))
+}
+
 /// Formats a status as its message followed by its code.
 pub(crate) fn describe(status: &Status) -> String {
     let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     format!("{message} ({})", code_name(status.code()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_default_addresses_are_those_of_dev() {
+        let addresses = ["127.0.0.1:7101", "127.0.0.1:7320", "127.0.0.1:71010", "nyc.example:7120"];
+        let found =
+            addresses.map(|address| names_dev_address(&format!("{address} cannot be reached: refused")));
+        assert_eq!(found, [true, true, false, false]);
+    }
 }

@@ -40,8 +40,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         Some(SloVerdict::Violated) => Err(Failure::AlreadyReported),
         Some(_) => Ok(()),
         None => Err(Failure::Failed(
-            "no probe is running; start one with `trunkline serve probe`, or in `trunkline dev` with `trunkline start \
-             nyc-probe`. `trunkline probe` measures the SLOs once"
+            "no probe is running; start one as docs/operations/slo.md describes, or measure the SLOs once with `trunkline probe`"
                 .to_owned(),
         )),
     }

@@ -120,8 +120,7 @@ pub(crate) enum PopError {
     )]
     HasWebhook,
     #[error(
-        "webhooks are off, because the server setting pop.webhook-allow is empty; `trunkline dev` has the flag \
-         --allow-webhooks"
+        "webhooks are off, because the server setting pop.webhook-allow is empty; see docs/guides/webhooks.md"
     )]
     WebhooksOff,
     /// Holds the destination, and the key of the setting that excludes it.

@@ -118,7 +118,7 @@ pub(super) fn check_site(peer: &Peer, head: &Parts) -> Result<(), Status> {
 
 pub(super) fn foreign_origin() -> Status {
     status::permission_denied(
-        "a web page may call this cluster only if the setting `http.cors-origins` or `trunkline dev --cors-origin` names its origin",
+        "a web page may call this cluster only if the setting `http.cors-origins` names its origin",
     )
 }
 

@@ -115,7 +115,8 @@ def test_missing_server_is_reported_at_once(shared, command):
     env = {"TRUNKLINE_ENDPOINTS": "nyc=127.0.0.1:1,sea=127.0.0.1:2", "TRUNKLINE_ADMIN": "127.0.0.1:1"}
     began = time.monotonic()
     done = shared.cli(*command.split(), input="x\n", env=env, check=False)
-    assert done.returncode == 1 and "`trunkline dev`" in done.stderr, done.stderr
+    assert done.returncode == 1 and "Check that the server is running" in done.stderr, done.stderr
+    assert "trunkline dev" not in done.stderr, "these are not its addresses"
     assert time.monotonic() - began < 5, "retries would take about 10 s"
 
 

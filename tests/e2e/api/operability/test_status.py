@@ -124,7 +124,7 @@ def test_slos_of_a_probe_that_starts_later(tmp_path):
     with Dev(tmp_path) as dev:
         dev.launch("none", "--secure")
         done = dev.cli("slo", check=False)
-        assert done.returncode == 1 and "trunkline start nyc-probe" in done.stderr
+        assert done.returncode == 1 and "no probe is running; start one" in done.stderr
         assert "PERMISSION_DENIED" in dev.cli("slo", check=False, credential=dev.principal("stranger")).stderr
         started = time.monotonic()
         dev.cli("start", "nyc-probe")
