@@ -24,7 +24,7 @@ pub use crate::backup::LastBackup;
 pub use crate::compaction::{COMPACTION_WARNING, MOVED_KEYS_WARNING, unconditional_warning};
 pub use crate::message_counts::{at_most, messages_below, retained_messages};
 pub use crate::problems::{
-    ABORT_WARNING, DISK_TIME_LEFT_MIN, LAG_MS, LONG_TRANSACTION_ADVICE, disk_severity,
+    ABORT_WARNING, DISK_TIME_LEFT_MIN, LAG_MS, LONG_TRANSACTION_ADVICE, RESPONDS_LATE, disk_severity,
 };
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};

@@ -11,7 +11,8 @@ use trunkline_api::admin_v1::{
 };
 use trunkline_placement::{ImbalanceCause, replicas_in};
 use trunkline_types::limits::PRODUCERS_PER_STORE_MAX;
-use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Phase, Role};
+use trunkline_types::recovery::RecoveryNumber;
+use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, GroupId, NodeId, Phase, Role};
 use trunkline_wire::internal::PollStoreResponse;
 
 use crate::resize::{holds_moving_bucket, notable_imbalances};
@@ -29,6 +30,11 @@ pub const LONG_TRANSACTION_ADVICE: &str = "Readers continue when it ends or time
 /// The effects that an operator confirms before aborting a transaction.
 pub const ABORT_WARNING: &str = "This discards the messages and offsets of the open transaction, and its producer gets an error. A job \
     that has already checkpointed the transaction, as Flink does, loses these messages.";
+/// The error of a store in another datacenter that still replicates, although it has not reported its status.
+pub const RESPONDS_LATE: &str = "it runs, but did not respond in time";
+/// The commands that work without a quorum, as the next steps quote them.
+const WITHOUT_QUORUM: [&str; 4] =
+    ["`trunkline status", "`trunkline heal", "`trunkline slo", "`trunkline cluster recover"];
 /// The capacity plan fills a disk to 85%.
 const DISK_PERCENT: u64 = 90;
 const DISK_DAYS_CRITICAL: f64 = 1.0;
@@ -59,13 +65,17 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     let cluster = Cluster::new(response, map);
     // Problems of equal severity keep this order, in which causes come first.
     let mut problems = cluster.datacenters();
+    problems.extend(cluster.slow_links());
     problems.extend(cluster.disks());
+    problems.extend(cluster.slow_disks());
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
     problems.extend([cluster.erasure(), cluster.erasure_in_outage()].into_iter().flatten());
     problems.extend(
-        [cluster.producer_tables(), cluster.producer_quotas(), cluster.transactions()].into_iter().flatten(),
+        [cluster.producer_tables(), cluster.producer_quotas(), cluster.transactions(), cluster.restores()]
+            .into_iter()
+            .flatten(),
     );
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
@@ -76,7 +86,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.copying());
     problems.extend(cluster.replication());
     if !cluster.is_isolated() {
-        let leaderless = cluster.groups();
+        let leaderless = cluster.unfinished_recovery().map_or_else(|| cluster.groups(), |found| vec![found]);
         // Voters are not ready without a leader.
         problems.extend(cluster.not_ready().filter(|_| leaderless.is_empty()));
         problems.extend(leaderless);
@@ -89,8 +99,25 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
             .into_iter()
             .flatten(),
     );
+    if cluster.lacks_quorum() {
+        problems.iter_mut().for_each(omit_commands_that_need_a_quorum);
+    }
     problems.sort_by_key(|problem| Reverse(problem.severity));
     problems
+}
+
+/// Removes the sentences that recommend such a command from the next step.
+fn omit_commands_that_need_a_quorum(problem: &mut Problem) {
+    let works = |sentence: &&str| {
+        let mut commands = sentence.match_indices("`trunkline ").map(|(at, _)| &sentence[at..]);
+        commands.all(|command| WITHOUT_QUORUM.iter().any(|working| command.starts_with(working)))
+    };
+    let kept: String = problem.next_step.split_inclusive(". ").filter(works).collect();
+    if kept != problem.next_step {
+        let step =
+            format!("{} Further steps are shown when the cluster has a quorum again.", kept.trim_end());
+        step.trim_start().clone_into(&mut problem.next_step);
+    }
 }
 
 /// The cluster as seen from the datacenter in which the status was requested.
@@ -99,16 +126,50 @@ struct Cluster<'a> {
     map: &'a ClusterMap,
     /// The datacenters in which at least one node has responded.
     reachable: BTreeSet<&'a str>,
+    /// The datacenters with a store that [responds late](RESPONDS_LATE). The silence of their nodes proves nothing.
+    slow: BTreeSet<&'a str>,
 }
 
 impl<'a> Cluster<'a> {
     fn new(response: &'a StatusResponse, map: &'a ClusterMap) -> Self {
         let responded = reports(&response.nodes).filter(|(node, _)| node.state() != NodeState::Unreachable);
-        Self { response, map, reachable: responded.map(|(_, status)| status.datacenter.as_str()).collect() }
+        let late = reports(&response.nodes).filter(|(node, _)| node.error == RESPONDS_LATE);
+        let slow: BTreeSet<_> = late.map(|(_, status)| status.datacenter.as_str()).collect();
+        let reachable = responded.map(|(_, status)| status.datacenter.as_str());
+        Self { response, map, reachable: reachable.filter(|name| !slow.contains(name)).collect(), slow }
     }
 
     fn is_reachable(&self, datacenter: &str) -> bool {
         self.reachable.contains(datacenter)
+    }
+
+    /// Returns whether the map group has certainly lost its quorum, as seen from here.
+    fn lacks_quorum(&self) -> bool {
+        let name = GroupId::MAP.to_string();
+        self.slow.is_empty()
+            && self.response.groups.iter().any(|group| group.name == name && !has_quorum(group))
+    }
+
+    /// Returns the command that recovers the datacenters in which a store or a voter of the map runs, or `None` if their voters
+    /// are a majority.
+    fn recover_command(&self) -> Option<String> {
+        let members = self.running().filter(|status| self.map.member(NodeId(status.node)).is_some());
+        let survivors: BTreeSet<&str> = members.map(|status| status.datacenter.as_str()).collect();
+        let voters = trunkline_placement::voters(self.map, GroupId::MAP);
+        let surviving = voters.iter().filter(|voter| survivors.contains(voter.datacenter.0.as_str())).count();
+        (surviving > 0 && 2 * surviving <= voters.len())
+            .then(|| format!("`trunkline cluster recover {}`", Vec::from_iter(survivors).join(" ")))
+    }
+
+    /// Returns a sentence on the recovery from a lost quorum, with a leading space. It is empty if that does not apply.
+    fn recover_step(&self) -> String {
+        let command = self.recover_command().filter(|_| self.lacks_quorum());
+        command.map_or_else(String::new, |command| {
+            format!(
+                " Only if the data of the other datacenters is lost, run {command} \
+                 (docs/operations/lost-datacenter.md)."
+            )
+        })
     }
 
     /// Returns the reports of the nodes that have responded with the expected identity.
@@ -139,19 +200,21 @@ impl<'a> Cluster<'a> {
     /// Returns whether several datacenters are unreachable, and no other is. The likely cause is then the local network.
     fn is_isolated(&self) -> bool {
         let remote = self.remote();
-        remote.len() > 1 && !remote.iter().any(|name| self.is_reachable(name))
+        remote.len() > 1 && !remote.iter().any(|name| self.is_reachable(name) || self.slow.contains(name))
     }
 
     fn datacenters(&self) -> Vec<Problem> {
         if !self.is_isolated() {
-            return self.map.all_datacenters().filter_map(|datacenter| self.datacenter(datacenter)).collect();
+            let others = self.map.all_datacenters().filter(|one| !self.slow.contains(one.name.0.as_str()));
+            return others.filter_map(|datacenter| self.datacenter(datacenter)).collect();
         }
         let (local, remote) = (&self.response.datacenter, list(&self.remote()));
         let summary = format!("datacenter {local} is cut off from {remote}, or they are down");
         let next_step = self.heal_command().unwrap_or_else(|| {
             format!(
                 "Run `trunkline status` in another datacenter. If that works, repair the network of {local}. Until \
-                 then, {local} accepts LOCAL pushes, but its consumers receive no new messages."
+                 then, {local} accepts LOCAL pushes, but its consumers receive no new messages.{}",
+                self.recover_step()
             )
         });
         vec![located(local, problem(Critical, "datacenter_cut_off", summary, next_step))]
@@ -177,7 +240,8 @@ impl<'a> Cluster<'a> {
                 let next_step = self.heal_command().unwrap_or_else(|| {
                     format!(
                         "Check the network and the machines of {name}. It catches up automatically when it returns. \
-                         For a long outage, see docs/operations/lost-datacenter.md."
+                         For a long outage, see docs/operations/lost-datacenter.md.{}",
+                        self.recover_step()
                     )
                 });
                 let from = self.disconnected_from(name);
@@ -189,6 +253,33 @@ impl<'a> Cluster<'a> {
             }
         };
         Some(located(name, found))
+    }
+
+    fn slow_links(&self) -> impl Iterator<Item = Problem> {
+        self.slow.iter().map(|name| {
+            let local = &self.response.datacenter;
+            let nodes = reports(&self.response.nodes).filter(|(_, status)| status.datacenter == *name);
+            let silent = nodes.filter(|(node, _)| node.state() == NodeState::Unreachable);
+            let silent = list(&Vec::from_iter(silent.map(|(node, _)| node.name.as_str())));
+            let summary = format!(
+                "the link between {local} and {name} is congested, or {name} is overloaded: {silent} did not respond in time"
+            );
+            let next_step = format!(
+                "Check the bandwidth and the packet loss between {local} and {name}. To check the nodes, run \
+                 `trunkline status` in {name}."
+            );
+            located(name, problem(Warning, "link_slow", summary, next_step))
+        })
+    }
+
+    /// Reports each store or voter whose disk is much slower than those of its peers.
+    fn slow_disks(&self) -> impl Iterator<Item = Problem> {
+        self.running().filter(|status| status.disk_slow).map(|status| {
+            let summary = format!("the disk of {} is much slower than those of its peers", status.name);
+            let next_step = "Other nodes have taken over its work, and return it when the disk is fast again. Check the \
+                             disk, and what else uses it. If it is failing, see docs/operations/replacing-a-node.md.";
+            located(&status.datacenter, problem(Warning, "disk_slow", summary, next_step))
+        })
     }
 
     /// Returns the reachable datacenters that have no contact with `unreachable`: the local one, and those whose stores
@@ -220,9 +311,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn not_ready(&self) -> Option<Problem> {
-        // A store that is catching up has its own problem, and so has a running change.
-        let is_explained =
-            |status: &NodeReport| catch_up_progress(status).is_some() || self.is_in_transit(status);
+        // A store that is catching up has its own problem, and so have a slow disk and a running change.
+        let is_explained = |status: &NodeReport| {
+            catch_up_progress(status).is_some() || status.disk_slow || self.is_in_transit(status)
+        };
         let nodes = reports(&self.response.nodes);
         let nodes =
             nodes.filter(|(node, status)| node.state() == NodeState::NotReady && !is_explained(status));
@@ -286,9 +378,28 @@ impl<'a> Cluster<'a> {
         (count > 0).then(|| located(&name.0, problem(Critical, "buckets_unavailable", summary, next_step)))
     }
 
+    /// Reports the groups that an interrupted `trunkline cluster recover` has not restarted.
+    fn unfinished_recovery(&self) -> Option<Problem> {
+        // The term is 0 if no voter has reported it.
+        let is_left = |term: u64| term > 0 && RecoveryNumber::of(term) < self.map.recovery();
+        let groups = self.response.groups.iter().filter(|group| is_left(group.term));
+        let names: Vec<&str> = groups.map(|group| group.name.as_str()).collect();
+        let survivors =
+            Vec::from_iter(self.map.all_datacenters().map(|datacenter| datacenter.name.0.as_str()));
+        let summary = format!("the recovery of the cluster has not restarted {}", list(&names));
+        let next_step =
+            format!("If it has stopped, repeat `trunkline cluster recover {}`.", survivors.join(" "));
+        (!names.is_empty()).then(|| problem(Critical, "recovery_unfinished", summary, next_step))
+    }
+
     fn groups(&self) -> Vec<Problem> {
+        // An unreachable datacenter has its own problem, which names the recovery.
+        let are_all_reachable =
+            self.map.datacenters.iter().all(|one| one.lost || self.is_reachable(&one.name.0));
+        let recover = if are_all_reachable { self.recover_step() } else { String::new() };
+        let start = format!("Start the voters that are down.{recover}");
         let causes = [
-            (false, ", because no majority of the voters is reachable", "Start the voters that are down."),
+            (false, ", because no majority of the voters is reachable", start.as_str()),
             (
                 true,
                 "",
@@ -303,7 +414,7 @@ impl<'a> Cluster<'a> {
             let summary = format!("Raft {noun} {} {has} no leader{cause}", list(&names));
             (!names.is_empty()).then(|| problem(Critical, "no_leader", summary, next_step))
         };
-        causes.into_iter().filter_map(report).collect()
+        causes.into_iter().filter(|(quorum, ..)| *quorum || self.slow.is_empty()).filter_map(report).collect()
     }
 
     /// Reports the streams between running stores that are broken or slow, by pair of datacenters.
@@ -464,19 +575,38 @@ impl<'a> Cluster<'a> {
         (!names.is_empty()).then(|| problem(Warning, "producers_full", summary, next_step))
     }
 
-    /// Reports only the first bottleneck on the path of a message, because it also delays the later steps.
+    /// Reports one bottleneck: the one that throttles the most push servers. Among equals it is the first on the path of a
+    /// message, because that also delays the later steps.
     fn overload(&self) -> Option<Problem> {
-        BOTTLENECKS.iter().find_map(|(resource, cause, remedy)| {
-            let names = self.names_where(|status| status.bottleneck == *resource);
-            let (names, place) = if names.is_empty() {
-                (self.names_where(|status| status.throttled_by == *resource), ", which throttles")
+        let throttled = |resource: &str| self.names_where(|status| status.throttled_by == resource);
+        let mut bottlenecks = BOTTLENECKS;
+        bottlenecks.sort_by_key(|(resource, ..)| Reverse(throttled(resource).len()));
+        bottlenecks.iter().find_map(|(resource, cause, remedy)| {
+            // A slow disk has its own problem, and more stores would not help.
+            let is_explained = *resource == "disk" && self.running().any(|status| status.disk_slow);
+            let names = self.names_where(|status| status.bottleneck == *resource && !(is_explained && status.disk_slow));
+            let (names, place) = if names.is_empty() && !is_explained {
+                (throttled(resource), ", which throttles")
             } else {
                 (names, " on")
             };
             let summary = format!("the cluster is overloaded: {cause}{place} {}", list(&names));
-            let next_step = format!("{remedy}, or limit the largest tenants with `trunkline quota set`. See docs/operations/overload.md.");
+            let next_step = format!(
+                "{remedy}. `trunkline quota set` can limit the largest tenants. See docs/operations/overload.md."
+            );
             (!names.is_empty()).then(|| problem(Warning, "overloaded", summary, next_step))
         })
+    }
+
+    /// Only a notice, like [`Self::producer_quotas`].
+    fn restores(&self) -> Option<Problem> {
+        let names = self.running().flat_map(|status| &status.restoring_topics).map(String::as_str);
+        let names = Vec::from_iter(names.collect::<BTreeSet<_>>());
+        let noun = inflect(&names, "topic", "topics");
+        let summary = format!("an unfinished restore or import blocks {noun} {}", list(&names));
+        let next_step = "Clients cannot use such a topic. If the restore or import has stopped, repeat it, or run \
+                         `trunkline topics delete TOPIC`.";
+        (!names.is_empty()).then(|| problem(Notice, "restore_unfinished", summary, next_step))
     }
 
     /// This is only a notice, because one tenant must not be able to make the cluster unhealthy.
@@ -674,8 +804,8 @@ fn disk_problem(is_critical: bool, mut nodes: Vec<(&NodeReport, &DiskStatus)>) -
     };
     let (noun, is) = (inflect(&names, "disk", "disks"), inflect(&names, "is", "are"));
     let summary = format!("the {noun} of {} {is} {condition}", list(&names));
-    let next_step = "A store accepts no messages while its disk is full. Delete topics or other files, enlarge the disk, or shorten \
-                     retention with `trunkline topics update TOPIC --retention-age AGE`. \
+    let next_step = "A store accepts no messages while its disk is full. Delete other files, or enlarge the disk. Otherwise, delete topics, or \
+                     shorten retention with `trunkline topics update TOPIC --retention-age AGE`. \
                      `trunkline topics list` shows the size of each topic.";
     let is_local = nodes.iter().all(|(status, _)| status.datacenter == first.datacenter);
     let found = problem(if is_critical { Critical } else { Warning }, reason, summary, next_step);

@@ -110,6 +110,11 @@ impl Fixture {
         response
     }
 
+    /// Returns the next steps of all problems.
+    fn advice(&self) -> String {
+        Vec::from_iter(self.assessed().problems.into_iter().map(|problem| problem.next_step)).join("\n")
+    }
+
     #[track_caller]
     fn assert_problems(&self, expected: &[&str]) {
         let problems = self.assessed().problems.into_iter();
@@ -252,6 +257,86 @@ fn node_with_a_new_disk_is_no_voter() {
         "Warning: mci-message-id-1 does not respond at host:1",
         "Warning: a node with a new data directory responds at the address of sea-message-id-1",
     ]);
+}
+
+#[test]
+fn only_commands_that_work_are_recommended_without_a_quorum() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("sea").edit("sea", |status| status.node = 7);
+    let advice = fixture.advice();
+    assert!(advice.contains("nodes replace") && !advice.contains("cluster recover"), "{advice}");
+    fixture.down("mci");
+    for has_new_disks in [false, true] {
+        if has_new_disks {
+            fixture.edit("mci", |status| status.node = 8);
+        }
+        let advice = fixture.advice();
+        assert_eq!(advice.matches("`trunkline cluster recover nyc`").count(), 1, "{advice}");
+        assert!(advice.contains("Mount the original disk.") && !advice.contains("nodes replace"), "{advice}");
+    }
+}
+
+#[test]
+fn voters_that_are_down_need_no_recovery() {
+    let mut fixture = Fixture::seen_from("nyc");
+    let advice = fixture.down("mci-message-id").down("sea-message-id").advice();
+    assert!(advice.contains("Start the voters") && !advice.contains("cluster recover"), "{advice}");
+}
+
+#[test]
+fn interrupted_recovery_must_be_repeated() {
+    let map = MapBuilder::three_datacenters().groups(1, 1).build().recover(&["nyc".into()]).unwrap();
+    let mut fixture = Fixture::new(map, "nyc");
+    let term = fixture.map.version;
+    fixture.edit("nyc-message-id", |status| status.groups[0].term = term);
+    let response = fixture.assessed();
+    assert_eq!(
+        response.problems[0].summary,
+        "the recovery of the cluster has not restarted ordering-0 and position-0"
+    );
+    assert_eq!(response.problems[0].next_step, "If it has stopped, repeat `trunkline cluster recover nyc`.");
+}
+
+#[test]
+fn congested_link_is_one_problem() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("sea-message");
+    let store = fixture.response.nodes.iter_mut().find(|node| node.name == "sea-message-store-1").unwrap();
+    RESPONDS_LATE.clone_into(&mut store.error);
+    let problems = fixture.assessed().problems;
+    assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.reason.as_str())), ["link_slow"]);
+    assert!(problems[0].summary.starts_with("the link between nyc and sea is congested"));
+}
+
+#[test]
+fn slow_disk_is_named_instead_of_its_effects() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture
+        .edit("nyc-message-store-1", |status| {
+            (status.disk_slow, status.bottleneck) = (true, "disk".to_owned())
+        })
+        .edit("nyc-push", |status| status.throttled_by = "disk".to_owned())
+        .assert_problems(&[
+            "Warning: the disk of nyc-message-store-1 is much slower than those of its peers",
+        ]);
+    Fixture::seen_from("nyc")
+        .edit("sea-message-id", |status| (status.disk_slow, status.ready) = (true, false))
+        .assert_problems(&["Warning: the disk of sea-message-id-1 is much slower than those of its peers"]);
+}
+
+#[test]
+fn unfinished_import_is_a_notice() {
+    Fixture::seen_from("nyc")
+        .edit("nyc-message-id", |status| status.restoring_topics = vec!["orders".to_owned()])
+        .assert_problems(&["Notice: an unfinished restore or import blocks topic orders"]);
+}
+
+#[test]
+fn bottleneck_that_throttles_most_is_reported() {
+    Fixture::seen_from("nyc")
+        .edit("nyc-push", |status| status.throttled_by = "wan".to_owned())
+        .edit("sea-message-store-1", |status| status.bottleneck = "cpu".to_owned())
+        .assert_problems(&["Warning: the cluster is overloaded: messages wait for another datacenter, which throttles nyc-push-1 and nyc-push-2"]);
 }
 
 #[test]

@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use trunkline_api::admin_v1::{
-    GetChangeResponse, GetSlosResponse, NodeStatus, ProbeStatus, StatusResponse, WanLinkStatus,
+    GetChangeResponse, GetSlosResponse, NodeReport, NodeStatus, ProbeStatus, StatusResponse, WanLinkStatus,
 };
 use trunkline_cluster::map_sync::encode;
 use trunkline_cluster::respond_by;
+use trunkline_health::RESPONDS_LATE;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_transport::WanBytes;
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{ClusterMap, NodeId, Role};
 use trunkline_wire::internal::{
     PollStoreRequest, PollStoreResponse, QueryStatelessNodesRequest, node_service, store_change_service,
@@ -33,9 +36,10 @@ pub(crate) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
 }
 
 async fn query_status(state: &AdminState, deadline: Instant) -> StatusResponse {
-    let map = state.map.borrow().clone();
+    let (map, began_at) = (state.map.borrow().clone(), Instant::now());
     let ((mut nodes, waiting_nodes), (change, polls)) =
         tokio::join!(query_nodes(state, &map, |_| true, deadline), query_resizing(state, &map, deadline));
+    mark_late_stores(state, &mut nodes, began_at, deadline).await;
     // `trunkline dev` runs all nodes in this process, so its usage is reported once, with the first node.
     if let Some(controls) = &state.controls
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
@@ -56,6 +60,48 @@ async fn query_status(state: &AdminState, deadline: Instant) -> StatusResponse {
     };
     trunkline_health::assess(&mut response, &map, &polls);
     response
+}
+
+/// Gives the error [`RESPONDS_LATE`] to the stores of other datacenters that have not responded, but still replicate to this one.
+async fn mark_late_stores(
+    state: &AdminState,
+    nodes: &mut [NodeStatus],
+    began_at: Instant,
+    deadline: Instant,
+) {
+    let is_local = |status: &NodeReport| status.datacenter == state.datacenter.0;
+    let silent = nodes.iter().filter(|node| !node.error.is_empty()).filter_map(|node| node.status.as_ref());
+    let silent: BTreeSet<u64> = silent.filter(|status| !is_local(status)).map(|status| status.node).collect();
+    let connected = |node: &NodeStatus| {
+        let streams =
+            node.status.iter().filter(|status| is_local(status)).flat_map(|status| &status.replication);
+        Vec::from_iter(
+            streams
+                .filter(|stream| stream.connected && silent.contains(&stream.from))
+                .map(|stream| stream.from),
+        )
+    };
+    // By then, the streams of a store that had just stopped are closed.
+    let again_at = began_at + failure_timeout() + 2 * HEARTBEAT_INTERVAL;
+    let until = again_at + HEARTBEAT_INTERVAL;
+    let map = state.map.borrow().clone();
+    let witnesses = nodes.iter().filter(|node| !connected(node).is_empty());
+    let witnesses: Vec<NodeInfo> = witnesses
+        .filter_map(|node| map.member(NodeId(node.status.as_ref()?.node)))
+        .map(NodeInfo::from)
+        .collect();
+    let is_cut = state.wan.iter().any(|wan| wan.cut_off().into_iter().next().is_some());
+    if witnesses.is_empty() || is_cut || until > respond_by(deadline) {
+        return;
+    }
+    sleep_until(again_at).await;
+    let again = join_all(witnesses.into_iter().map(|node| query_node(&state.network, node, until))).await;
+    let late: BTreeSet<u64> = again.iter().flat_map(connected).collect();
+    for node in
+        nodes.iter_mut().filter(|node| node.status.as_ref().is_some_and(|status| late.contains(&status.node)))
+    {
+        RESPONDS_LATE.clone_into(&mut node.error);
+    }
 }
 
 /// Returns the progress of the running change, and the bucket sizes that show whether the stores are balanced. Only a

@@ -78,7 +78,9 @@ pub fn check_identity(status: &NodeReport, id: NodeId, name: &str) -> Result<(),
         return Ok(());
     }
     let other = NodeId(status.node);
-    Err(format!("a new node, {other}, responds at this address; run: trunkline nodes replace {name} {name}"))
+    Err(format!(
+        "a new node, {other}, responds at the address of {name}; `trunkline status` shows the next step"
+    ))
 }
 
 /// Returns whether `map` lists the node `id` as a member or as retired.
