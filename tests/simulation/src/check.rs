@@ -106,6 +106,8 @@ pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = guarantee("G24", "dele
 pub(crate) const OVERLOAD_IS_SHED: Invariant = guarantee("G25", "overload is shed");
 pub(crate) const PARTITIONS_HAVE_ONE_OWNER: Invariant = guarantee("G26", "partitions have one owner");
 pub(crate) const SHARE_GROUPS_LOSE_NOTHING: Invariant = guarantee("G27", "share groups lose nothing");
+/// A recovery keeps the survivor's messages and positions, reuses no message ID or fencing token, and stops the old nodes.
+pub(crate) const ONE_DATACENTER_IS_ENOUGH: Invariant = guarantee("G30", "one datacenter is enough");
 
 const CHECKS: [(Invariant, Check); 23] = [
     (invariants::DURABILITY, i1_durability::check),

@@ -20,6 +20,7 @@
 //! - `kafka`: bugs in serving Kafka's clients and consumer groups.
 //! - `transactions`: bugs in Kafka's transactions.
 //! - `upgrade`: bugs in finalizing an upgrade.
+//! - `recovery`: bugs in recovering from a lost quorum.
 //! - `compaction`: bugs in compacted topics.
 //! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
 //! - `overload`: bugs in admission, and in telling a slow peer from a failed one.
@@ -39,6 +40,7 @@ mod leases;
 mod lying_disk;
 mod overload;
 mod partitions;
+mod recovery;
 mod resize;
 mod restore;
 mod sessions;
@@ -269,6 +271,10 @@ crate::named_enum! {
         VersionActiveBeforeSaved = "upgrades: activate a version before every node has saved it",
         /// Stores serve a pop server whose binary lacks the required feature version.
         OldPopServerServed = "upgrades: serve a pop server with an old binary",
+        /// A recovered ordering group continues with the next ID that it knows of.
+        RecoveryReusesIds = "recovery: skip no message IDs",
+        /// A recovered position group continues with the next fencing token that it knows of.
+        RecoveryReusesFencingTokens = "recovery: skip no fencing tokens",
         /// `Subscribe` succeeds although a subscription to another topic has the global name.
         TakenNameAccepted = "leases: accept a global name that another topic has",
         /// A stream that breaks releases its deliveries, although its client has asked to keep them.
@@ -502,6 +508,7 @@ impl MutantHooks {
                 .or_else(|| kafka::tamper(mutant))
                 .or_else(|| transactions::tamper(mutant))
                 .or_else(|| upgrade::tamper(mutant))
+                .or_else(|| recovery::tamper(mutant))
                 .or_else(|| compaction::tamper(mutant))
                 .or_else(|| time::tamper(mutant))
                 .or_else(|| early_commit::tamper(mutant)),

@@ -13,6 +13,7 @@ pub mod failed_writes;
 mod lost_payload;
 pub mod overload;
 mod paused_gateway;
+mod recovery;
 mod replaced_dispatcher;
 pub mod resending;
 mod revoked_credentials;
@@ -71,6 +72,11 @@ pub enum Scenario {
     LostPayload,
     /// Needs an offset that is not committed again.
     PausedGateway,
+    /// Needs the permanent loss of the quorum.
+    Recovery {
+        /// The number of datacenters before the loss: 2 or 3.
+        datacenters: usize,
+    },
     /// Needs a large backlog.
     ReplacedDispatcher,
     /// Needs a full list of revocations.
@@ -120,6 +126,9 @@ impl Scenario {
             }
             Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
             Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),
+            Self::Recovery { datacenters } => {
+                checks(check::ONE_DATACENTER_IS_ENOUGH, recovery::run(setup, datacenters))
+            }
             Self::ReplacedDispatcher => {
                 checks(check::DUPLICATES_ARE_BOUNDED, replaced_dispatcher::run(setup))
             }

@@ -11,7 +11,7 @@ use trunkline_api::admin_v1::change_cluster_request::Operation;
 use trunkline_api::admin_v1::{
     CancelChangeRequest, ChangeClusterRequest, ChangeClusterResponse, DeclareDatacenterRequest,
     DesiredCluster, DesiredDatacenter, FinalizeUpgradeRequest, GetChangeRequest, GetChangeResponse,
-    NodeReference, SetChangeRateRequest, admin_service,
+    NodeReference, RecoverClusterRequest, SetChangeRateRequest, admin_service,
 };
 use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status};
@@ -165,6 +165,15 @@ impl Admin {
     pub async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
         let request = DeclareDatacenterRequest { datacenter: datacenter.to_string(), lost: true };
         self.call_service(admin_service::DECLARE_DATACENTER, request).await.map(drop)
+    }
+
+    /// Recovers the cluster with only the datacenter `survivor`.
+    ///
+    /// # Errors
+    /// The rejection, or the error of the call.
+    pub async fn recover(&self, survivor: &DatacenterName) -> Result<(), Status> {
+        let request = RecoverClusterRequest { datacenters: vec![survivor.to_string()], dry_run: false };
+        self.call_service(admin_service::RECOVER_CLUSTER, request).await.map(drop)
     }
 
     /// Waits until every ordering group has committed a cutover for the map `version` or a later one.

@@ -36,4 +36,4 @@ def test_unsupported_version_is_rejected_and_audited(secured):
     assert upgrade(secured, "status") == before
 
     log = secured.directory / "data/audit.log"
-    wait_until(lambda: any(FINALIZE in line and f"feature_version: {unknown}" in line for line in log.read_text().splitlines()))
+    wait_until(lambda: any(FINALIZE in line and f"feature_version={unknown}" in line for line in log.read_text().splitlines()))

@@ -282,7 +282,8 @@ MONITOR = {
 CLUSTER_WIDE = {
     "monitor": MONITOR,
     "backup": {*MONITOR, *BACKUP_CALLS[:6], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
-    "operate": {*MONITOR, "TransactionService/AbortTransaction", *(name for name in ADMIN if name.startswith("AdminService/"))},
+    "operate": {*MONITOR, "TransactionService/AbortTransaction", *(name for name in ADMIN if name.startswith("AdminService/"))}
+    - {"AdminService/RecoverCluster"},
 }
 
 

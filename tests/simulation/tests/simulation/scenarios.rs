@@ -87,6 +87,16 @@ fn slow_clients_cannot_starve_others() {
 }
 
 #[test]
+fn one_of_three_datacenters_is_recovered_without_reusing_an_id() {
+    check(4, Scenario::Recovery { datacenters: 3 });
+}
+
+#[test]
+fn one_of_two_datacenters_is_recovered() {
+    check(2, Scenario::Recovery { datacenters: 2 });
+}
+
+#[test]
 fn old_binaries_run_only_until_an_upgrade_is_finalized() {
     check(12, Scenario::Upgrade);
 }

@@ -131,6 +131,9 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         Mutant::EmptyLogsUnreported => Scenario::LostPayload,
         Mutant::ScrubEndsEarly => Scenario::BitRot,
         Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Scenario::Upgrade,
+        Mutant::RecoveryReusesIds | Mutant::RecoveryReusesFencingTokens => {
+            Scenario::Recovery { datacenters: 3 }
+        }
         Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
             Scenario::BufferingClients
         }
