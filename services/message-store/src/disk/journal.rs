@@ -144,18 +144,21 @@ impl Journal {
         Ok(())
     }
 
-    /// Waits for the writes in flight that change any of `ranges`. The caller may have read such a write's rows in another
-    /// column family, and relies on batches being atomic.
+    /// Waits for the writes in flight that change any of `ranges` and are already visible on disk. The caller may have read
+    /// their rows in another column family, and relies on batches being atomic. Other writes must not block it, because they
+    /// can wait for disk space.
     async fn finish_writes_to(&self, table: Table, ranges: &[Range<Key>]) -> Result<(), StorageError> {
-        let latest = {
+        let mut writes: Vec<(u64, Written)> = {
             let state = self.state.locked();
-            let write = state.pending.iter().rfind(|write| write.commit.changes_any(table, ranges));
-            write.map(|write| (write.number, write.written.clone()))
+            let writes = state.pending.iter().filter(|write| write.commit.changes_any(table, ranges));
+            writes.map(|write| (write.number, write.written.clone())).collect()
         };
-        match latest {
-            Some((number, written)) => self.finish_write(number, written).await,
-            None => Ok(()),
+        while let Some((number, written)) = writes.pop() {
+            if self.disk.get(keys::JOURNAL, keys::journal_key(number)).await?.is_some() {
+                return self.finish_write(number, written).await;
+            }
         }
+        Ok(())
     }
 
     async fn wait_for_headroom(&self) {

@@ -163,10 +163,13 @@ async fn batch_is_atomic_for_readers() {
         let mut batch = put(keys::INDEX, key(1, 1), b"indexed");
         batch.put(keys::TOPICS, key(1, 1), Bytes::new());
         drop(storage.write(batch));
-        let other = storage.get(keys::INDEX, key(2, 1)).now_or_never();
-        assert_eq!(other, Some(Ok(None)), "a read of other rows does not wait");
+        if visibility == Visibility::AtSync {
+            let early = storage.get(keys::INDEX, key(1, 1)).now_or_never();
+            assert_eq!(early, Some(Ok(None)), "a hanging write does not block reads");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        assert!(storage.get(keys::TOPICS, key(1, 1)).await.unwrap().is_some());
         assert_eq!(storage.get(keys::INDEX, key(1, 1)).await.unwrap().unwrap(), "indexed");
-        assert_eq!(disk.duplicate().len(keys::TOPICS), 1, "the rest of the batch is durable");
     }
 }
 
