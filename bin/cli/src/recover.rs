@@ -87,7 +87,7 @@ fn consequences(survivors: &str, plan: &RecoverClusterResponse) -> String {
         ));
     }
     lines.push(format!("Each partition skips {} IDs, so that no ID is used twice.", plan.skipped_ids));
-    lines.push("Open transactions are aborted, and transactional producers must restart.".to_owned());
+    lines.push("Open transactions are aborted, and transactional producers must restart. The latest committed ones may be incomplete.".to_owned());
     lines.push("An unfinished upgrade is finalized.".to_owned());
     lines.join("\n")
 }

@@ -48,7 +48,8 @@ impl RecoveryNumber {
 /// Returns how many of `ids` consecutive IDs of a partition no recovery has skipped. It is exact unless they start or end
 /// among skipped IDs.
 pub fn without_skipped_ids(ids: u64) -> u64 {
-    ids % SKIPPED_IDS
+    // A remainder this high means that they start among the IDs that the lost datacenters had assigned.
+    Some(ids % SKIPPED_IDS).filter(|rest| *rest < SKIPPED_IDS - SKIPPED_VERSIONS).unwrap_or(0)
 }
 
 /// Returns whether `ids` consecutive IDs without messages are too many for anything but a recovery.

@@ -90,6 +90,20 @@ pub struct Slot<T> {
     pub writes: T,
 }
 
+impl<T> Slot<T> {
+    /// Returns the entry that aborts the admitted transaction and removes the slot, as if its coordinator had issued it at the
+    /// Raft index `index`.
+    pub fn abort(&self, index: u64) -> Advance {
+        let (key, producer) = (self.key, self.producer.clone());
+        Advance {
+            key,
+            number: TransactionNumber::new(key.coordinator(), index),
+            producer,
+            ..Advance::default()
+        }
+    }
+}
+
 /// A transaction that an [`Advance`] has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended<T> {

@@ -253,7 +253,8 @@ impl<'a> Recovery<'a> {
     }
 
     async fn restart(&self, survey: &Survey<'a>, is_selected: fn(GroupId) -> bool) -> Result<(), Status> {
-        for group in &survey.groups {
+        // The transaction coordinators come first, because an ordering group waits for them only for a limited time.
+        for group in survey.groups.iter().rev() {
             if is_selected(group.id)
                 && let Some((voter, request)) = self.choose_voter(group, &survey.stores).await?
                 && let Err(error) = call(self.state, voter, RECOVER_GROUP, &request).await

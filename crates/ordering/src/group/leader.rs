@@ -44,6 +44,9 @@ const PRODUCERS_CHECKED_MAX: usize = 4_096;
 const PRODUCERS_FORGOTTEN_MAX: usize = 256;
 /// Maximum number of ended logs that one entry opens or closes.
 const LOGS_CLOSED_MAX: usize = 1_024;
+/// How long the leader leaves it to the coordinators to end the transactions from before a recovery. It then aborts the rest,
+/// which only the lost datacenters' coordinators knew, and which would hold their partitions back forever.
+const LOST_TRANSACTION_SECONDS: u64 = 60;
 
 /// What the leader did with a report from a store, and whether the store must send its state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +78,8 @@ pub struct Leader {
     producer_expiry: ProducerExpiry,
     history_trim: HistoryTrimmer,
     in_flight: InFlight,
+    /// The seconds for which this leader has seen a transaction from before a recovery.
+    lost_transaction_seconds: u64,
 }
 
 impl Leader {
@@ -89,6 +94,7 @@ impl Leader {
             producer_expiry: ProducerExpiry::default(),
             history_trim: HistoryTrimmer::default(),
             in_flight: InFlight::default(),
+            lost_transaction_seconds: 0,
         }
     }
 
@@ -378,13 +384,20 @@ impl Leader {
             .then(|| self.in_flight.start(Entry::CloseLogs { map_version, logs }, ProposalKind::CloseLogs))
     }
 
-    /// Proposes that further partitions skip their IDs, and afterward to cut the closed logs that no store has completely.
+    /// Proposes that further partitions skip their IDs, and afterward to abort the transactions that no coordinator knows, and
+    /// to cut the closed logs that no store has completely.
     fn propose_recovery_step(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
         if !state.recovery().has_happened() || self.in_flight.contains(&ProposalKind::Recovery) {
             return None;
         }
         if state.recovery().is_pending() {
             return Some(self.in_flight.start(Entry::ContinueRecovery, ProposalKind::Recovery));
+        }
+        let lost = state.transactions().abort_older(state.recovery().first_transaction_index());
+        self.lost_transaction_seconds = if lost.is_some() { self.lost_transaction_seconds + 1 } else { 0 };
+        if let Some(advance) = lost.filter(|_| self.lost_transaction_seconds > LOST_TRANSACTION_SECONDS) {
+            let entry = Entry::AdvanceTransactionAt { advance, commit_ms: 0 };
+            return Some(self.in_flight.start(entry, ProposalKind::Recovery));
         }
         let remaining = |log: LogId| {
             let end = |store| self.sessions.incomplete_end(store, &log);

@@ -66,6 +66,11 @@ impl Recovery {
         log <= self.last_log
     }
 
+    /// Returns the lowest index in the number of a transaction that began after the recovery.
+    pub(super) fn first_transaction_index(&self) -> u64 {
+        self.number.skipped_ids()
+    }
+
     /// Returns whether a recovery has removed `store`.
     pub(super) fn is_lost(&self, store: NodeId) -> bool {
         self.lost_stores.contains(&store)

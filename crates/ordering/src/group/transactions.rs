@@ -78,6 +78,16 @@ impl TransactionTable {
         self.slots.is_applied(advance) && self.aborting.is_empty()
     }
 
+    /// Returns the next entry that aborts a transaction with records whose number was issued before the Raft index `index`.
+    pub(super) fn abort_older(&self, index: u64) -> Option<Advance> {
+        let mut older = self.slots.iter().take_while(|(number, _)| number.index() < index);
+        let found = older.find(|(_, slot)| !slot.writes.partitions.is_empty());
+        // Any entry continues a large abort.
+        found
+            .map(|(_, slot)| slot.abort(index))
+            .or_else(|| (!self.aborting.is_empty()).then(Advance::default))
+    }
+
     /// Returns whether this transaction has reached a limit, so that all its further writes are discarded.
     pub fn is_full(&self, number: TransactionNumber) -> bool {
         self.slots.get(number).is_some_and(|slot| slot.writes.is_full)

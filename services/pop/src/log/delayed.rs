@@ -1,5 +1,6 @@
 //! ListDelayedMessages and CancelDelayedMessages. Both read the delay logs of the topic's partitions. The API's
-//! *delay IDs* are the [packed](PartitionedId::pack) IDs of those logs.
+//! *delay IDs* are the [packed](PartitionedId::pack) IDs of those logs, plus the IDs that recoveries have skipped. A delay log
+//! skips none itself, so a delay ID from before a recovery could otherwise name another message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,6 +16,7 @@ use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::declaration::target;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::recovery::RecoveryNumber;
 use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId, TopicId, TopicName};
 
@@ -42,6 +44,7 @@ struct Page {
     /// The size at which the caller's rate quota ends the page. The last message may exceed it.
     bytes_target: u64,
     bytes: u64,
+    recovery: RecoveryNumber,
 }
 
 impl Page {
@@ -63,9 +66,10 @@ impl Page {
                 return Some(id);
             }
             self.bytes += bytes;
-            self.response
-                .messages
-                .push(v1::DelayedMessage { delay_id: delay_id(partition, id), message: Some(received) });
+            self.response.messages.push(v1::DelayedMessage {
+                delay_id: delay_id(partition, id, self.recovery),
+                message: Some(received),
+            });
         }
         batch.messages.last().map(|last| last.id() + 1)
     }
@@ -73,7 +77,7 @@ impl Page {
     /// Returns the response, with the token of a page that starts at `id` in the delay log of `partition`.
     fn continue_at(self, partition: TopicId, id: MessageId) -> v1::ListDelayedMessagesResponse {
         v1::ListDelayedMessagesResponse {
-            next_page_token: delay_id(partition, id).to_string(),
+            next_page_token: delay_id(partition, id, RecoveryNumber::NONE).to_string(),
             ..self.response
         }
     }
@@ -121,7 +125,7 @@ impl DelayedHandler {
     }
 
     /// Returns the waiting messages among those of one read per partition, up to about one second of the caller's rate
-    /// quota. The page token is the delay ID at which a page starts.
+    /// quota. The page token is the packed ID at which a page starts.
     pub(crate) async fn list(
         &self,
         caller: &Caller,
@@ -158,8 +162,8 @@ impl DelayedHandler {
         waiting.retain(|partition| partition.partition() >= from.partition);
         let content_hidden = self.shared.access.check(caller, Permission::Consume, name).is_err();
         let response = v1::ListDelayedMessagesResponse { total_size, content_hidden, ..Default::default() };
-        let mut page =
-            Page { response, messages_max: PAGE_SIZE_MAX.min(size as usize), bytes_target, bytes: 0 };
+        let (messages_max, recovery) = (PAGE_SIZE_MAX.min(size as usize), self.shared.ctx.map().recovery());
+        let mut page = Page { response, messages_max, bytes_target, bytes: 0, recovery };
         let (listed, later) = waiting.split_at(waiting.len().min(CONCURRENCY_MAX));
         let calls = Vec::from_iter(
             listed
@@ -197,7 +201,7 @@ impl DelayedHandler {
             return Err(invalid("delay_ids", "must be empty if all is set, and must not be empty otherwise"));
         }
         let topic = self.shared.find_topic(&name, deadline).await?;
-        let mut calls = Vec::new();
+        let (mut calls, recovery) = (Vec::new(), self.shared.ctx.map().recovery());
         if request.all {
             let (_, waiting) = self.waiting(topic, true, deadline).await?;
             for partition in waiting {
@@ -206,7 +210,13 @@ impl DelayedHandler {
         }
         let mut by_partition: BTreeMap<Partition, BTreeSet<MessageId>> = BTreeMap::new();
         for named in request.delay_ids.iter().copied().filter_map(PartitionedId::unpack) {
-            by_partition.entry(named.partition).or_default().insert(named.id);
+            let Some(id) = named.id.0.checked_sub(recovery.skipped_ids()) else {
+                return Err(invalid(
+                    "delay_ids",
+                    "has an ID from before the cluster's recovery; list the messages again",
+                ));
+            };
+            by_partition.entry(named.partition).or_default().insert(MessageId(id));
         }
         for (partition, ids) in by_partition {
             let partition = self.shared.topics.client().layout().partition_id(topic, partition);
@@ -245,7 +255,8 @@ impl DelayedHandler {
         self.shared.metrics.delayed_cancelled.inc_by(result.cancelled);
         let cancelled =
             keys.unwrap_or_default().into_iter().filter(|key| !result.released.contains(&key.id.0));
-        Ok((result.cancelled, cancelled.map(|key| delay_id(partition, key.id)).collect()))
+        let recovery = self.shared.ctx.map().recovery();
+        Ok((result.cancelled, cancelled.map(|key| delay_id(partition, key.id, recovery)).collect()))
     }
 
     /// Returns the keys of those `ids` that the delay log has. The ordering group needs a message's due time to decide
@@ -295,8 +306,8 @@ pub(crate) fn audit_target(request: &v1::CancelDelayedMessagesRequest) -> String
     format!("{} delay_ids={ids}", target("topic", &request.topic))
 }
 
-fn delay_id(partition: TopicId, id: MessageId) -> u64 {
-    PartitionedId { partition: partition.partition(), id }.pack()
+fn delay_id(partition: TopicId, id: MessageId, recovery: RecoveryNumber) -> u64 {
+    PartitionedId { partition: partition.partition(), id: id + recovery.skipped_ids() }.pack()
 }
 
 fn due_key(message: &CachedMessage) -> DueKey {

@@ -8,6 +8,7 @@ use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequenc
 mod delays;
 mod partitions;
 mod producers;
+mod recovery;
 mod restore;
 mod snapshots;
 mod transactions;
@@ -74,7 +75,8 @@ impl Group {
         self.index += 1;
         let decoded = Entry::decode(&entry.encode()).unwrap();
         let result = self.state.apply(self.index, &decoded);
-        if self.index < 50 {
+        // A recovery needs feature version 2.
+        if self.index < 50 && !self.state.recovery().has_happened() {
             assert_round_trips(&entry.encode(), &result.encode(), &self.state.snapshot());
         }
         result

@@ -1,6 +1,7 @@
 //! Tests of the records of transactions (I14 to I16).
 
 use trunkline_types::access::Principal;
+use trunkline_types::recovery::RecoveryNumber;
 use trunkline_types::transactions::{Advance, TransactionNumber, TransactionalProducer};
 
 use super::*;
@@ -153,4 +154,17 @@ fn end_of_a_transaction_has_the_time_of_its_entry() {
     );
     assert_eq!(group.state.time(), before);
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()).as_ref(), Ok(&group.state));
+}
+
+#[test]
+fn transaction_that_no_coordinator_knows_after_a_recovery_is_aborted() {
+    let mut group = Group::new();
+    advance(&mut group, 10, 0, 0);
+    write(&mut group, 10, 1);
+    group.apply(&Entry::Recover { number: RecoveryNumber(1), lost_stores: Vec::new() });
+    let index = group.state.recovery().first_transaction_index();
+    let advance = group.state.transactions().abort_older(index).expect("the transaction has a record");
+    group.apply(&Entry::AdvanceTransaction(advance));
+    assert!(group.last_events().ends_with(&[aborted(1, 2), open_from(None)]));
+    assert_eq!(group.state.transactions().abort_older(index), None);
 }
