@@ -110,6 +110,7 @@ datacenters declare-recovered DC
 !cluster add --map NAME.toml
 !cluster apply --map NAME.toml
 cluster remove DC --dry-run
+!cluster recover DC --dry-run
 cluster change status
 !cluster change cancel
 !cluster change set-rate 1MB
