@@ -58,12 +58,18 @@ impl Wait {
         if matches!(self, Self::Map | Self::Admission) { Duration::ZERO } else { DELAY }
     }
 
-    fn log(self, identity: &Identity, status: &NodeReport, waited: Duration) {
+    fn log(self, identity: &Identity, map: &ClusterMap, status: &NodeReport, waited: Duration) {
         let waited = seconds(waited);
         match self {
             Self::Map => tracing::info!(
                 %waited,
                 "waiting for the cluster map; run `trunkline cluster init` if the cluster is new, and otherwise check cluster.seeds"
+            ),
+            Self::Admission if map.any_datacenter(&identity.datacenter).is_none() => tracing::info!(
+                id = %identity.node,
+                datacenters = %list(map.all_datacenters().map(|datacenter| &datacenter.name)),
+                %waited,
+                "waiting to be added to the cluster map, which lacks this datacenter; check node.datacenter, or run `trunkline cluster add`"
             ),
             Self::Admission => tracing::info!(
                 id = %identity.node,
@@ -129,7 +135,7 @@ impl WaitLog {
             Some(wait) => {
                 if self.is_due(now, wait) {
                     self.logs_ready = true;
-                    wait.log(identity, status, waited);
+                    wait.log(identity, map, status, waited);
                 }
             }
             None => {

@@ -29,7 +29,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 /// The payload of each ID.
 type Messages = BTreeMap<u64, String>;
 
-/// What clients have observed before the loss.
+/// The results that clients have received before the loss.
 #[derive(Default)]
 struct History {
     /// Every ID that a client has received.
