@@ -27,6 +27,8 @@ cluster:
   # The numbers of Raft groups. With 0, a new cluster gets the default, and an existing cluster keeps its own.
   orderingGroups: 0
   positionGroups: 0
+  # The number of workers of each store, at most orderingGroups. 0 has the same meaning.
+  storeWorkers: 0
   # The stores and voters that have been removed from the cluster map, such as nyc-message-store-4. An upgrade that lowers
   # the replicas of a role is rejected unless this list has the pods that it would delete.
   retired: []

@@ -6,7 +6,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use trunkline_api::admin_v1::{DesiredCluster, DesiredDatacenter, NodeReference};
 use trunkline_types::limits::{ORDERING_GROUPS_DEFAULT, POSITION_GROUPS_DEFAULT};
-use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, NodeId, Role, hash64};
+use trunkline_types::{
+    ClusterId, ClusterMap, Datacenter, DatacenterName, FeatureState, FeatureVersion, Node, NodeId, Role,
+    hash64,
+};
 
 use crate::failure::Failure;
 
@@ -33,6 +36,9 @@ pub struct MapFile {
     /// Number of Raft groups that store subscription positions. Default: 2 for a new cluster; an existing cluster
     /// keeps its number.
     pub position_groups: Option<u16>,
+    /// Number of workers of each store, at most `ordering-groups`. A worker keeps the books of its ordering groups on one core. More
+    /// workers let a store use more cores, but make its writes smaller. Default: 1 for a new cluster; an existing cluster keeps its number.
+    pub store_workers: Option<u8>,
     /// The datacenters. Each has a `name` and a table `round-trip-ms`, which maps the names of other
     /// datacenters to round-trip times in milliseconds. The time between two datacenters needs to be listed
     /// under only one of them.
@@ -78,7 +84,8 @@ impl MapFile {
         let file: Self = toml::from_str(&text).map_err(|error| invalid(&first_line(&error)))?;
         // Validate with placeholder IDs, so that mistakes are reported before any node is contacted.
         let ids: Vec<NodeId> = (1..).map(NodeId).take(file.nodes.len()).collect();
-        file.map(&ids).validate().map_err(|error| invalid(&error))?;
+        let features = FeatureState::finalized(FeatureVersion::LATEST);
+        ClusterMap { features, ..file.map(&ids) }.validate().map_err(|error| invalid(&error))?;
         Ok(file)
     }
 
@@ -107,6 +114,7 @@ impl MapFile {
             buckets: self.buckets,
             ordering_groups: self.ordering_groups.unwrap_or(ORDERING_GROUPS_DEFAULT),
             position_groups: self.position_groups.unwrap_or(POSITION_GROUPS_DEFAULT),
+            store_workers: self.store_workers.filter(|workers| *workers != 1),
             ..ClusterMap::default()
         };
         let id_bytes: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
@@ -137,6 +145,7 @@ impl From<MapFile> for DesiredCluster {
             buckets: file.buckets,
             ordering_groups: file.ordering_groups.map_or(0, u32::from),
             position_groups: file.position_groups.map_or(0, u32::from),
+            store_workers: file.store_workers.map_or(0, u32::from),
         }
     }
 }

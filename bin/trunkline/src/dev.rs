@@ -131,6 +131,9 @@ pub struct Dev {
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
+    /// The number of workers of each store, and of ordering groups, in a new cluster. For tests.
+    #[arg(long, hide = true, env = "TRUNKLINE_DEV_STORE_WORKERS", default_value_t = 1)]
+    store_workers: u8,
     /// Minimum size of each store's recent-records cache. For benchmarks with delayed readers.
     #[arg(long, hide = true, default_value = "0")]
     record_cache_bytes: ByteSize,
@@ -153,6 +156,7 @@ impl Dev {
             data: self.data,
             latency: self.wan,
             voters_per_datacenter: self.voters_per_datacenter,
+            store_workers: self.store_workers,
             has_probes: self.probe,
             has_console: !self.no_console,
             console_client_id: self.console_client_id,

@@ -16,6 +16,8 @@ use prometheus_client::registry::{Metric, Registry};
 
 /// The labels that a node adds to all of its metrics: its name, its role and its datacenter.
 pub const NODE_LABELS: [&str; 3] = ["node", "role", "datacenter"];
+/// The label that a store with several workers adds to the metrics of each.
+pub const WORKER_LABEL: &str = "worker";
 
 thread_local! {
     /// False during [`values`]. A registry has no way to pass an argument to its collectors.
@@ -129,7 +131,12 @@ pub fn values(registry: &Registry) -> BTreeMap<String, f64> {
     WANTS_LABELED.set(false);
     text::encode_registry(&mut encoded, registry).expect("writing to a string cannot fail");
     WANTS_LABELED.set(true);
-    encoded.lines().filter(|line| !line.starts_with('#')).filter_map(parse_sample).collect()
+    let mut values = BTreeMap::new();
+    // The values of a store's workers are added up.
+    for (name, value) in encoded.lines().filter(|line| !line.starts_with('#')).filter_map(parse_sample) {
+        *values.entry(name).or_insert(0.0) += value;
+    }
+    values
 }
 
 /// Parses `name value` or `name{label="text",…} value`.
@@ -139,7 +146,9 @@ fn parse_sample(line: &str) -> Option<(String, f64)> {
     let mut labels = labels.split("\",").filter_map(|pair| pair.split_once('=')).map(|(label, _)| label);
     let value = value.parse::<f64>().ok().filter(|value| value.is_finite())?;
     let name = name.strip_prefix("trunkline_").unwrap_or(name);
-    labels.all(|label| NODE_LABELS.contains(&label)).then(|| (name.to_owned(), value))
+    labels
+        .all(|label| NODE_LABELS.contains(&label) || label == WORKER_LABEL)
+        .then(|| (name.to_owned(), value))
 }
 
 #[cfg(test)]

@@ -59,9 +59,13 @@ impl NodeStatus {
             feature_versions: Some(ctx.feature_versions()),
             map_committed: committed.map_or(0, |map| map.version),
             ready: self.is_ready(),
-            bottleneck: ctx.load.bottleneck().map_or("", Resource::as_str).to_owned(),
+            bottleneck: ctx
+                .load
+                .bottleneck()
+                .map_or(service_report.bottleneck.as_str(), |resource| resource.as_str())
+                .to_owned(),
             throttled_by: ctx.load.throttled_by().map_or("", Resource::as_str).to_owned(),
-            disk_slow: ctx.load.disk().is_slow(),
+            disk_slow: service_report.disk_slow || ctx.load.disk().is_slow(),
             version: self.version.clone(),
             ..service_report
         }

@@ -185,6 +185,9 @@ pub struct ClusterMap {
     pub ordering_groups: u16,
     /// The number of Raft groups that store subscription positions.
     pub position_groups: u16,
+    /// The number of workers of each store, if it is more than 1. It is fixed by `cluster init`, and needs feature version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_workers: Option<u8>,
     /// The change of placement in progress. There is at most one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<Change>,
@@ -310,6 +313,17 @@ impl ClusterMap {
         check_number("buckets", self.buckets.into(), buckets_valid, "a power of two of at most 65536")?;
         check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
         check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
+        if let Some(workers) = self.store_workers {
+            let is_valid = workers > 0 && u16::from(workers) <= self.ordering_groups;
+            check_number("store-workers", workers.into(), is_valid, "from 1 to ordering-groups")?;
+            let is_supported = self.features.allows_version_2();
+            check_number(
+                "store-workers",
+                workers.into(),
+                is_supported,
+                "1 unless all nodes support feature version 2",
+            )?;
+        }
         check_number("fence", self.cutover, self.cutover <= self.version, "at most the version")?;
         let FeatureState { active, required } = self.features;
         let active_valid = (FeatureVersion::FIRST..=required).contains(&active);
@@ -375,6 +389,18 @@ impl ClusterMap {
     /// Returns the group that orders the messages of `bucket`.
     pub fn ordering_group(&self, bucket: Bucket) -> GroupId {
         GroupId::ordering(bucket.0 % self.ordering_groups)
+    }
+
+    /// Returns the number of workers of each store.
+    pub fn store_worker_count(&self) -> u8 {
+        self.store_workers.unwrap_or(1)
+    }
+
+    /// Returns the worker that has `bucket` in each store. It has all buckets of that ordering group.
+    #[allow(clippy::cast_possible_truncation, reason = "below the number of workers, a u8")]
+    pub fn store_worker(&self, bucket: Bucket) -> u8 {
+        self.store_workers
+            .map_or(0, |workers| (self.ordering_group(bucket).number % u16::from(workers)) as u8)
     }
 
     /// Returns the rule that places the partitions of topics.
@@ -473,6 +499,15 @@ mod tests {
             position_groups: 4,
             ..ClusterMap::default()
         }
+    }
+
+    #[test]
+    fn store_workers_divide_the_ordering_groups() {
+        let features = FeatureState::finalized(FeatureVersion::SECOND);
+        let with = |workers| ClusterMap { store_workers: Some(workers), features, ..three_datacenters() };
+        assert_eq!([0, 1, 2, 3, 4, 5].map(|bucket| with(3).store_worker(Bucket(bucket))), [0, 1, 2, 0, 0, 1]);
+        assert_eq!([0, 2, 4, 5].map(|workers| with(workers).validate().is_ok()), [false, true, true, false]);
+        assert!(ClusterMap { features: FeatureState::default(), ..with(2) }.validate().is_err());
     }
 
     #[test]

@@ -15,6 +15,9 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if gt (int $cluster.storeWorkers) (max 1 (int $cluster.orderingGroups)) }}
+{{- fail "cluster.storeWorkers must be at most cluster.orderingGroups" }}
+{{- end }}
 {{- if not (has $datacenter $names) }}
 {{- fail (printf "the datacenter %q is not in cluster.datacenters (%s); name the release after one of them, or set `datacenter`" $datacenter (join ", " $names)) }}
 {{- end }}

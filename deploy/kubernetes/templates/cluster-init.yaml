@@ -14,6 +14,9 @@ data:
     {{- with $cluster.positionGroups | int }}
     position-groups = {{ . }}
     {{- end }}
+    {{- with $cluster.storeWorkers | int }}
+    store-workers = {{ . }}
+    {{- end }}
     datacenters = [
     {{- range $cluster.datacenters }}
         { name = {{ quote .name }}{{ with .roundTripMs }}, round-trip-ms = {{ include "trunkline.toml" . }}{{ end }} },

@@ -15,21 +15,43 @@ use crate::read::lookup::{last_restored, open_bounds};
 use crate::read::redriven::{self, LastRuns};
 use crate::read::times::{self, CommitTimes};
 use crate::retention::sizes::TopicSizes;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, Workers};
 use crate::state::StoreState;
 
 /// The numbers of rows with which the end of a series of aborted ranges is searched, one read after another.
 const ABORTED_ROWS: [usize; 4] = [1, 64, 4_096, 1 << 16];
 
-/// Handles the call. The worker describes the topics, and this task reads the older commit times from disk.
+/// Handles the call. Each worker gets the queries for its topics.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     queries: &[TopicQuery],
     with_unordered: bool,
 ) -> Result<DescribeTopicsResponse, StoreError> {
     if queries.len() > TOPIC_QUERIES_MAX {
         return Err(StoreError::Invalid("queries", "must have at most 256 entries"));
     }
+    let mut topics = vec![unavailable(); queries.len()];
+    for (worker, rpc) in workers.all().iter().enumerate() {
+        let is_own = |index: &usize| workers.index_of(TopicId(queries[*index].topic_id).bucket()) == worker;
+        let indexes: Vec<usize> = (0..queries.len()).filter(is_own).collect();
+        if indexes.is_empty() {
+            continue;
+        }
+        let own: Vec<TopicQuery> = indexes.iter().map(|&index| queries[index]).collect();
+        let described = describe(rpc, &own, with_unordered).await?;
+        for (index, description) in indexes.into_iter().zip(described) {
+            topics[index] = description;
+        }
+    }
+    Ok(DescribeTopicsResponse { topics })
+}
+
+/// The worker describes the topics, and this task reads the older commit times from disk.
+async fn describe(
+    rpc: &RpcContext,
+    queries: &[TopicQuery],
+    with_unordered: bool,
+) -> Result<Vec<TopicDescription>, StoreError> {
     let (mut described, on_disk) = rpc
         .handle
         .request(|reply| DescribeInput { queries: queries.to_vec(), with_unordered, reply })
@@ -66,7 +88,7 @@ pub(crate) async fn serve(
             *found = unavailable();
         }
     }
-    Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })
+    Ok(described.into_iter().map(|topic| topic.description).collect())
 }
 
 /// Adds the values that depend on redriven copies to `found`.

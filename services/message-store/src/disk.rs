@@ -2,6 +2,7 @@
 //!
 //! - [`keys`] defines the format, and [`recover`] loads it at startup.
 //! - [`journal`] lies between all other modules and the database, and stores the rows of the index in bulk.
+//! - [`worker_rows`] lies below the journal, and separates the rows of several workers.
 //! - [`write_batcher`] collects the worker's writes, and [`loader`] runs its reads in the background.
 //! - [`rows`], [`tails`] and [`payloads`] read and edit rows for any task.
 //! - [`chunks`] writes large payloads, and [`index_cursors`] finds how much of the index is on disk.
@@ -22,4 +23,5 @@ pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod tails;
 pub(crate) mod timestamps;
+pub(crate) mod worker_rows;
 pub(crate) mod write_batcher;

@@ -24,6 +24,14 @@ pub enum StartError {
     /// The on-disk format (first field) is not the one that this version supports (second field).
     #[error("the store on disk has format {0}, but this version supports only format {1}")]
     Format(u32, u32),
+    /// The store was created with another number of workers than the cluster map has.
+    #[error("the store on disk has {saved} workers, but store-workers is {in_map} in the cluster map")]
+    WorkerCount {
+        /// The number on disk.
+        saved: u8,
+        /// The number in the cluster map.
+        in_map: u8,
+    },
     /// A row of the named column family cannot be decoded.
     #[error("the store on disk is corrupt: a row of {0} cannot be read")]
     Corrupt(&'static str),

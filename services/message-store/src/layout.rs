@@ -1,4 +1,7 @@
-//! This store's view of the cluster map: its buckets, the stores that share them, and the voters that order them.
+//! One worker's view of the cluster map: its buckets, the stores that share them, and the voters that order them.
+//!
+//! The buckets of the other workers have no holders in this view. A worker thus acts as a store of its own, whose peers are
+//! the workers with the same number in the other stores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +24,8 @@ pub(crate) struct SessionPlan {
 pub(crate) struct Layout {
     /// The map whose roles the store applies. It is newer than the node's map if a peer has reported the switch.
     pub(crate) map: Arc<ClusterMap>,
+    /// The number of the worker.
+    pub(crate) worker: u8,
     pub(crate) topology: Topology,
     /// The number of datacenters that count toward durability. They have the lowest indexes, and are followed by
     /// those that are being added or removed.
@@ -35,7 +40,7 @@ pub(crate) struct Layout {
 
 impl Layout {
     /// Returns `None` if neither placement of the map contains the node `me`.
-    pub(crate) fn new(map: Arc<ClusterMap>, me: NodeId) -> Option<Self> {
+    pub(crate) fn new(map: Arc<ClusterMap>, me: NodeId, worker: u8) -> Option<Self> {
         let own = map.member(me)?.clone();
         let holder = |(node, role): (&Node, BucketRole)| Holder {
             node: node.id,
@@ -44,7 +49,10 @@ impl Layout {
         };
         let holders: Vec<Vec<Holder>> = (0..map.buckets)
             .map(|bucket| Bucket(u16::try_from(bucket).unwrap_or(u16::MAX)))
-            .map(|bucket| placement::holders(&map, bucket).into_iter().map(holder).collect())
+            .map(|bucket| match map.store_worker(bucket) == worker {
+                true => placement::holders(&map, bucket).into_iter().map(holder).collect(),
+                false => Vec::new(),
+            })
             .collect();
         let own_role =
             |holders: &Vec<Holder>| holders.iter().find(|holder| holder.node == me).map(|own| own.role);
@@ -65,7 +73,7 @@ impl Layout {
         let plans = plans(&map, &own, &roles);
         let datacenters = u16::try_from(map.datacenters.len()).unwrap_or(u16::MAX);
         let topology = Topology::new(me, datacenter_of(&map, &own), peers, holders);
-        Some(Self { has_wan: Batching::has_wan(&map), map, topology, datacenters, plans, roles })
+        Some(Self { has_wan: Batching::has_wan(&map), map, worker, topology, datacenters, plans, roles })
     }
 
     /// Returns this store's role in `bucket`, or `None` if it is not a holder.

@@ -75,29 +75,46 @@ impl_from!(
     Expiry(ExpiryInput)
 );
 
+/// Limits the bytes that wait for the disk. All workers of a store share it, as they share the disk's queue.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteBudget {
+    append_bytes: Arc<Semaphore>,
+    replication_bytes: Arc<Semaphore>,
+}
+
+impl Default for WriteBudget {
+    fn default() -> Self {
+        Self {
+            append_bytes: Arc::new(Semaphore::new(APPEND_QUEUE_BYTES_MAX)),
+            replication_bytes: Arc::new(Semaphore::new(REPLICATION_BYTES_MAX)),
+        }
+    }
+}
+
 /// Sends input to the worker. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerHandle {
     inputs: mpsc::Sender<Input>,
-    append_bytes: Arc<Semaphore>,
-    replication_bytes: Arc<Semaphore>,
+    budget: WriteBudget,
     next_stream: Arc<AtomicU64>,
     wake: Arc<Notify>,
     pub(crate) contacts: Contacts,
+    /// The number of the worker.
+    pub(crate) worker: u8,
 }
 
 impl WorkerHandle {
     /// Returns a handle, the worker's input queue, and the notification that wakes the worker.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Input>, Arc<Notify>) {
+    pub(crate) fn new(worker: u8, budget: WriteBudget) -> (Self, mpsc::Receiver<Input>, Arc<Notify>) {
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let wake = Arc::new(Notify::new());
         let handle = Self {
             inputs,
-            append_bytes: Arc::new(Semaphore::new(APPEND_QUEUE_BYTES_MAX)),
-            replication_bytes: Arc::new(Semaphore::new(REPLICATION_BYTES_MAX)),
+            budget,
             next_stream: Arc::new(AtomicU64::new(1)),
             wake: wake.clone(),
             contacts: Contacts::default(),
+            worker,
         };
         (handle, receiver, wake)
     }
@@ -128,7 +145,7 @@ impl WorkerHandle {
 
     /// Reserves `bytes` in the append queue. Returns `None` if the queue is full.
     pub(crate) fn try_reserve_append(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        self.append_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+        self.budget.append_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
     /// Reserves `bytes` for replicated data, waiting until they are available.
@@ -137,7 +154,7 @@ impl WorkerHandle {
         bytes: usize,
     ) -> Result<OwnedSemaphorePermit, WorkerStopped> {
         let bytes = u32::try_from(bytes.min(REPLICATION_BYTES_MAX)).unwrap_or(u32::MAX);
-        self.replication_bytes.clone().acquire_many_owned(bytes).await.map_err(|_| WorkerStopped)
+        self.budget.replication_bytes.clone().acquire_many_owned(bytes).await.map_err(|_| WorkerStopped)
     }
 }
 

@@ -58,6 +58,19 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns the options of one of `count` workers, which divide the store's memory and rates among themselves.
+    pub(crate) fn for_one_of(&self, count: u8) -> Self {
+        let share = |size: ByteSize| ByteSize(size.0 / u64::from(count));
+        Self {
+            record_cache_bytes: share(self.record_cache_bytes),
+            journal_bytes: share(self.journal_bytes),
+            catch_up_bytes: share(self.catch_up_bytes).max(ByteSize::kib(64)),
+            compaction_rate_limit: share(self.compaction_rate_limit),
+            metrics_topics_max: self.metrics_topics_max.div_ceil(count.into()),
+            ..self.clone()
+        }
+    }
+
     /// Checks that all options are within their limits.
     ///
     /// # Errors

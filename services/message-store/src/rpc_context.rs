@@ -15,7 +15,8 @@ use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{NodeContext, Storage, StorageError};
 use trunkline_rpc::Receiver;
 use trunkline_types::limits::CONNECT_TIMEOUT;
-use trunkline_wire::internal::ReadRequest;
+use trunkline_types::{Bucket, ClusterMap, TopicId};
+use trunkline_wire::internal::{Envelope, LogId, ReadRequest};
 
 use crate::disk::chunks::ChunkDisk;
 use crate::disk::space::MessageSpace;
@@ -30,7 +31,7 @@ use crate::rpc_context::batch_spans::BatchSpans;
 use crate::rpc_context::copy_limit::CopyLimit;
 use crate::rpc_context::diverged::DivergedGroups;
 
-/// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
+/// Gives an RPC handler access to one worker and, for reads and payloads, directly to the disk.
 #[derive(Clone)]
 pub(crate) struct RpcContext {
     pub(crate) ctx: NodeContext,
@@ -71,6 +72,56 @@ impl RpcContext {
     /// Waits for a permit to read from disk.
     pub(crate) async fn acquire_disk_permit(&self) -> Result<SemaphorePermit<'_>, StoreError> {
         self.cold_reads.acquire().await.map_err(|_| WorkerStopped.into())
+    }
+}
+
+/// Selects the worker that serves a request.
+///
+/// A malformed request goes to any worker, which rejects it. A worker treats the buckets of the others as those of
+/// another store, so it never answers for them.
+pub(crate) struct Workers {
+    /// Any version will do, because the division of the buckets never changes.
+    map: Arc<ClusterMap>,
+    contexts: Vec<RpcContext>,
+}
+
+impl Workers {
+    /// `contexts` has one entry per worker of `map`, in the order of their numbers.
+    pub(crate) fn new(map: Arc<ClusterMap>, contexts: Vec<RpcContext>) -> Self {
+        assert_eq!(contexts.len(), usize::from(map.store_worker_count()), "each worker needs a context");
+        Self { map, contexts }
+    }
+
+    pub(crate) fn all(&self) -> &[RpcContext] {
+        &self.contexts
+    }
+
+    /// Returns the first worker, for checks that concern the whole store.
+    pub(crate) fn any(&self) -> &RpcContext {
+        &self.contexts[0]
+    }
+
+    /// Returns the position of the worker of `bucket` in [`Self::all`].
+    pub(crate) fn index_of(&self, bucket: Bucket) -> usize {
+        self.map.store_worker(bucket).into()
+    }
+
+    pub(crate) fn of_bucket(&self, bucket: Bucket) -> &RpcContext {
+        &self.contexts[self.index_of(bucket)]
+    }
+
+    pub(crate) fn of_topic(&self, topic_id: u64) -> &RpcContext {
+        self.of_bucket(TopicId(topic_id).bucket())
+    }
+
+    pub(crate) fn of_log(&self, log: Option<LogId>) -> &RpcContext {
+        let bucket = log.and_then(|log| u16::try_from(log.bucket).ok());
+        self.of_bucket(Bucket(bucket.unwrap_or(0)))
+    }
+
+    pub(crate) fn named_by(&self, envelope: Option<Envelope>) -> &RpcContext {
+        let named = envelope.and_then(|envelope| self.contexts.get(envelope.store_worker as usize));
+        named.unwrap_or(self.any())
     }
 }
 

@@ -1,8 +1,9 @@
-//! The store's RPC handlers. They validate requests and serve them through the worker or from disk.
+//! The store's RPC handlers. They validate requests and serve them through the right worker or from disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::try_join_all;
 use trunkline_ports::services::{ReplicationService, StoreChangeService, StoreService};
 use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{Bucket, Role, Sequence, TopicId};
@@ -27,20 +28,23 @@ use crate::mailbox::input::{AppendInput, ChangeInput, MeasureInput, ReadInput};
 use crate::read::duplicates::Comparisons;
 use crate::read::{self, cold, times, timestamps};
 use crate::recovery::catchup;
-use crate::rpc_context::RpcContext;
+use crate::recovery::change::combine_polls;
+use crate::rpc_context::{RpcContext, Workers};
 use crate::write::{append, large, replication};
 
 /// Returns a router for all services of the store.
-pub(crate) fn router(rpc: RpcContext, compaction: Arc<Supervisor>) -> Router {
-    let server = Arc::new(Server { rpc, compaction, comparisons: Comparisons::new() });
+///
+/// `compactions` has the supervisor of each of the `workers`.
+pub(crate) fn router(workers: Workers, compactions: Vec<Arc<Supervisor>>) -> Router {
+    let server = Arc::new(Server { workers, compactions, comparisons: Comparisons::new() });
     StoreService::into_router(server.clone())
         .merge(StoreChangeService::into_router(server.clone()))
         .merge(ReplicationService::into_router(server))
 }
 
 struct Server {
-    rpc: RpcContext,
-    compaction: Arc<Supervisor>,
+    workers: Workers,
+    compactions: Vec<Arc<Supervisor>>,
     comparisons: Comparisons,
 }
 
@@ -54,7 +58,7 @@ impl StoreService for Server {
         requests: Receiver<AppendRequest>,
         responses: Responder<AppendResponse>,
     ) -> Result<(), StoreError> {
-        append::stream::serve(&self.rpc, requests, responses).await
+        append::stream::serve(&self.workers, requests, responses).await
     }
 
     async fn reads(
@@ -63,7 +67,7 @@ impl StoreService for Server {
         requests: Receiver<ReadsRequest>,
         responses: Responder<ReadsResponse>,
     ) -> Result<(), StoreError> {
-        read::stream::serve(&self.rpc, requests, responses).await
+        read::stream::serve(&self.workers, requests, responses).await
     }
 
     async fn upload(
@@ -72,7 +76,7 @@ impl StoreService for Server {
         requests: Receiver<UploadRequest>,
         responses: Responder<UploadResponse>,
     ) -> Result<(), StoreError> {
-        large::upload::serve(&self.rpc, requests, responses).await
+        large::upload::serve(&self.workers, requests, responses).await
     }
 
     async fn read_payload(
@@ -81,27 +85,29 @@ impl StoreService for Server {
         requests: Receiver<ReadPayloadRequest>,
         responses: Responder<ReadPayloadResponse>,
     ) -> Result<(), StoreError> {
-        large::serve::serve(&self.rpc, requests, responses).await
+        large::serve::serve(&self.workers, requests, responses).await
     }
 
     async fn read(&self, context: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        let rpc = self.workers.of_topic(request.topic_id);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
         if !context.caller.is_node_without(Role::Pop) {
-            return self.rpc.read_local(request).await;
+            return rpc.read_local(request).await;
         }
         // Push nodes call this method for a topic's range of IDs, and must not see its messages.
-        self.rpc.check_read(&request)?;
-        Ok(self.rpc.look_up(request).await?.into_bounds())
+        rpc.check_read(&request)?;
+        Ok(rpc.look_up(request).await?.into_bounds())
     }
 
     async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        let rpc = self.workers.of_log(request.log);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
         let log = convert::log_id(request.log)?;
-        self.rpc.diverged.check(log.bucket)?;
-        match cold::locate(&self.rpc, log).await? {
+        rpc.diverged.check(log.bucket)?;
+        match cold::locate(rpc, log).await? {
             Some(location) => {
-                let earliest = self.rpc.repairer.earliest(TopicId(request.topic_id)).await;
-                let RpcContext { storage, handle, .. } = &self.rpc;
+                let earliest = rpc.repairer.earliest(TopicId(request.topic_id)).await;
+                let RpcContext { storage, handle, .. } = rpc;
                 cold::resolve(&**storage, handle, &self.comparisons, &request, location, earliest).await
             }
             None => Ok(ResolveResponse::default()),
@@ -109,8 +115,10 @@ impl StoreService for Server {
     }
 
     async fn find_key(&self, _: CallContext, request: FindKeyRequest) -> Result<FindKeyResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        self.compaction.find_key(&request).await
+        self.workers.any().ctx.check_sender(request.envelope.as_ref())?;
+        // The partitions of a topic are in one ordering group.
+        let topic = TopicId(request.partitions.first().map_or(0, |partition| partition.topic_id));
+        self.compactions[self.workers.index_of(topic.bucket())].find_key(&request).await
     }
 
     async fn find_topic(
@@ -118,11 +126,15 @@ impl StoreService for Server {
         _: CallContext,
         request: StoreFindTopicRequest,
     ) -> Result<StoreFindTopicResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        let request = Box::new(request);
-        let found = self.rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await?;
-        found.iter().try_for_each(|found| self.rpc.diverged.check(TopicId(found.topic_id).bucket()))?;
-        Ok(found.unwrap_or_default())
+        self.workers.any().ctx.check_sender(request.envelope.as_ref())?;
+        for rpc in self.workers.all() {
+            let request = Box::new(request.clone());
+            if let Some(found) = rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await? {
+                rpc.diverged.check(TopicId(found.topic_id).bucket())?;
+                return Ok(found);
+            }
+        }
+        Ok(StoreFindTopicResponse::default())
     }
 
     async fn find_time(
@@ -130,9 +142,10 @@ impl StoreService for Server {
         _: CallContext,
         request: StoreFindTimeRequest,
     ) -> Result<StoreFindTimeResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
-        times::serve(&self.rpc, &request).await
+        let rpc = self.workers.of_topic(request.topic_id);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
+        rpc.diverged.check(TopicId(request.topic_id).bucket())?;
+        times::serve(rpc, &request).await
     }
 
     async fn find_timestamp(
@@ -140,9 +153,10 @@ impl StoreService for Server {
         _: CallContext,
         request: FindTimestampRequest,
     ) -> Result<FindTimestampResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
-        timestamps::find(&self.rpc, &request).await
+        let rpc = self.workers.of_topic(request.topic_id);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
+        rpc.diverged.check(TopicId(request.topic_id).bucket())?;
+        timestamps::find(rpc, &request).await
     }
 
     async fn describe_topics(
@@ -150,8 +164,8 @@ impl StoreService for Server {
         _: CallContext,
         request: DescribeTopicsRequest,
     ) -> Result<DescribeTopicsResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        describe::serve(&self.rpc, &request.queries, request.with_unordered).await
+        self.workers.any().ctx.check_sender(request.envelope.as_ref())?;
+        describe::serve(&self.workers, &request.queries, request.with_unordered).await
     }
 
     async fn measure_storage(
@@ -159,13 +173,23 @@ impl StoreService for Server {
         _: CallContext,
         request: MeasureStorageRequest,
     ) -> Result<MeasureStorageResponse, StoreError> {
-        if request.cluster != self.rpc.ctx.map().cluster.0 {
+        if request.cluster != self.workers.any().ctx.map().cluster.0 {
             return Err(StoreError::Invalid("cluster", "is not the cluster of this store"));
         }
         let buckets: Result<BTreeSet<Bucket>, _> =
             request.buckets.iter().map(|&bucket| u16::try_from(bucket).map(Bucket)).collect();
         let buckets = buckets.map_err(|_| StoreError::Invalid("buckets", "must be below 65536"))?;
-        self.rpc.handle.request(|reply| MeasureInput { buckets, reply }).await?
+        let mut total = MeasureStorageResponse::default();
+        for (worker, rpc) in self.workers.all().iter().enumerate() {
+            let buckets =
+                buckets.iter().copied().filter(|&bucket| self.workers.index_of(bucket) == worker).collect();
+            let measured = rpc.handle.request(|reply| MeasureInput { buckets, reply }).await??;
+            for (prefix, bytes) in measured.prefixes {
+                *total.prefixes.entry(prefix).or_default() += bytes;
+            }
+            total.delay_logs.extend(measured.delay_logs);
+        }
+        Ok(total)
     }
 
     async fn start_scrub(
@@ -173,8 +197,8 @@ impl StoreService for Server {
         _: CallContext,
         request: StartScrubRequest,
     ) -> Result<StartScrubResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        let pass = self.rpc.scrubber.start_pass(request.bytes_per_second).await;
+        self.workers.any().ctx.check_sender(request.envelope.as_ref())?;
+        let pass = self.workers.any().scrubber.start_pass(request.bytes_per_second).await;
         Ok(StartScrubResponse { pass: pass.map_err(StoreError::WriteFailed)? })
     }
 }
@@ -188,11 +212,15 @@ impl StoreChangeService for Server {
         _: CallContext,
         request: PollStoreRequest,
     ) -> Result<PollStoreResponse, StoreError> {
-        if request.cluster != self.rpc.ctx.map().cluster.0 {
+        if request.cluster != self.workers.any().ctx.map().cluster.0 {
             return Err(StoreError::Invalid("cluster", "is not the cluster of this store"));
         }
         let with_buckets = request.with_buckets;
-        Ok(self.rpc.handle.request(|reply| ChangeInput::Poll { with_buckets, reply }).await?)
+        let mut polls = Vec::new();
+        for rpc in self.workers.all() {
+            polls.push(rpc.handle.request(move |reply| ChangeInput::Poll { with_buckets, reply }));
+        }
+        Ok(try_join_all(polls).await?.into_iter().reduce(combine_polls).unwrap_or_default())
     }
 }
 
@@ -206,7 +234,7 @@ impl ReplicationService for Server {
         requests: Receiver<ReplicateRequest>,
         responses: Responder<ReplicateResponse>,
     ) -> Result<(), StoreError> {
-        replication::stream::serve(&self.rpc, requests, responses).await
+        replication::stream::serve(&self.workers, requests, responses).await
     }
 
     async fn copy_index(
@@ -215,7 +243,7 @@ impl ReplicationService for Server {
         requests: Receiver<CopyIndexRequest>,
         responses: Responder<CopyIndexResponse>,
     ) -> Result<(), StoreError> {
-        catchup::index_serve::serve(&self.rpc, requests, responses).await
+        catchup::index_serve::serve(&self.workers, requests, responses).await
     }
 
     async fn copy_log(
@@ -224,7 +252,7 @@ impl ReplicationService for Server {
         requests: Receiver<CopyLogRequest>,
         responses: Responder<CopyLogResponse>,
     ) -> Result<(), StoreError> {
-        catchup::logs::serve(&self.rpc, requests, responses).await
+        catchup::logs::serve(&self.workers, requests, responses).await
     }
 
     async fn list_log_ends(
@@ -232,8 +260,9 @@ impl ReplicationService for Server {
         _: CallContext,
         request: ListLogEndsRequest,
     ) -> Result<ListLogEndsResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        Ok(self.rpc.handle.request(|reply| AppendInput::ListLogEnds { request, reply }).await?)
+        let rpc = self.workers.named_by(request.envelope);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(rpc.handle.request(|reply| AppendInput::ListLogEnds { request, reply }).await?)
     }
 
     /// Returns a record's batch to another store that is repairing it. If the local copy is corrupt too, returns no
@@ -243,11 +272,12 @@ impl ReplicationService for Server {
         _: CallContext,
         request: FetchRecordRequest,
     ) -> Result<FetchRecordResponse, StoreError> {
-        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        let rpc = self.workers.of_log(request.log);
+        rpc.ctx.check_sender(request.envelope.as_ref())?;
         let (log, seq) = (convert::log_id(request.log)?, Sequence(number(request.sequence, "sequence")?));
-        let location = cold::locate(&self.rpc, log).await?.filter(|location| seq < location.durable);
+        let location = cold::locate(rpc, log).await?.filter(|location| seq < location.durable);
         let found = match location {
-            Some(location) => rows::read_intact(&*self.rpc.storage, location.log, seq).await?,
+            Some(location) => rows::read_intact(&*rpc.storage, location.log, seq).await?,
             None => None,
         };
         Ok(found

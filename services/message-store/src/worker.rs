@@ -1,4 +1,4 @@
-//! The task that owns all of a store's mutable state.
+//! The task that owns all mutable state of its buckets.
 //!
 //! Streams, RPC handlers and sessions feed it through one bounded queue. Each iteration passes the available
 //! inputs to their components, and then flushes once: one batch to disk and one message per stream. The worker

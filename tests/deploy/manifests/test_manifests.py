@@ -99,6 +99,7 @@ class Manifests(unittest.TestCase):
             ("backup: { recipients: [AGE-SECRET-KEY-1] }", "/backup/recipients"),
             ('backup: { recipients: [age1x], keySecretName: "" }', "backup.recipients needs backup.keySecretName"),
             ("backup: { datacenter: lax }", 'backup.datacenter is "lax"'),
+            ("cluster: { orderingGroups: 2, storeWorkers: 3 }", "at most cluster.orderingGroups"),
             ("cluster: { buckets: 1000 }", "/cluster/buckets"),
             ("cluster: { datacenters: [{ name: nyc }, { name: sea }] }", "between nyc and sea"),
         ):

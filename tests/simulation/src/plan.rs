@@ -113,6 +113,8 @@ pub struct Topology {
     pub voters: u16,
     /// The numbers of ordering groups and position groups.
     pub groups: (u16, u16),
+    /// Number of workers of each store.
+    pub store_workers: u8,
     /// Whether all round trips between datacenters take 150 ms instead of the measured times.
     pub slow_wan: bool,
     /// Maximum random extra delay of a network message.
@@ -405,12 +407,18 @@ impl Topology {
             1 | 2 => &all[..2],
             _ => &all[..],
         };
+        let store_workers = match random.fork("store workers").below(6) {
+            0 => 3,
+            1 => 2,
+            _ => 1,
+        };
         Self {
             datacenters: datacenters.to_vec(),
             stores: if random.one_in(6) { 1 } else { 2 },
             replicas: 2,
             voters: if random.one_in(MANY_VOTERS_ONE_IN) { 3 } else { 1 },
-            groups: (one_or_two(random), one_or_two(random)),
+            groups: (one_or_two(random).max(u16::from(store_workers)), one_or_two(random)),
+            store_workers,
             slow_wan: random.one_in(3),
             jitter: Duration::from_millis(random.below(4)),
         }
@@ -439,7 +447,8 @@ impl Topology {
             .voters(self.voters)
             .groups(self.groups.0, self.groups.1)
             .build();
-        ClusterMap { replicas_per_datacenter: self.replicas, ..map }
+        let store_workers = Some(self.store_workers).filter(|workers| *workers > 1);
+        ClusterMap { replicas_per_datacenter: self.replicas, store_workers, ..map }
     }
 }
 
@@ -547,11 +556,12 @@ pub(crate) fn index(random: &Random, end: usize) -> usize {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Topology { datacenters, stores, replicas, voters, groups, slow_wan, jitter } = &self.topology;
+        let Topology { datacenters, stores, replicas, voters, groups, store_workers, slow_wan, jitter } =
+            &self.topology;
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers{}{}; faults: {}{}; then {}",
+            "{} × ({stores} stores of {store_workers} workers, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers{}{}; faults: {}{}; then {}",
             datacenters.join(" "),
             groups.0,
             groups.1,

@@ -104,6 +104,8 @@ pub(super) struct Layout {
     pub(super) latency: WanLatency,
     /// From 1 to 3.
     pub(super) voters_per_datacenter: u16,
+    /// The number of workers of each store, and of ordering groups, in a new cluster.
+    pub(super) store_workers: u8,
     /// Whether the probes start with the cluster.
     pub(super) has_probes: bool,
     pub(super) has_console: bool,
@@ -252,7 +254,8 @@ impl Layout {
             replicas_per_datacenter: 2,
             voters_per_datacenter: self.voters_per_datacenter,
             buckets: 16,
-            ordering_groups: Some(1),
+            ordering_groups: Some(self.store_workers.into()),
+            store_workers: Some(self.store_workers),
             position_groups: Some(1),
             datacenters: datacenters.collect(),
             nodes: stateful
@@ -317,6 +320,7 @@ mod tests {
             data: "data".into(),
             latency,
             voters_per_datacenter: 1,
+            store_workers: 1,
             has_probes: false,
             has_console: true,
             console_client_id: None,

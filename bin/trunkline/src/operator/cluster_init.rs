@@ -254,6 +254,7 @@ fn check_differences(file: &MapFile, map: &ClusterMap) -> Result<(), String> {
     let groups = [
         ("ordering-groups", file.ordering_groups, map.ordering_groups),
         ("position-groups", file.position_groups, map.position_groups),
+        ("store-workers", file.store_workers.map(u16::from), map.store_worker_count().into()),
     ];
     let groups = groups.map(|(name, listed, actual)| (name, listed.unwrap_or(actual).into(), actual.into()));
     let mut settings = [("buckets", file.buckets, map.buckets)].into_iter().chain(groups);

@@ -19,7 +19,14 @@ impl internal::Envelope {
             node: node.0,
             incarnation: Some(incarnation.into()),
             feature_version_max: supported.0,
+            store_worker: 0,
         }
+    }
+
+    /// Returns the envelope of a call to one worker of a store.
+    #[must_use]
+    pub fn for_store_worker(self, worker: u8) -> Self {
+        Self { store_worker: worker.into(), ..self }
     }
 
     /// Returns the sender's incarnation, which changes each time that the sender restarts.

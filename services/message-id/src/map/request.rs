@@ -156,6 +156,7 @@ fn desired_placement(map: &ClusterMap, desired: &DesiredCluster) -> Result<Place
         ("buckets", map.buckets, desired.buckets),
         ("ordering-groups", map.ordering_groups.into(), desired.ordering_groups),
         ("position-groups", map.position_groups.into(), desired.position_groups),
+        ("store-workers", map.store_worker_count().into(), desired.store_workers),
     ] {
         if wanted != 0 && wanted != current {
             return Err(ChangeError::Immutable(field, current.into(), wanted.into()).into());

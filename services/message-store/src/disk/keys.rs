@@ -32,8 +32,9 @@ pub(crate) use fields::PayloadNo;
 use fields::{FieldReader, NUMBER_MAX};
 pub(crate) use meta::*;
 
-/// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end.
-const BY_SEQUENCE: AccessPattern = AccessPattern::Appended { prefix: 4 };
+/// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end. The fifth byte
+/// belongs to the log number if keys start with a [worker](super::worker_rows), and is 0 otherwise.
+const BY_SEQUENCE: AccessPattern = AccessPattern::Appended { prefix: 5 };
 
 /// (log number, last sequence) → batch. The first row from a record's key on is therefore that record's batch, and a
 /// deletion of a range of keys removes exactly the batches that end in it.
@@ -68,7 +69,7 @@ pub(crate) const PRODUCERS: ColumnFamily = ColumnFamily::new("producers");
 pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::new("payloads");
 /// (payload number, chunk index) → the chunk's bytes.
 pub(crate) const CHUNKS: ColumnFamily =
-    ColumnFamily::for_payloads("chunks").with_access(AccessPattern::Appended { prefix: 8 });
+    ColumnFamily::for_payloads("chunks").with_access(AccessPattern::Appended { prefix: 9 });
 /// Topic → [`TopicRow`].
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.

@@ -320,7 +320,7 @@ mod tests {
         let (storage, mut batch) = (MemoryStorage::new(), Batch::new());
         batch.put(family, key, value);
         storage.write(batch).await.unwrap();
-        recover(&storage, &Layout::new(map, me).unwrap(), me, Incarnation::default()).await.err()
+        recover(&storage, &Layout::new(map, me, 0).unwrap(), me, Incarnation::default()).await.err()
     }
 
     #[tokio::test]

@@ -174,7 +174,7 @@ impl Supervisor {
         // The order of a diverged group may be replaced.
         listed.retain(|(topic, ..)| rpc.diverged.check(topic.bucket()).is_ok());
         context.partitions.store(listed.len(), Ordering::Relaxed);
-        let corrupt_blocks = rpc.scrubber.take_corrupt_key_blocks();
+        let corrupt_blocks = rpc.scrubber.take_corrupt_key_blocks(rpc.handle.worker);
         let (mut unused, mut bytes, mut lag, mut waiting) =
             (BTreeSet::from_iter(tasks.keys().copied()), 0, 0, Duration::ZERO);
         let records = rpc.metrics.appended.get() + rpc.metrics.replicated_in.get();

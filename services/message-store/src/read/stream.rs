@@ -15,15 +15,16 @@ use trunkline_wire::internal::{ReadResponse, ReadResult, ReadsRequest, ReadsResp
 use crate::error::StoreError;
 use crate::mailbox::input::{PreparedRead, ReadInput, ReadLookup};
 use crate::mailbox::stream_queue::StreamRx;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, Workers};
 
 /// Serves one pop server's stream.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     requests: Receiver<ReadsRequest>,
     responses: Responder<ReadsResponse>,
 ) -> Result<(), StoreError> {
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
+    let rpc = workers.named_by(first.hello);
     let sender = *rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), ..ReadsResponse::default() };
     outbound.send(&hello_response).await?;

@@ -142,6 +142,26 @@ impl ChangeProgress {
     }
 }
 
+/// Combines the responses of two workers to a poll. A condition holds only if both report it for the same map.
+pub(crate) fn combine_polls(mut all: PollStoreResponse, other: PollStoreResponse) -> PollStoreResponse {
+    let has_same_map = all.map_version == other.map_version;
+    all.map_version = all.map_version.min(other.map_version);
+    all.complete &= other.complete && has_same_map;
+    all.drained &= other.drained && has_same_map;
+    all.deleting |= other.deleting;
+    all.copy_paused |= other.copy_paused;
+    all.disk_full |= other.disk_full;
+    all.records_missing += other.records_missing;
+    all.large_records_missing += other.large_records_missing;
+    all.copied_bytes += other.copied_bytes;
+    all.records_per_second += other.records_per_second;
+    all.progress = all.progress.wrapping_add(other.progress);
+    all.buckets.extend(other.buckets);
+    all.buckets.sort_by_key(|size| size.bucket);
+    all.applied.extend(other.applied);
+    all
+}
+
 /// Returns the buckets of which the store is a learner.
 fn learned(store: &StoreState) -> impl Iterator<Item = Bucket> + '_ {
     let buckets = store.catalog.buckets().iter().map(|(bucket, _)| bucket);
@@ -169,6 +189,23 @@ fn is_too_full(disk: DiskFill, copied_bytes: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conditions_need_every_worker_on_the_same_map() {
+        let poll = |map_version, holds| PollStoreResponse {
+            map_version,
+            complete: holds,
+            drained: holds,
+            ..Default::default()
+        };
+        for (other, expected) in [
+            (poll(5, true), poll(5, true)),
+            (poll(5, false), poll(5, false)),
+            (poll(6, true), poll(5, false)),
+        ] {
+            assert_eq!(combine_polls(poll(5, true), other), expected);
+        }
+    }
 
     #[test]
     fn only_a_noticeable_copy_pauses_on_a_full_disk() {

@@ -6,6 +6,7 @@
 
 mod state;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,8 +22,10 @@ use trunkline_ports::{Batch, NodeContext, Pacer, Storage, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::{ByteSize, MutexExt as _};
 
-use self::state::{ScrubState, Tally};
+use self::state::{ScrubState, Tally, split_worker, with_worker};
 use crate::disk::keys;
+use crate::disk::worker_rows::split_key;
+use crate::error::RepairError;
 use crate::repair::{Item, Repairer};
 
 /// The maximum time between two checks whether a pass is due, and between two saves of a running pass. It is also the
@@ -42,23 +45,24 @@ pub(crate) struct Scrubber(Arc<Inner>);
 struct Inner {
     process: Process,
     storage: Arc<dyn Storage>,
-    repairer: Repairer,
+    /// One for each worker.
+    repairers: Vec<Repairer>,
     interval: Duration,
     pacer: Pacer,
     metrics: ScrubMetrics,
     state: Mutex<ScrubState>,
     /// Notified when an operator has started a pass.
     started: Notify,
-    /// The keys of corrupt blocks of key indexes, which are rebuilt instead of repaired.
-    key_blocks: Mutex<Vec<Bytes>>,
+    /// The keys of corrupt blocks of key indexes, by worker. They are rebuilt instead of repaired.
+    key_blocks: Mutex<BTreeMap<u8, Vec<Bytes>>>,
 }
 
 impl Scrubber {
-    /// Loads the saved state and starts the background task.
+    /// Loads the saved state and starts the background task. `storage` is that of the first worker.
     pub(crate) async fn start(
         ctx: &NodeContext,
         storage: Arc<dyn Storage>,
-        repairer: Repairer,
+        repairers: Vec<Repairer>,
         interval: Duration,
         registry: &mut Registry,
     ) -> Result<Self, StorageError> {
@@ -72,7 +76,7 @@ impl Scrubber {
         let inner = Arc::new(Inner {
             process,
             storage,
-            repairer,
+            repairers,
             interval,
             pacer,
             metrics,
@@ -91,9 +95,9 @@ impl Scrubber {
         self.0.save().await.map(|()| number)
     }
 
-    /// Returns the keys of the corrupt blocks of key indexes that were found since the last call.
-    pub(crate) fn take_corrupt_key_blocks(&self) -> Vec<Bytes> {
-        std::mem::take(&mut self.0.key_blocks.locked())
+    /// Returns the keys of the corrupt blocks of the key indexes of `worker` that were found since the last call.
+    pub(crate) fn take_corrupt_key_blocks(&self, worker: u8) -> Vec<Bytes> {
+        self.0.key_blocks.locked().remove(&worker).unwrap_or_default()
     }
 
     pub(crate) fn status(&self) -> ScrubStatus {
@@ -149,11 +153,15 @@ impl Inner {
         };
         self.pacer.charge(page.bytes);
         self.metrics.verified_bytes.inc_by(page.bytes);
-        for (_, key) in page.corrupt.iter().filter(|(family, _)| *family == keys::KEY_BLOCKS) {
-            self.key_blocks.locked().push(key.clone());
+        let mut items = Vec::new();
+        for (family, stored) in &page.corrupt {
+            let Some((worker, key)) = split_key(stored, self.repairers.len()) else { continue };
+            if *family == keys::KEY_BLOCKS {
+                self.key_blocks.locked().entry(worker).or_default().push(key);
+            } else {
+                items.extend(Item::from_key(*family, &key).map(|item| with_worker(item, worker)));
+            }
         }
-        let mut items: Vec<Item> =
-            page.corrupt.iter().filter_map(|(family, key)| Item::from_key(*family, key)).collect();
         // In this order, the replica reads its copies sequentially.
         items.sort_unstable();
         let tally = self.repair(&items, Some(pass)).await;
@@ -184,7 +192,7 @@ impl Inner {
     async fn repair(&self, items: &[Item], found_by: Option<u64>) -> Tally {
         let mut tally = Tally::default();
         for batch in items.chunks(REPAIR_BATCH) {
-            let results = self.repairer.repair_all(batch).await;
+            let results = self.repair_at_workers(batch).await;
             let before = tally;
             self.state.locked().record_repairs(results, found_by, &mut tally);
             self.metrics.repaired.inc_by(tally.repaired - before.repaired);
@@ -205,9 +213,25 @@ impl Inner {
                 count = newly_lost,
                 "scrubbing found records or chunks that are corrupt on every replica"
             );
-            self.repairer.count_lost(newly_lost);
+            self.repairers[0].count_lost(newly_lost);
         }
         tally
+    }
+
+    async fn repair_at_workers(&self, items: &[Item]) -> Vec<(Item, Result<(), RepairError>)> {
+        let mut by_worker: BTreeMap<u8, Vec<Item>> = BTreeMap::new();
+        for item in items {
+            let (worker, item) = split_worker(*item);
+            by_worker.entry(worker).or_default().push(item);
+        }
+        let mut results = Vec::new();
+        for (worker, own) in by_worker {
+            let Some(repairer) = self.repairers.get(usize::from(worker)) else { continue };
+            for (item, result) in repairer.repair_all(&own).await {
+                results.push((with_worker(item, worker), result));
+            }
+        }
+        results
     }
 
     async fn save(&self) -> Result<(), StorageError> {

@@ -76,7 +76,7 @@ impl Worker {
             return;
         }
         // A map without this node means that it is retired and about to stop.
-        let Some(layout) = Layout::new(map, self.store.me()) else { return };
+        let Some(layout) = Layout::new(map, self.store.me(), self.store.layout.worker) else { return };
         let was_drained = self.is_drained();
         let before = self.store.set_layout(layout);
         self.witnesses.on_layout_changed(&mut self.store, &before.topology, self.ctx.identity.incarnation);

@@ -95,6 +95,38 @@ pub(crate) fn publish(
     stats.set_ready(is_ready);
 }
 
+/// Combines the reports of two workers.
+pub(crate) fn combine_reports(mut all: NodeReport, other: NodeReport) -> NodeReport {
+    for source in other.replication {
+        match all.replication.iter_mut().find(|known| known.from == source.from) {
+            Some(known) => {
+                known.connected &= source.connected;
+                known.records_behind += source.records_behind;
+                known.behind_ms = known.behind_ms.max(source.behind_ms);
+            }
+            None => all.replication.push(source),
+        }
+    }
+    all.principals_at_producer_quota.extend(other.principals_at_producer_quota);
+    all.principals_at_producer_quota.sort();
+    all.principals_at_producer_quota.dedup();
+    all.store = all.store.zip(other.store).map(|(a, b)| StoreStatus {
+        topics: a.topics + b.topics,
+        indexes_copying: a.indexes_copying + b.indexes_copying,
+        indexes_missing: a.indexes_missing + b.indexes_missing,
+        logs_incomplete: a.logs_incomplete + b.logs_incomplete,
+        records_missing: a.records_missing + b.records_missing,
+        catching_up: a.catching_up || b.catching_up,
+        index_entries_copied: a.index_entries_copied + b.index_entries_copied,
+        index_entries_missing: a.index_entries_missing + b.index_entries_missing,
+        records_copied: a.records_copied + b.records_copied,
+        buckets_stranded: a.buckets_stranded + b.buckets_stranded,
+        // The limit applies to each worker.
+        producers: a.producers.max(b.producers),
+    });
+    all
+}
+
 /// The latest status, shared between the worker and the status endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct StoreStats {

@@ -18,14 +18,16 @@ use crate::state::StoreState;
 /// A store, and its unordered records. They are `None` if it has not responded.
 pub(crate) type LogEnds = (NodeId, Option<Vec<LogPrefix>>);
 
-/// Asks all `peers` at once for their records of `buckets`, or of all buckets if that is empty. Yields one item per peer.
+/// Asks `worker` of all `peers` at once for their records of `buckets`, or of all buckets if that is empty. Yields one item per peer.
 pub(crate) fn ask<'a>(
     ctx: &'a NodeContext,
     peers: &'a [PeerStore],
+    worker: u8,
     buckets: &[Bucket],
 ) -> impl Stream<Item = LogEnds> + Unpin + use<'a> {
     let buckets = buckets.iter().map(|bucket| bucket.0.into()).collect();
-    let request = Arc::new(ListLogEndsRequest { envelope: Some(ctx.envelope()), buckets });
+    let request =
+        Arc::new(ListLogEndsRequest { envelope: Some(ctx.envelope().for_store_worker(worker)), buckets });
     let ask_one = |store: &'a PeerStore| {
         let request = request.clone();
         async move {

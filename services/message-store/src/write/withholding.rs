@@ -35,7 +35,8 @@ pub(crate) async fn withhold_after_restart(ctx: &NodeContext, layout: &Layout, c
         .collect();
     let asked: BTreeSet<NodeId> = logs.iter().flat_map(|(_, witnesses)| witnesses).copied().collect();
     let peers: Vec<PeerStore> = asked.iter().filter_map(|&node| topology.peer(node)).cloned().collect();
-    let responses: BTreeMap<NodeId, Option<Vec<LogPrefix>>> = log_ends::ask(ctx, &peers, &[]).collect().await;
+    let responses: BTreeMap<NodeId, Option<Vec<LogPrefix>>> =
+        log_ends::ask(ctx, &peers, layout.worker, &[]).collect().await;
     for prefix in responses.values().flatten().flatten() {
         if let Some(no) = catalog.logs().find(&prefix.log) {
             catalog.log_mut(no).expose(prefix.end);

@@ -173,7 +173,8 @@ impl Push<'_> {
 
     /// Sends `batches`, and then keeps the stream open, because the store sends no results after its end.
     async fn send_batches(&self, sender: Sender<AppendRequest>, batches: Vec<TaggedBatch>) -> Infallible {
-        let mut hello = Some(self.peers.ctx().envelope());
+        let ctx = self.peers.ctx();
+        let mut hello = Some(ctx.envelope().for_store_worker(ctx.map().store_worker(self.topic.bucket())));
         for batch in batches {
             // After a send error, the response stream has the more specific status.
             if sender.send(&AppendRequest { hello: hello.take(), batches: vec![batch] }).await.is_err() {

@@ -67,7 +67,7 @@ impl EndsReport {
     }
 }
 
-/// The partitions that have the same first store, and the requests in flight for them.
+/// The partitions that have the same first store and the same worker, and the requests in flight for them.
 struct Group {
     store: Candidate,
     /// The digest is that of the last report, or 0.
@@ -172,12 +172,12 @@ impl EndWatch {
         self.unplaced = self.regroup(partitions.into_iter(), true);
     }
 
-    /// Groups `partitions` by their first stores, and returns the indexes of those without one. A group that has not changed
+    /// Groups `partitions` by their first stores and the workers there, and returns the indexes of those without one. A group that has not changed
     /// keeps its digest and its requests. With `checks_new`, each other group starts a check.
     fn regroup(&mut self, partitions: impl Iterator<Item = (usize, TopicId)>, checks_new: bool) -> Vec<u32> {
         let mut first_stores = FxHashMap::<Bucket, Option<Candidate>>::default();
-        let mut lists = BTreeMap::<NodeId, (Candidate, Vec<u64>, Vec<u32>)>::new();
-        let mut unplaced = Vec::new();
+        let mut lists = BTreeMap::<(NodeId, u8), (Candidate, Vec<u64>, Vec<u32>)>::new();
+        let (map, mut unplaced) = (self.stores.peers.ctx().map(), Vec::new());
         for (index, partition) in partitions {
             let index = u32::try_from(index).expect("the number of partitions is limited");
             let first = || self.stores.peers.stores(partition.bucket()).first().cloned();
@@ -185,8 +185,9 @@ impl EndWatch {
                 unplaced.push(index);
                 continue;
             };
+            let worker = (store.node, map.store_worker(partition.bucket()));
             let (_, ids, indexes) =
-                lists.entry(store.node).or_insert_with(|| (store.clone(), Vec::new(), Vec::new()));
+                lists.entry(worker).or_insert_with(|| (store.clone(), Vec::new(), Vec::new()));
             ids.push(partition.0);
             indexes.push(index);
         }

@@ -1,4 +1,4 @@
-//! Multiplexes all of this server's reads from one store over a single Reads stream. Tags match responses to
+//! Multiplexes all of this server's reads from one worker of a store over a single Reads stream. Tags match responses to
 //! requests.
 //!
 //! Reads of existing messages are sent immediately, together with everything else that is queued. While the server
@@ -25,7 +25,7 @@ use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, SUSPECT_AFTER};
-use trunkline_types::{MutexExt as _, NodeId};
+use trunkline_types::{Bucket, MutexExt as _, NodeId};
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
 use crate::error;
@@ -52,9 +52,9 @@ struct ReadLink {
 }
 
 impl ReadLink {
-    fn start(peers: &PeerSelector, congestion: &Congestion, node: NodeId, peer: &Peer) -> Self {
+    fn start(peers: &PeerSelector, congestion: &Congestion, node: NodeId, worker: u8, peer: &Peer) -> Self {
         let (reads, queue) = mpsc::channel(READS_QUEUED_MAX);
-        let session = ReadSession::new(peers.clone(), congestion.clone(), node, peer.clone(), queue);
+        let session = ReadSession::new(peers.clone(), congestion.clone(), node, worker, peer.clone(), queue);
         let task = peers.ctx().process.spawn_balanced("reads", session.run());
         Self { reads, peer: peer.clone(), _task: Arc::new(task.abort_on_drop()) }
     }
@@ -71,7 +71,7 @@ pub(crate) struct ReadLinks {
 #[derive(Default)]
 struct Links {
     map_version: u64,
-    by_store: FxHashMap<NodeId, ReadLink>,
+    by_worker: FxHashMap<(NodeId, u8), ReadLink>,
 }
 
 impl ReadLinks {
@@ -89,7 +89,7 @@ impl ReadLinks {
     /// # Errors
     /// Returns the store's error, `UNAVAILABLE` if the store is unreachable, or `DEADLINE_EXCEEDED`.
     pub(crate) async fn read(&self, node: NodeId, peer: &Peer, params: ReadParams) -> SharedReadResult {
-        let (link, until) = (self.link(node, peer), params.deadline);
+        let (link, until) = (self.link(node, params.topic.bucket(), peer), params.deadline);
         let (caller, result) = oneshot::channel();
         let request = async {
             link.reads
@@ -102,20 +102,21 @@ impl ReadLinks {
         timeout_at(until, request).await.unwrap_or_else(timed_out)
     }
 
-    /// Returns the link to `node`. Starts a new one if there is none or the address has changed.
-    fn link(&self, node: NodeId, peer: &Peer) -> ReadLink {
+    /// Returns the link that carries `bucket` to `node`. Starts a new one if there is none or the address has changed.
+    fn link(&self, node: NodeId, bucket: Bucket, peer: &Peer) -> ReadLink {
         let mut links = self.links.locked();
         let map = self.peers.ctx().map.borrow();
         if links.map_version != map.version {
             links.map_version = map.version;
-            links.by_store.retain(|node, _| map.member(*node).is_some());
+            links.by_worker.retain(|(node, _), _| map.member(*node).is_some());
         }
+        let worker = map.store_worker(bucket);
         drop(map);
-        match links.by_store.get(&node).filter(|link| link.peer == *peer) {
+        match links.by_worker.get(&(node, worker)).filter(|link| link.peer == *peer) {
             Some(link) => link.clone(),
             None => {
-                let link = ReadLink::start(&self.peers, &self.congestion, node, peer);
-                links.by_store.insert(node, link.clone());
+                let link = ReadLink::start(&self.peers, &self.congestion, node, worker, peer);
+                links.by_worker.insert((node, worker), link.clone());
                 link
             }
         }
@@ -147,6 +148,7 @@ struct ReadSession {
     peers: PeerSelector,
     congestion: Congestion,
     node: NodeId,
+    worker: u8,
     peer: Peer,
     queue: mpsc::Receiver<QueuedRead>,
     pending: PendingReads,
@@ -157,6 +159,7 @@ impl ReadSession {
         peers: PeerSelector,
         congestion: Congestion,
         node: NodeId,
+        worker: u8,
         peer: Peer,
         queue: mpsc::Receiver<QueuedRead>,
     ) -> Self {
@@ -165,6 +168,7 @@ impl ReadSession {
             peers,
             congestion,
             node,
+            worker,
             peer,
             queue,
             pending: PendingReads::default(),
@@ -201,7 +205,10 @@ impl ReadSession {
 
     /// Connects and serves reads. Returns `Ok` if the link is dropped or has had no reads for [`IDLE_MAX`].
     async fn run_stream(&mut self, dialer: &mut Dialer) -> Result<(), StreamError> {
-        let hello = ReadsRequest { hello: Some(self.ctx.envelope()), ..ReadsRequest::default() };
+        let hello = ReadsRequest {
+            hello: Some(self.ctx.envelope().for_store_worker(self.worker)),
+            ..ReadsRequest::default()
+        };
         let (outbound, inbound, response) = dialer.connect(&self.peer, store_service::READS, &hello).await?;
         expect_node(response.hello.as_ref(), self.node)?;
         self.pending.reset();

@@ -1,4 +1,4 @@
-//! The connection to one store: a single Append stream that all pushes share and that is reopened when it breaks.
+//! The connection to one worker of a store: a single Append stream that all pushes share and that is reopened when it breaks.
 //!
 //! Each caller's batches are sent in the order in which they were queued. Appends that are already queued share a frame,
 //! and small ones a batch. On a busy server, single pushes of independent callers wait for a tick. Results are matched to callers by tag.
@@ -90,7 +90,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn start(ctx: &NodeContext, store: &Node, handover: Handover) -> Self {
+    pub(crate) fn start(ctx: &NodeContext, store: &Node, worker: u8, handover: Handover) -> Self {
         let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let foreign_writes = Arc::new(AtomicU64::new(0));
@@ -101,6 +101,7 @@ impl Link {
             ctx: ctx.clone(),
             peer: Peer::new(store.address.as_str(), TrafficClass::Records),
             node: store.id,
+            worker,
             queue,
             foreign_writes: foreign_writes.clone(),
             is_slow: is_slow.clone(),
@@ -198,6 +199,7 @@ struct LinkTask {
     ctx: NodeContext,
     peer: Peer,
     node: NodeId,
+    worker: u8,
     queue: mpsc::Receiver<Queued>,
     foreign_writes: Arc<AtomicU64>,
     is_slow: Arc<AtomicBool>,
@@ -228,7 +230,10 @@ impl LinkTask {
 
     /// Connects and sends batches until the stream fails. No client data is sent before the handshake.
     async fn run_stream(&mut self, dialer: &mut Dialer) -> Result<Infallible, StreamError> {
-        let hello = AppendRequest { hello: Some(self.ctx.envelope()), batches: Vec::new() };
+        let hello = AppendRequest {
+            hello: Some(self.ctx.envelope().for_store_worker(self.worker)),
+            batches: Vec::new(),
+        };
         let connecting = dialer.connect(&self.peer, store_service::APPEND, &hello);
         let (mut outbound, mut inbound, response) =
             reject_during(&mut self.queue, connecting, Queued::reject).await?;
@@ -365,7 +370,7 @@ mod tests {
                 Ok(())
             }
         }));
-        let _link = Link::start(&pushing.ctx, &store, Handover::default());
+        let _link = Link::start(&pushing.ctx, &store, 0, Handover::default());
         tokio::time::sleep(Duration::from_secs(10)).await;
         let dials = dials.load(Ordering::Relaxed);
         assert!((10..30).contains(&dials), "{dials}");
@@ -386,7 +391,7 @@ mod tests {
             assert!(accept.try_send((requests, responses)).is_ok());
             std::future::pending()
         }));
-        let link = Link::start(&pushing.ctx, &store, Handover::default());
+        let link = Link::start(&pushing.ctx, &store, 0, Handover::default());
         let (mut requests, responses) = accepted.recv().await.unwrap();
         let hello = Some(storing.ctx.envelope());
         responses.send(&AppendResponse { hello, ..AppendResponse::default() }).await.unwrap();

@@ -44,7 +44,8 @@ type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 #[derive(Clone, Debug)]
 pub(crate) struct Primaries {
     ctx: NodeContext,
-    links: watch::Receiver<Links>,
+    /// The links to each worker of the stores, by the worker's number.
+    links: Arc<[watch::Receiver<Links>]>,
     choices: Arc<Mutex<BTreeMap<Bucket, Choice>>>,
     last_stream_number: Arc<AtomicU64>,
 }
@@ -81,24 +82,8 @@ pub(crate) struct Primary {
 impl Primaries {
     /// Opens a link to every store of this datacenter, and updates the links when the cluster map changes.
     pub(crate) fn start(ctx: &NodeContext) -> Self {
-        let (mut map, handover) = (ctx.map.clone(), Handover::default());
-        let first = Arc::new(update_links(ctx, &map.borrow_and_update(), &Links::default(), &handover));
-        let (links_tx, links_rx) = watch::channel(first);
-        let watcher = ctx.clone();
-        ctx.process.spawn("stores", async move {
-            while map.changed().await.is_ok() {
-                let newest = map.borrow_and_update().clone();
-                let previous = links_tx.borrow().clone();
-                links_tx.send_replace(Arc::new(update_links(&watcher, &newest, &previous, &handover)));
-            }
-            links_tx.closed().await;
-        });
-        Self {
-            ctx: ctx.clone(),
-            links: links_rx,
-            choices: Arc::default(),
-            last_stream_number: Arc::default(),
-        }
+        let links = (0..ctx.map().store_worker_count()).map(|worker| follow_map(ctx, worker)).collect();
+        Self { ctx: ctx.clone(), links, choices: Arc::default(), last_stream_number: Arc::default() }
     }
 
     /// Returns whether primaries order each batch after the stored records of their other logs. This needs feature version 2.
@@ -108,31 +93,43 @@ impl Primaries {
 
     /// Returns whether any store is reachable and accepts records.
     pub(crate) fn any_reachable(&self) -> bool {
-        self.links.borrow().values().any(|link| link.stream().is_some())
+        self.links.iter().any(|links| links.borrow().values().any(|link| link.stream().is_some()))
     }
 
     /// Adds the datacenters that `EVERYWHERE` pushes are waiting for to `error`, if it is that of such a push.
     pub(crate) fn name_missing_datacenters(&self, error: &mut PushError) {
         if let PushError::LevelNotReached { reached: AckLevel::Ordered, missing, .. } = error {
-            let links = self.links.borrow();
-            let names: BTreeSet<String> =
-                links.values().flat_map(|link| link.missing_datacenters()).collect();
+            let mut names = BTreeSet::new();
+            for links in self.links.iter() {
+                names.extend(links.borrow().values().flat_map(|link| link.missing_datacenters()));
+            }
             *missing = names.into_iter().collect();
         }
     }
 
-    /// Returns the link to `store`, if that is in this datacenter.
-    pub(crate) fn link(&self, store: NodeId) -> Option<Arc<Link>> {
-        self.links.borrow().get(&store).cloned()
+    /// Returns the link that carries `bucket` to `store`, if that is in this datacenter.
+    pub(crate) fn link(&self, store: NodeId, bucket: Bucket) -> Option<Arc<Link>> {
+        self.links_of(bucket).borrow().get(&store).cloned()
     }
 
-    /// Returns the throttle of each store that has been the last primary of one of `buckets`.
+    fn links_of(&self, bucket: Bucket) -> &watch::Receiver<Links> {
+        &self.links[usize::from(self.ctx.map.borrow().store_worker(bucket))]
+    }
+
+    /// Returns the throttle of each link that has last carried one of `buckets`.
     pub(crate) fn throttles(&self, buckets: impl Iterator<Item = Bucket>) -> Vec<Throttle> {
-        let choices = self.choices.locked();
-        let stores: BTreeSet<NodeId> =
-            buckets.filter_map(|bucket| Some(choices.get(&bucket)?.current?.0)).collect();
+        let (map, choices) = (self.ctx.map(), self.choices.locked());
+        let used: BTreeSet<(NodeId, u8)> = buckets
+            .filter_map(|bucket| Some((choices.get(&bucket)?.current?.0, map.store_worker(bucket))))
+            .collect();
         drop(choices);
-        stores.into_iter().filter_map(|store| Some(self.link(store)?.throttle().clone())).collect()
+        let mut throttles = Vec::new();
+        for (store, worker) in used {
+            throttles.extend(
+                self.links[usize::from(worker)].borrow().get(&store).map(|link| link.throttle().clone()),
+            );
+        }
+        throttles
     }
 
     /// Returns the primary of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
@@ -144,7 +141,7 @@ impl Primaries {
         let until = deadline.min(started + WAIT_MAX);
         loop {
             // Subscribe before reading the state, so that no change is missed.
-            let mut links = self.links.clone();
+            let mut links = self.links_of(bucket).clone();
             let mut watches: Vec<_> = links.borrow_and_update().values().map(|link| link.watch()).collect();
             watches.iter_mut().for_each(watch::Receiver::mark_unchanged);
             let (map, now) = (self.ctx.map(), Instant::now());
@@ -178,7 +175,7 @@ impl Primaries {
             return Ok(primary);
         };
         let stand_in = self.choices.locked().get(&bucket).and_then(|choice| choice.stand_in);
-        let link = stand_in.and_then(|store| self.link(store));
+        let link = stand_in.and_then(|store| self.link(store, bucket));
         let link = link.filter(|link| link.stream() == Some(stream) && !link.is_slow());
         Ok(link.map_or(primary, |link| Primary { link, stream }))
     }
@@ -216,7 +213,7 @@ impl Primaries {
     fn current(&self, bucket: Bucket) -> Option<Primary> {
         let (current, left_slow) =
             self.choices.locked().get(&bucket).map(|choice| (choice.current, choice.left_slow))?;
-        let ((node, version), links) = (current?, self.links.borrow());
+        let ((node, version), links) = (current?, self.links_of(bucket).borrow());
         let link = links.get(&node).filter(|link| !link.is_slow() && !has_recovered(&links, left_slow));
         let link = link.cloned().filter(|_| version == self.ctx.map().version)?;
         Some(Primary { stream: link.stream()?, link })
@@ -232,14 +229,19 @@ impl Primaries {
         if !search_all && choice.rejected_since.is_none() {
             let mut stores: Vec<NodeId> =
                 replicas_in(map, bucket, datacenter).iter().map(|node| node.id).collect();
-            stores.sort_by_key(|store| self.link(*store).is_some_and(|link| link.is_slow()));
+            stores.sort_by_key(|store| self.link(*store, bucket).is_some_and(|link| link.is_slow()));
             return stores;
         }
         let mut stores: Vec<NodeId> =
             holders_in(map, bucket, datacenter).iter().map(|(node, _)| node.id).collect();
         if search_all || choice.rejected_since.is_some_and(|since| now >= since + SEARCH_ALL_AFTER) {
-            let others: Vec<NodeId> =
-                self.links.borrow().keys().copied().filter(|store| !stores.contains(store)).collect();
+            let others: Vec<NodeId> = self
+                .links_of(bucket)
+                .borrow()
+                .keys()
+                .copied()
+                .filter(|store| !stores.contains(store))
+                .collect();
             stores.extend(others);
         }
         stores.sort_by_key(|store| choice.rejections.get(store).copied());
@@ -255,7 +257,7 @@ impl Primaries {
         candidates: &[NodeId],
         timed_out: bool,
     ) -> Option<Primary> {
-        let links = self.links.borrow().clone();
+        let links = self.links_of(bucket).borrow().clone();
         let ranked = || candidates.iter().filter_map(|store| links.get(store));
         let mut choices = self.choices.locked();
         let choice = choices.entry(bucket).or_default();
@@ -340,11 +342,29 @@ impl<'a> ReplicaSearch<'a> {
     }
 }
 
+/// Returns the links to `worker` of all local stores, which a task updates when the cluster map changes.
+fn follow_map(ctx: &NodeContext, worker: u8) -> watch::Receiver<Links> {
+    let (mut map, handover) = (ctx.map.clone(), Handover::default());
+    let first = Arc::new(update_links(ctx, &map.borrow_and_update(), worker, &Links::default(), &handover));
+    let (links_tx, links_rx) = watch::channel(first);
+    let watcher = ctx.clone();
+    ctx.process.spawn("stores", async move {
+        while map.changed().await.is_ok() {
+            let newest = map.borrow_and_update().clone();
+            let previous = links_tx.borrow().clone();
+            links_tx.send_replace(Arc::new(update_links(&watcher, &newest, worker, &previous, &handover)));
+        }
+        links_tx.closed().await;
+    });
+    links_rx
+}
+
 /// Returns a link for each store of this datacenter in either placement of `map`. Reuses the existing link if the store's address
 /// is unchanged.
 fn update_links(
     ctx: &NodeContext,
     map: &ClusterMap,
+    worker: u8,
     previous: &Links,
     handover: &Handover,
 ) -> BTreeMap<NodeId, Arc<Link>> {
@@ -352,7 +372,7 @@ fn update_links(
     stores
         .map(|store| {
             let kept = previous.get(&store.id).filter(|link| link.address() == store.address).cloned();
-            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(ctx, store, handover.clone()))))
+            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(ctx, store, worker, handover.clone()))))
         })
         .collect()
 }

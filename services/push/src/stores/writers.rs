@@ -9,7 +9,7 @@ use std::time::Duration;
 use lru::LruCache;
 use tokio::time::{Instant, timeout_at};
 use trunkline_ports::NodeContext;
-use trunkline_types::{MutexExt as _, NodeId, Role, TopicId};
+use trunkline_types::{Bucket, MutexExt as _, NodeId, Role, TopicId};
 
 use crate::error::{PushError, Rejection};
 use crate::metrics::Metrics;
@@ -47,7 +47,8 @@ pub(crate) struct Writers {
     primaries: Primaries,
     metrics: Metrics,
     by_partition: Mutex<LruCache<TopicId, Writer>>,
-    remote_links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    /// By store and worker.
+    remote_links: Mutex<BTreeMap<(NodeId, u8), Arc<Link>>>,
 }
 
 impl Writers {
@@ -78,7 +79,7 @@ impl Writers {
     async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Primary> {
         let Writer { store, won_at, used_at } = *self.by_partition.locked().get(&partition)?;
         let is_recent = used_at.elapsed() < IDLE_MAX && won_at.elapsed() < STAY_MAX;
-        let found = if is_recent { self.connect(store, deadline).await } else { None };
+        let found = if is_recent { self.connect(store, partition.bucket(), deadline).await } else { None };
         if found.is_none() {
             self.forget(partition, store);
         }
@@ -90,7 +91,7 @@ impl Writers {
         if let Some(writer) = self.by_partition.locked().get_mut(&partition) {
             writer.used_at = Instant::now();
         }
-        if self.primaries.link(store).is_none() {
+        if self.primaries.link(store, partition.bucket()).is_none() {
             self.metrics.record_remote_append();
         }
     }
@@ -118,8 +119,8 @@ impl Writers {
         }
     }
 
-    async fn connect(&self, store: NodeId, deadline: Instant) -> Option<Primary> {
-        let link = self.primaries.link(store).or_else(|| self.remote_link(store))?;
+    async fn connect(&self, store: NodeId, bucket: Bucket, deadline: Instant) -> Option<Primary> {
+        let link = self.primaries.link(store, bucket).or_else(|| self.remote_link(store, bucket))?;
         let (mut state, now) = (link.watch(), Instant::now());
         // Leave time for the local primary.
         let until = now + CONNECT_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
@@ -128,16 +129,16 @@ impl Writers {
     }
 
     /// Returns the link to a store of another datacenter, and closes those to stores that have left the cluster map.
-    fn remote_link(&self, store: NodeId) -> Option<Arc<Link>> {
+    fn remote_link(&self, store: NodeId, bucket: Bucket) -> Option<Arc<Link>> {
         let map = self.ctx.map();
         let find = |id: NodeId| map.members_of(Role::MessageStore).find(|node| node.id == id);
         let mut links = self.remote_links.locked();
-        links.retain(|id, link| find(*id).is_some_and(|node| node.address == link.address()));
-        let node = find(store)?;
+        links.retain(|(id, _), link| find(*id).is_some_and(|node| node.address == link.address()));
+        let (node, worker) = (find(store)?, map.store_worker(bucket));
         Some(
             links
-                .entry(store)
-                .or_insert_with(|| Arc::new(Link::start(&self.ctx, node, Handover::default())))
+                .entry((store, worker))
+                .or_insert_with(|| Arc::new(Link::start(&self.ctx, node, worker, Handover::default())))
                 .clone(),
         )
     }

@@ -98,7 +98,8 @@ impl Payloads {
                 self.chunks.retain(|key| key < from || key >= to);
             }
             Change::Put(ColumnFamily { name: PAYLOADS, .. }, record_key, value)
-                if chunk_keys(value).is_some_and(|mut keys| keys.all(|key| self.chunks.contains(&key))) =>
+                if chunk_keys(record_key, value)
+                    .is_some_and(|mut keys| keys.all(|key| self.chunks.contains(&key))) =>
             {
                 self.complete.insert(record_key.clone());
             }
@@ -107,9 +108,11 @@ impl Payloads {
     }
 }
 
-/// Returns the keys of all chunks that a row of `payloads` refers to.
-fn chunk_keys(row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
-    let number = row.get(..8)?.to_vec();
+/// Returns the keys of all chunks that the row of `payloads` with `record_key` refers to.
+fn chunk_keys(record_key: &[u8], row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
+    // With several workers, the worker's number precedes the log number and the sequence.
+    let worker = &record_key[..record_key.len().checked_sub(12)?];
+    let number = [worker, row.get(..8)?].concat();
     let payload = ChunkedPayload::decode(row.slice(8..)).ok()?;
     Some((0..payload.count()).map(move |chunk| [&number[..], &chunk.to_be_bytes()].concat().into()))
 }
@@ -212,7 +215,7 @@ async fn all_rows(disk: &dyn Storage, family: &'static str) -> Vec<(Bytes, Bytes
 /// Returns whether all chunks of the large record with this key are on the disk.
 async fn has_payload(disk: &MemoryStorage, record_key: &Bytes) -> bool {
     let row = disk.get(ColumnFamily::new(PAYLOADS), record_key.clone()).await.expect("a disk in memory");
-    let Some(keys) = row.as_ref().and_then(chunk_keys) else { return false };
+    let Some(keys) = row.as_ref().and_then(|row| chunk_keys(record_key, row)) else { return false };
     for key in keys {
         if disk.get(ColumnFamily::new(CHUNKS), key).await.expect("a disk in memory").is_none() {
             return false;

@@ -125,7 +125,7 @@ impl Run {
             for store in map.nodes_of(Role::MessageStore) {
                 found.extend(self.leftovers_of(&map, store).await);
                 let disk = self.cluster().disk(&store.name).reopen();
-                deleted.extend(deleted_data(store, &disk).await);
+                deleted.extend(deleted_data(&map, store, &disk).await);
             }
             if (missing.is_empty() && found.is_empty() && deleted.is_empty()) || Instant::now() >= until {
                 let violation =

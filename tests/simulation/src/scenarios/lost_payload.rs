@@ -68,7 +68,7 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
 async fn partial_payloads(cluster: &Cluster, stores: &[&Node]) -> Vec<String> {
     let mut found = Vec::new();
     for store in stores {
-        found.extend(deleted_data(store, cluster.disk(&store.name)).await);
+        found.extend(deleted_data(&cluster.map(), store, cluster.disk(&store.name)).await);
     }
     found
 }

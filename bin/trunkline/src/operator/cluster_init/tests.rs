@@ -38,6 +38,7 @@ impl Fixture {
             buckets: 256,
             ordering_groups: Some(4),
             position_groups: Some(4),
+            store_workers: None,
             datacenters: map.datacenters.clone(),
             nodes: nodes.collect(),
         };

@@ -25,7 +25,7 @@ use crate::disk::keys::{self, LogRow, SequenceRow};
 use crate::disk::rows::{self, RowScanner};
 use crate::error::StoreError;
 use crate::mailbox::input::{CatchUpInput, IndexSnapshot};
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::{RpcContext, Workers, first_request};
 use crate::state::StoreState;
 
 /// The maximum number of index rows per message. A row takes about 40 bytes.
@@ -101,13 +101,15 @@ pub(super) fn snapshot(
 
 /// Handles a `COPY_INDEX` call.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     mut requests: Receiver<CopyIndexRequest>,
     responses: Responder<CopyIndexResponse>,
 ) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
-    rpc.ctx.check_sender(request.envelope.as_ref())?;
+    workers.any().ctx.check_sender(request.envelope.as_ref())?;
     let group = convert::ordering_group(request.group)?;
+    // An ordering group has the bucket with its own number.
+    let rpc = workers.of_bucket(Bucket(group));
     let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));
     let buckets = request.buckets.iter().map(bucket).collect::<Result<BTreeSet<_>, _>>()?;
     let cursors = request.cursors.as_ref().map(Cursors::parse).transpose()?.unwrap_or_default();

@@ -29,7 +29,7 @@ use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::{CatchUpInput, CopiedRecords, ReplicationInput};
 use crate::read::cold;
 use crate::recovery::catchup::index_serve::pages;
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::{RpcContext, Workers, first_request};
 use crate::state::StoreState;
 
 /// Maximum number of logs that a store copies concurrently.
@@ -192,11 +192,12 @@ fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords
 
 /// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     mut requests: Receiver<CopyLogRequest>,
     responses: Responder<CopyLogResponse>,
 ) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
+    let rpc = workers.of_log(request.log);
     let caller = NodeId(rpc.ctx.check_sender(request.envelope.as_ref())?.node);
     let (log, mut from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
     let Some(location) = cold::locate(rpc, log).await? else { return Ok(()) };

@@ -17,6 +17,24 @@ const RATE_MIN: u64 = 1 << 20;
 /// Further ones are only counted, and are found again by the next pass.
 const RETRIES_MAX: usize = 65_536;
 
+/// Returns `item` as the state holds it. Its worker is in the highest byte of its position, which no log or payload reaches.
+pub(super) fn with_worker(item: Item, worker: u8) -> Item {
+    match item {
+        Item::Record { log, seq } => Item::Record { log, seq: seq | (u64::from(worker) << 56) },
+        Item::Chunk { payload, index } => Item::Chunk { payload, index: index | (u32::from(worker) << 24) },
+    }
+}
+
+/// The inverse of [`with_worker`].
+pub(super) fn split_worker(item: Item) -> (u8, Item) {
+    match item {
+        Item::Record { log, seq } => (seq.to_be_bytes()[0], Item::Record { log, seq: seq & (u64::MAX >> 8) }),
+        Item::Chunk { payload, index } => {
+            (index.to_be_bytes()[0], Item::Chunk { payload, index: index & (u32::MAX >> 8) })
+        }
+    }
+}
+
 /// The persistent state of the scrubber. Times are wall-clock milliseconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ScrubState {
@@ -189,6 +207,16 @@ mod tests {
     fn page(remaining_bytes: u64) -> Verified {
         let next = (remaining_bytes > 0).then(|| Bytes::from_static(b"next"));
         Verified { bytes: 4 * MIB, corrupt: Vec::new(), remaining_bytes, next }
+    }
+
+    #[test]
+    fn items_keep_their_worker() {
+        for item in
+            [Item::Record { log: u32::MAX, seq: 1 << 48 }, Item::Chunk { payload: u64::MAX, index: 1 << 20 }]
+        {
+            assert_eq!(with_worker(item, 0), item, "the rows of a store with one worker do not change");
+            assert_eq!(split_worker(with_worker(item, 255)), (255, item));
+        }
     }
 
     #[test]

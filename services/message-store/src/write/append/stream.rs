@@ -16,7 +16,7 @@ use crate::convert;
 use crate::error::StoreError;
 use crate::mailbox::input::{AppendFrame, AppendInput};
 use crate::mailbox::stream_queue::StreamRx;
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::{RpcContext, Workers, first_request};
 use crate::write::append::stopped::{Flow, StoppedFlows};
 
 /// A lower pressure is reported as none.
@@ -26,11 +26,12 @@ const PRESSURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves one push server's stream.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     mut requests: Receiver<AppendRequest>,
     responses: Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
+    let rpc = workers.named_by(first.hello);
     rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), ..AppendResponse::default() };
     send_response(&responses, &hello_response).await?;

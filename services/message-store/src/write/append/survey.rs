@@ -112,7 +112,7 @@ impl Surveys {
         let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
         let task = self.ctx.process.spawn("store-survey", async move {
             let (mut pending, mut responses, mut missing) =
-                (log_ends::ask(&ctx, &peers, &buckets), Vec::new(), needed);
+                (log_ends::ask(&ctx, &peers, handle.worker, &buckets), Vec::new(), needed);
             while missing > 0
                 && let Some(response) = pending.next().await
             {

@@ -22,7 +22,7 @@ use crate::error::{RepairError, StoreError};
 use crate::mailbox::input::{PayloadInput, PayloadLocation, ReadInput, ReplicationInput};
 use crate::read::cold;
 use crate::read::compacted::CompactedLog;
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::{RpcContext, Workers, first_request};
 
 /// A payload that is being served.
 pub(super) struct PayloadReader {
@@ -37,11 +37,16 @@ pub(super) struct PayloadReader {
 
 /// Handles a `READ_PAYLOAD` call.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     mut requests: Receiver<ReadPayloadRequest>,
     responses: Responder<ReadPayloadResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
+    let rpc = match &first.target {
+        Some(read_payload_request::Target::Record(address)) => workers.of_log(address.log),
+        Some(read_payload_request::Target::Message(address)) => workers.of_topic(address.topic_id),
+        None => workers.any(),
+    };
     let caller = NodeId(rpc.ctx.check_sender(first.hello.as_ref())?.node);
     let (mut reader, limited) = match first.target.ok_or(Malformed("target"))? {
         read_payload_request::Target::Record(RecordAddress { log, sequence }) => {

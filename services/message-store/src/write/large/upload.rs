@@ -17,7 +17,7 @@ use crate::disk::keys::PayloadNo;
 use crate::error::StoreError;
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::{AppendInput, PayloadInput, UploadHeader};
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::{RpcContext, Workers, first_request};
 use crate::write::large::serve::open_by_message;
 
 /// How long a complete upload waits for its record.
@@ -44,11 +44,12 @@ impl Drop for UploadGuard {
 
 /// Handles an `UPLOAD` call until the caller closes the stream. All errors occur before a record is appended.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     mut requests: Receiver<UploadRequest>,
     responses: Responder<UploadResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
+    let rpc = workers.of_topic(first.topic_id);
     rpc.ctx.check_sender(first.hello.as_ref())?;
     check_sizes(first.bytes, first.chunk_bytes)
         .map_err(|malformed| StoreError::from(malformed).not_stored())?;

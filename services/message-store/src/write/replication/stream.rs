@@ -20,7 +20,7 @@ use crate::error::{StoreError, TransferError};
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::ReplicationInput;
 use crate::mailbox::stream_queue::StreamRx;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, Workers};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -63,7 +63,10 @@ async fn replicate_once(
     node: NodeId,
     peer: &Peer,
 ) -> Result<(), TransferError> {
-    let hello = ReplicateRequest { hello: Some(ctx.envelope()), ..ReplicateRequest::default() };
+    let hello = ReplicateRequest {
+        hello: Some(ctx.envelope().for_store_worker(handle.worker)),
+        ..ReplicateRequest::default()
+    };
     let (outbound, inbound, first) = dialer.connect(peer, REPLICATE, &hello).await?;
     ctx.check_sender(first.hello.as_ref())?;
     let incarnation = expect_node(first.hello.as_ref(), node)?;
@@ -101,12 +104,12 @@ async fn receive_responses(
 
 /// Serves the source's side of a replication stream.
 pub(crate) async fn serve(
-    rpc: &RpcContext,
+    workers: &Workers,
     requests: Receiver<ReplicateRequest>,
     responses: Responder<ReplicateResponse>,
 ) -> Result<(), StoreError> {
-    let RpcContext { ctx, handle, .. } = rpc;
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
+    let RpcContext { ctx, handle, .. } = workers.named_by(first.hello);
     ctx.check_sender(first.hello.as_ref())?;
     let hello = first.hello.ok_or(Malformed("hello"))?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());

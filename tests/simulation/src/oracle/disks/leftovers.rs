@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trunkline_api::Message as _;
-use trunkline_message_store::JournaledStorage;
+use trunkline_message_store::{JournaledStorage, worker_rows};
 use trunkline_placement::is_replica;
+use trunkline_ports::Storage;
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
 use trunkline_wire::internal::StoredBatch;
@@ -35,8 +36,21 @@ const LOGS: &str = "logs";
 /// The row of `topics` for a deleted topic whose messages the store has purged.
 const PURGED_TOPIC: &[u8] = &[0, 0, 1, 0, 1, 0];
 
+fn rows_of_workers(map: &ClusterMap, disk: &MemoryStorage) -> Vec<Arc<dyn Storage>> {
+    let count = map.store_worker_count();
+    (0..count).map(|worker| worker_rows(Arc::new(disk.clone()), worker, count)).collect()
+}
+
 /// Describes the contents of deleted messages that `store` has not deleted from its storage (G24).
-pub async fn deleted_data(store: &Node, disk: &MemoryStorage) -> Vec<String> {
+pub async fn deleted_data(map: &ClusterMap, store: &Node, disk: &MemoryStorage) -> Vec<String> {
+    let mut found = Vec::new();
+    for rows in rows_of_workers(map, disk) {
+        found.extend(deleted_data_of_worker(store, &*rows).await);
+    }
+    found
+}
+
+async fn deleted_data_of_worker(store: &Node, disk: &dyn Storage) -> Vec<String> {
     let (topics, records) = (all_rows(disk, "topics").await, all_rows(disk, RECORDS).await);
     let purged = topics.iter().filter(|(_, row)| row[..] == *PURGED_TOPIC);
     let purged: BTreeSet<u64> =
@@ -62,9 +76,22 @@ pub async fn leftovers(
     disk: &MemoryStorage,
     must_reclaim: bool,
 ) -> Vec<String> {
+    let (mut found, is_unreclaimed) = (Vec::new(), must_reclaim && disk.reclaims() == 0);
+    for rows in rows_of_workers(map, disk) {
+        found.extend(leftovers_of_worker(map, store, rows, is_unreclaimed).await);
+    }
+    found
+}
+
+async fn leftovers_of_worker(
+    map: &ClusterMap,
+    store: &Node,
+    rows: Arc<dyn Storage>,
+    is_unreclaimed: bool,
+) -> Vec<String> {
     let is_foreign = |topic: u64| !is_replica(map, store.id, TopicId(topic).bucket());
-    let journaled =
-        JournaledStorage::open(Arc::new(disk.clone()), usize::MAX).await.expect("a disk in memory");
+    let (disk, journaled) =
+        (&*rows, JournaledStorage::open(rows.clone(), usize::MAX).await.expect("a disk in memory"));
     let mut counts = Vec::new();
     for family in BY_TOPIC {
         let rows = all_rows(&journaled, family).await;
@@ -100,7 +127,7 @@ pub async fn leftovers(
             ));
         }
     }
-    if must_reclaim && !dropped.is_empty() && disk.reclaims() == 0 {
+    if is_unreclaimed && !dropped.is_empty() {
         found.push(format!("{name} has dropped buckets, but has not reclaimed their space"));
     }
     found
