@@ -93,8 +93,6 @@ pub(super) struct Ledger {
     expired: IntervalSet,
     /// `None` until a copy waits, which keeps most subscriptions small.
     copies: Option<Box<WaitingCopies>>,
-    /// The waiting copies that the current step has acknowledged.
-    skipped_copies: Vec<MessageId>,
     /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
     finished_below: MessageId,
     /// [`DeliveryHistory::delay_changes`] for the deliveries that earlier dispatchers have left unacknowledged.
@@ -129,7 +127,6 @@ impl Ledger {
             expired_ranges: ExpiredRanges::default(),
             expired: IntervalSet::new(),
             copies: None,
-            skipped_copies: Vec::new(),
             finished_below: start_id,
             inherited_delay_changes: BTreeMap::new(),
         }
@@ -399,7 +396,7 @@ impl Ledger {
     /// Runs after every event. Returns the waiting copies that the event has acknowledged.
     pub(super) fn end_step(&mut self) -> Vec<MessageId> {
         self.finished_below = self.lowest();
-        std::mem::take(&mut self.skipped_copies)
+        self.copies.as_deref_mut().map_or_else(Vec::new, WaitingCopies::take_skipped)
     }
 
     /// Records the delivery of a message to the client of `pop`.
@@ -545,7 +542,7 @@ impl Ledger {
             copies.extend(self.take_copies(&(copy..copy + 1)));
             if !self.acks.is_acknowledged(copy) {
                 self.acknowledge_range(copy..copy + 1, now_ms);
-                self.skipped_copies.push(copy);
+                self.copies.get_or_insert_default().record_skipped(copy);
             }
         }
     }

@@ -11,9 +11,20 @@ pub(super) struct WaitingCopies {
     ids: BTreeSet<MessageId>,
     /// The same copies, as (previous message, copy).
     by_previous: BTreeSet<(MessageId, MessageId)>,
+    /// The copies that the current step has acknowledged.
+    skipped: Vec<MessageId>,
 }
 
 impl WaitingCopies {
+    pub(super) fn record_skipped(&mut self, copy: MessageId) {
+        self.skipped.push(copy);
+    }
+
+    /// Removes and returns the copies from [`Self::record_skipped`].
+    pub(super) fn take_skipped(&mut self) -> Vec<MessageId> {
+        std::mem::take(&mut self.skipped)
+    }
+
     pub(super) fn add(&mut self, copy: MessageId, previous: MessageId) {
         self.ids.insert(copy);
         self.by_previous.insert((previous, copy));
