@@ -49,6 +49,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// change of the placement.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 
+/// A tick that is this late makes the node measure the pressure on its CPU, for the status and the metrics.
+const LATE_TICK_MIN: Duration = Duration::from_millis(10);
+
 /// Runs all Raft groups of one node, and implements [`Consensus`]. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct RaftNode {
@@ -206,6 +209,10 @@ impl RaftNode {
                 () = tokio::time::sleep_until(next_at) => {}
             }
             has_stalled = next_at.elapsed() >= STALL_MIN;
+            if next_at.elapsed() >= LATE_TICK_MIN {
+                // A voter has no other use for the pressure, which is measured only while it is read.
+                ctx.load.pressure_on(trunkline_ports::Resource::Cpu);
+            }
         }
     }
 

@@ -52,6 +52,8 @@ mod tests {
     async fn tasks_queue_for_the_core_and_cause_pressure() {
         let process = SimulatedProcess::standalone(1);
         let (machine, start) = (Machine::start(&process, 10_000), Instant::now());
+        // Reading the pressure starts its measurement.
+        assert_eq!(machine.load.pressure_on(Resource::Cpu).percent, 0);
         let tasks = (0..100).map(|_| {
             let work = async {
                 for _ in 0..99 {
