@@ -110,7 +110,12 @@ async fn leader_with_a_stuck_disk_is_replaced() {
     drop(voters[0].group.propose(entry(1), within(1_000)).await);
     let successor = timeout(ms(13_000), leader(&voters[1..])).await.expect("the leader stops its heartbeats");
     propose(&voters[1 + successor], 2).await;
-    assert!(!voters[0].group.leadership().borrow().is_leader);
+    // The transfer can complete before the old leader's last acknowledgement is overdue.
+    let mut leadership = voters[0].group.leadership();
+    timeout(ms(2_000), leadership.wait_for(|own| !own.is_leader))
+        .await
+        .expect("it steps down")
+        .expect("it runs");
 }
 
 #[tokio::test(start_paused = true)]

@@ -183,8 +183,12 @@ async fn lookup_falls_back_to_replicas() {
 async fn unresponsive_replica_does_not_delay_lookup() {
     let cluster = Cluster::start().await;
     cluster.create_at_stores("orders").await;
+    cluster.create_at_stores("other").await;
     cluster.ranked("orders")[0].process.pause();
     cluster.voters().for_each(|voter| voter.process.pause());
+    sleep(3 * SECOND).await;
+    // The first append after a sibling's failure waits for the other datacenters' log ends.
+    cluster.push("other", AckLevel::None, TIMEOUT).await.expect("stored");
     sleep(3 * SECOND).await;
     let started = Instant::now();
     // A higher level would also wait for the paused store, or for the voters.
