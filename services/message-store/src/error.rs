@@ -144,6 +144,8 @@ pub(crate) enum StoreError {
 
     #[error("the caller did not read the append results fast enough")]
     SlowCaller,
+    #[error("the store has been paused for longer than the failure timeout")]
+    Paused,
     #[error(transparent)]
     Stream(#[from] StreamError),
     /// The error has occurred before any part of a push was written or replicated (I9).
@@ -197,6 +199,7 @@ impl From<StoreError> for Status {
             | E::WriteFailed(_)
             | E::RecordUnreadable
             | E::Stopped(_)
+            | E::Paused
             | E::SlowCaller => Self::unavailable(message),
             E::Stream(error) => error.into(),
             E::NotStored(error) => status::not_stored(&Self::from(*error)),

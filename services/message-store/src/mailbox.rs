@@ -168,58 +168,28 @@ const MESSAGE_TIMEOUTS_MAX: u32 = 8;
 /// The times distinguish a slow peer from a silent one. The streams update them directly, so heartbeats neither wake the worker
 /// nor wait in its queue. Clones share the times.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Contacts(Arc<Mutex<ContactTimes>>);
-
-#[derive(Debug, Default)]
-struct ContactTimes {
-    peers: BTreeMap<NodeId, Instant>,
-    /// The latest time in `peers`.
-    latest: Option<Instant>,
-    /// The number of isolations that have ended.
-    isolations: u64,
-}
-
-impl ContactTimes {
-    /// Includes an isolation that lasts at `now`. A push server gives up after the failure timeout, but it can have had its last
-    /// heartbeat one interval before the store's last contact.
-    fn isolations(&self, now: Instant) -> u64 {
-        let is_isolated = self.latest.is_some_and(|at| now > at + failure_timeout() - HEARTBEAT_INTERVAL);
-        self.isolations + u64::from(is_isolated)
-    }
-}
+pub(crate) struct Contacts(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
 impl Contacts {
     /// Notes that a message or a heartbeat of `peer` has arrived.
     pub(crate) fn record(&self, peer: NodeId) {
-        let (mut times, now) = (self.0.locked(), Instant::now());
-        times.isolations = times.isolations(now);
-        times.latest = Some(now);
-        times.peers.insert(peer, now);
+        self.0.locked().insert(peer, Instant::now());
     }
 
     /// Returns whether a heartbeat of `peer` is overdue.
     pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
-        self.0
-            .locked()
-            .peers
-            .get(&peer)
-            .is_none_or(|at| at.elapsed() > HEARTBEAT_INTERVAL + HEARTBEAT_DELAY_MAX)
+        self.0.locked().get(&peer).is_none_or(|at| at.elapsed() > HEARTBEAT_INTERVAL + HEARTBEAT_DELAY_MAX)
     }
 
     /// Returns whether `peer` has sent anything since this store started.
     pub(crate) fn is_known(&self, peer: NodeId) -> bool {
-        self.0.locked().peers.contains_key(&peer)
-    }
-
-    /// Returns how often this store has been paused or without any peer for so long that push servers may have left it.
-    pub(crate) fn isolations(&self) -> u64 {
-        self.0.locked().isolations(Instant::now())
+        self.0.locked().contains_key(&peer)
     }
 
     /// Returns when a wait for the records of `peer` times out. A large message on a slow link holds up the heartbeats
     /// behind it, but not those on the stream in the other direction. A new stream would send the same message again.
     pub(crate) fn deadline(&self, peer: NodeId, waiting_since: Instant) -> Instant {
-        let contact_at = self.0.locked().peers.get(&peer).map_or(waiting_since, |&at| at.max(waiting_since));
+        let contact_at = self.0.locked().get(&peer).map_or(waiting_since, |&at| at.max(waiting_since));
         (contact_at + failure_timeout()).min(waiting_since + failure_timeout() * MESSAGE_TIMEOUTS_MAX)
     }
 }
@@ -227,17 +197,6 @@ impl Contacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn isolation_counts_once_whichever_task_runs_first() {
-        let contacts = Contacts::default();
-        for (pause_ms, expected) in [(9_000, 0), (1_400, 0), (1_600, 1), (500, 1), (60_000, 2)] {
-            tokio::time::advance(Duration::from_millis(pause_ms)).await;
-            assert_eq!(contacts.isolations(), expected);
-            contacts.record(NodeId(pause_ms));
-            assert_eq!(contacts.isolations(), expected);
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn heartbeats_extend_a_wait_up_to_a_limit() {

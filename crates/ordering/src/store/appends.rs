@@ -104,6 +104,11 @@ impl<T: Copy + Ord> PendingAppends<T> {
         self.waiting.is_empty()
     }
 
+    /// Returns the pushes that are waiting for a response. One can occur more than once.
+    pub fn pushes(&self) -> impl Iterator<Item = T> {
+        self.waiting.iter().filter(|waiting| !waiting.done).map(|waiting| waiting.push)
+    }
+
     /// Returns `true` if a record before position `end` of the log is still waiting for a response.
     pub fn has_pending_below(&self, end: Sequence) -> bool {
         self.waiting.front().is_some_and(|first| first.start < end)

@@ -49,6 +49,8 @@ pub(crate) enum AppendInput {
     Opened { stream: u64, tx: StreamTx<AppendResponse> },
     /// Appends batches.
     Append(AppendFrame),
+    /// The push server of `stream` is still waiting for its results.
+    Heartbeat { stream: u64 },
     /// A survey has ended with these responses of other stores.
     Surveyed(Vec<(NodeId, Option<Vec<LogPrefix>>)>),
     /// Answers the survey of another store.

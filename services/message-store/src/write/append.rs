@@ -42,7 +42,6 @@ use crate::convert;
 use crate::disk::log_batch::LogBatch;
 use crate::error::StoreError;
 use crate::layout::Layout;
-use crate::mailbox::Contacts;
 use crate::mailbox::input::{AppendFrame, AppendInput};
 use crate::mailbox::stream_queue::StreamTx;
 use crate::metrics::Metrics;
@@ -74,6 +73,8 @@ struct AppendStream {
     /// Later records of that client stream would overtake the rejected one (I8).
     rejected: BTreeMap<Bucket, u64>,
     stopped: StoppedFlows,
+    /// When the last message arrived. `None` until the caller has shown that it sends heartbeats.
+    contact_at: Option<Duration>,
 }
 
 /// The primary's origin logs and the pushes that are waiting for results.
@@ -85,9 +86,6 @@ pub(crate) struct Primary {
     metrics: Metrics,
     logs: OriginLogs,
     surveys: Surveys,
-    contacts: Contacts,
-    /// The value of [`Contacts::isolations`] under which the streams were opened.
-    isolations: u64,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     /// A client stream is identified by its Append stream and its flow.
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
@@ -113,8 +111,6 @@ impl Primary {
             wan_linger: WanLinger::new(&ctx.batching),
             sibling_late_until: Duration::ZERO,
             logs: OriginLogs::new(ctx.clone(), buckets),
-            contacts: handle.contacts.clone(),
-            isolations: 0,
             surveys: Surveys::new(ctx.clone(), handle),
             ctx,
             shutdown,
@@ -139,16 +135,28 @@ impl Primary {
         payloads: &mut LargePayloads,
         input: AppendInput,
     ) {
-        self.close_streams_after_isolation(store);
         match input {
             AppendInput::Opened { stream, tx } => {
                 let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
-                self.streams.insert(stream, AppendStream { tx, results: Vec::new(), rejected, stopped });
+                self.streams.insert(
+                    stream,
+                    AppendStream { tx, results: Vec::new(), rejected, stopped, contact_at: None },
+                );
                 if self.foreign.count() > 0 {
                     self.streams_with_results.insert(stream);
                 }
             }
+            AppendInput::Heartbeat { stream } => {
+                if let Some(open) = self.streams.get_mut(&stream) {
+                    open.contact_at = Some(store.now());
+                }
+            }
             AppendInput::Append(frame) => {
+                if let Some(at) =
+                    self.streams.get_mut(&frame.stream).and_then(|open| open.contact_at.as_mut())
+                {
+                    *at = store.now();
+                }
                 if let Some(frame) = self.surveys.admit(store, frame) {
                     self.append(store, payloads, frame);
                 }
@@ -181,20 +189,16 @@ impl Primary {
         self.surveys.on_source(store, node, is_open);
     }
 
-    /// Closes the streams that were open before an isolation. Their push servers may have failed the batches that are still in
-    /// the sockets, and have continued through another store (I13).
-    fn close_streams_after_isolation(&mut self, store: &StoreState) {
-        let isolations = self.contacts.isolations();
-        if std::mem::replace(&mut self.isolations, isolations) != isolations
-            && !store.topology().peers().is_empty()
-        {
-            self.streams.clear();
-        }
-    }
-
     /// Keeps the records of failed pushes from the connecting follower `node`, if no other store has them (I13).
     pub(crate) fn before_follower_connects(&mut self, store: &mut StoreState, node: NodeId) {
-        self.close_streams_after_isolation(store);
+        // A push server that has fallen silent while it waits has failed its pushes, although its stream is still open here.
+        let silent_before = store.now().saturating_sub(self.ctx.process.failure_timeout());
+        for push in self.appends.values().flat_map(PendingAppends::pushes) {
+            let contact_at = self.streams.get(&push.stream).and_then(|open| open.contact_at);
+            if contact_at.is_some_and(|at| at < silent_before) {
+                self.streams.remove(&push.stream);
+            }
+        }
         self.expire_pushes(store.now());
         // A sibling that has stayed connected has received the records, even if it has not acknowledged them yet.
         let is_alone = |topology: &Topology, bucket: Bucket| {
@@ -637,7 +641,6 @@ impl Primary {
 
     /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
     pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
-        self.close_streams_after_isolation(store);
         self.delays.measure(store, wan_delay, &self.ctx.load);
         let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
         self.streams_with_results.retain(|id| {

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::AckLevel;
@@ -244,6 +245,8 @@ impl LinkTask {
         self.foreign_writes.store(0, Ordering::Relaxed);
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
+        // The first heartbeat shows the store that it can expect more while pushes are waiting.
+        let mut is_first_sweep = true;
         let has_wan = Batching::has_wan(&self.ctx.map());
         let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         loop {
@@ -263,6 +266,10 @@ impl LinkTask {
                 () = &mut sweep => {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
+                    let is_due = std::mem::take(&mut is_first_sweep) || !self.pending.is_empty();
+                    if is_due && outbound.ready().now_or_never().is_some() {
+                        outbound.send(&AppendRequest::default()).await?;
+                    }
                 }
                 next = next_append => {
                     let next = next?;
@@ -417,6 +424,11 @@ mod tests {
         }
         assert!(frames < APPENDS, "no append has waited in the queue");
         link.append(conditional).await;
-        assert_eq!(requests.next().await.unwrap().unwrap().batches[0].foreign_writes, 1);
+        let last = loop {
+            if let Some(tagged) = requests.next().await.unwrap().unwrap().batches.pop() {
+                break tagged;
+            }
+        };
+        assert_eq!(last.foreign_writes, 1);
     }
 }

@@ -33,6 +33,8 @@ pub enum Fault {
     SlowLink,
     /// Its store cannot reach any other.
     IsolatedStore,
+    /// Its store loses the other stores, and then its push server too.
+    UnreachableStore,
     /// Its store crashes before it has sent the record.
     CrashedStore,
     /// Its store is paused.
@@ -41,8 +43,14 @@ pub enum Fault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 5] =
-        [Self::Cut, Self::SlowLink, Self::IsolatedStore, Self::CrashedStore, Self::PausedStore];
+    pub const ALL: [Self; 6] = [
+        Self::Cut,
+        Self::SlowLink,
+        Self::IsolatedStore,
+        Self::UnreachableStore,
+        Self::CrashedStore,
+        Self::PausedStore,
+    ];
 }
 
 /// Panics if a connected datacenter accepts no write, or a stranded write is acknowledged.
@@ -59,17 +67,24 @@ pub(super) async fn run(setup: Setup, fault: Fault) -> Vec<String> {
     match fault {
         Fault::Cut => cluster.cut_off(home.name()),
         Fault::SlowLink => stores().for_each(|store| network.slow_one_way(&server, &store, TRANSIT)),
-        Fault::IsolatedStore | Fault::CrashedStore => {
+        Fault::IsolatedStore | Fault::UnreachableStore | Fault::CrashedStore => {
             stores().for_each(|store| network.cut(&Side::Node(primary.clone()), &store));
         }
         Fault::PausedStore => cluster.process(primary).expect("it is running").pause(),
     }
-    push(home, level, "failed").await.expect_err("a stranded write is not acknowledged");
+    let losing_the_server = async {
+        if fault == Fault::UnreachableStore {
+            sleep(Duration::from_secs(1)).await;
+            network.cut(&server, &Side::Node(primary.clone()));
+        }
+    };
+    let (result, ()) = tokio::join!(push(home, level, "failed"), losing_the_server);
+    result.expect_err("a stranded write is not acknowledged");
     match fault {
         Fault::Cut => findings.extend(check_rejection(home).await),
         Fault::IsolatedStore => network.cut(&server, &Side::Node(primary.clone())),
         Fault::CrashedStore => cluster.crash(primary),
-        Fault::SlowLink | Fault::PausedStore => {}
+        Fault::SlowLink | Fault::UnreachableStore | Fault::PausedStore => {}
     }
     for payload in ["paid", "shipped"] {
         eventually(TIMEOUT, "a later write", async || push(next, level, payload).await.ok()).await;
@@ -78,7 +93,7 @@ pub(super) async fn run(setup: Setup, fault: Fault) -> Vec<String> {
     match fault {
         Fault::CrashedStore => cluster.start_node(primary),
         Fault::PausedStore => cluster.process(primary).expect("it is running").resume(),
-        Fault::Cut | Fault::SlowLink | Fault::IsolatedStore => {}
+        Fault::Cut | Fault::SlowLink | Fault::IsolatedStore | Fault::UnreachableStore => {}
     }
     sleep(RECOVERY).await;
     for client in &clients {

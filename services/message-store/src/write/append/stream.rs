@@ -1,6 +1,7 @@
 //! The network side of an `Append` stream. Applies admission control, passes a push server's batches to the
 //! worker, and sends back the results.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -9,6 +10,7 @@ use trunkline_api::{Message as _, Status, status};
 use trunkline_ports::{Load, Pressure};
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Receiver, Responder};
+use trunkline_types::MutexExt as _;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::{AppendRequest, AppendResponse, AppendResult, TaggedBatch, append_result};
 
@@ -38,10 +40,28 @@ pub(crate) async fn serve(
     let (tx, mut rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
     rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
+    let silence = Silence(Mutex::new(Instant::now()));
     tokio::select! {
         biased;
-        ended = receive_appends(rpc, stream, first.batches, &mut requests, &responses) => ended,
-        ended = send_results(&rpc.ctx.load, &mut rx, &responses) => ended,
+        ended = receive_appends(rpc, stream, first.batches, &mut requests, &responses, &silence) => ended,
+        ended = send_results(&rpc.ctx.load, &mut rx, &responses, &silence) => ended,
+    }
+}
+
+/// The time since which the store has sent nothing on a stream.
+struct Silence(Mutex<Instant>);
+
+impl Silence {
+    /// Fails if the store was paused for so long that the push server has given up. That server has failed the batches that are
+    /// still in the socket, and has continued through another store (I13).
+    fn check(&self) -> Result<(), StoreError> {
+        if self.0.locked().elapsed() < failure_timeout() { Ok(()) } else { Err(StoreError::Paused) }
+    }
+
+    fn end(&self) -> Result<(), StoreError> {
+        self.check()?;
+        *self.0.locked() = Instant::now();
+        Ok(())
     }
 }
 
@@ -51,6 +71,7 @@ async fn receive_appends(
     first: Vec<TaggedBatch>,
     requests: &mut Receiver<AppendRequest>,
     responses: &Responder<AppendResponse>,
+    silence: &Silence,
 ) -> Result<(), StoreError> {
     let (mut batches, mut stopped) = (first, StoppedFlows::default());
     loop {
@@ -60,9 +81,11 @@ async fn receive_appends(
         if stopped.is_full() {
             return Err(StoreError::Overloaded("too many batches of this stream were rejected"));
         }
-        match requests.next().await? {
-            Some(request) => batches = request.batches,
-            None => return Ok(()),
+        let Some(request) = requests.next().await? else { return Ok(()) };
+        silence.check()?;
+        batches = request.batches;
+        if batches.is_empty() {
+            rpc.handle.send(AppendInput::Heartbeat { stream }).await?;
         }
     }
 }
@@ -138,6 +161,7 @@ async fn send_results(
     load: &Load,
     rx: &mut StreamRx<AppendResponse>,
     responses: &Responder<AppendResponse>,
+    silence: &Silence,
 ) -> Result<(), StoreError> {
     let mut has_pressure = false;
     loop {
@@ -150,6 +174,7 @@ async fn send_results(
             // Reading the pressure would keep an idle process measuring it.
             Err(_) => AppendResponse::default(),
         };
+        silence.end()?;
         has_pressure = response.pressure_percent > 0;
         send_response(responses, &AppendResponse { disk_slow: load.disk().is_slow(), ..response }).await?;
     }

@@ -23,13 +23,36 @@ use crate::state::StoreState;
 use crate::write::log_ends::{self, LogEnds};
 
 /// The questions of one survey.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Plan {
     peers: Vec<PeerStore>,
+    /// The stores of other datacenters, which are asked only if a store in `departed` does not respond.
+    remote: Vec<PeerStore>,
+    /// The local peers that are absent, but have been in contact.
+    departed: Vec<NodeId>,
     /// Empty for all buckets.
     buckets: Vec<Bucket>,
     /// The number of responses that complete the survey.
     needed: usize,
+}
+
+impl Plan {
+    async fn run(self, ctx: &NodeContext) -> Vec<LogEnds> {
+        let (mut pending, mut responses) = (log_ends::ask(ctx, &self.peers, &self.buckets), Vec::new());
+        let mut missing = self.needed;
+        while missing > 0
+            && let Some(response) = pending.next().await
+        {
+            missing -= usize::from(response.1.is_some());
+            responses.push(response);
+        }
+        let has_responded =
+            |node: &NodeId| responses.iter().any(|(from, ends)| from == node && ends.is_some());
+        if !self.departed.iter().all(has_responded) {
+            responses.extend(log_ends::ask(ctx, &self.remote, &self.buckets).collect::<Vec<_>>().await);
+        }
+        responses
+    }
 }
 
 /// The running survey, and the appends that wait for one. Their permits bound the queue.
@@ -104,23 +127,14 @@ impl Surveys {
         if !store.layout.map.features.allows_version_2() {
             return false;
         }
-        let Plan { peers, buckets, needed } =
-            self.plan_for_all(store).unwrap_or_else(|| self.plan_for_frames(store));
-        if peers.is_empty() {
+        let plan = self.plan_for_all(store).unwrap_or_else(|| self.plan_for_frames(store));
+        if plan.peers.is_empty() && plan.remote.is_empty() {
             return false;
         }
         let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
         let task = self.ctx.process.spawn("store-survey", async move {
-            let (mut pending, mut responses, mut missing) =
-                (log_ends::ask(&ctx, &peers, handle.worker, &buckets), Vec::new(), needed);
-            while missing > 0
-                && let Some(response) = pending.next().await
-            {
-                missing -= usize::from(response.1.is_some());
-                responses.push(response);
-            }
             // The worker may have stopped.
-            let _ = handle.send(AppendInput::Surveyed(responses)).await;
+            let _ = handle.send(AppendInput::Surveyed(plan.run(&ctx).await)).await;
         });
         self.running = Some((task.abort_on_drop(), self.waiting.len()));
         true
@@ -134,16 +148,18 @@ impl Surveys {
         if self.absent_at_last.as_ref() == Some(&absent) {
             return None;
         }
+        let departed: Vec<NodeId> = absent.iter().copied().filter(|&node| contacts.is_known(node)).collect();
         let is_asked = |peer: &&PeerStore| {
             if peer.is_local {
                 self.may_respond(peer.node)
             } else {
-                !absent.is_empty() && !contacts.is_silent(peer.node)
+                !departed.is_empty() && !contacts.is_silent(peer.node)
             }
         };
-        let peers: Vec<PeerStore> = all.iter().filter(is_asked).cloned().collect();
+        let (peers, remote): (Vec<PeerStore>, _) =
+            all.iter().filter(is_asked).cloned().partition(|peer| peer.is_local);
         self.absent_at_last = Some(absent);
-        Some(Plan { needed: peers.len(), peers, buckets: Vec::new() })
+        Some(Plan { needed: peers.len(), peers, remote, departed, buckets: Vec::new() })
     }
 
     /// Returns the survey of the waiting frames' buckets that have more than two local holders.
@@ -166,7 +182,12 @@ impl Surveys {
         let asked = stores.iter().filter(|&&node| self.may_respond(node));
         let peers = asked.filter_map(|&node| topology.peer(node)).cloned().collect();
         // An acknowledged record is on two stores, so one response may be missing.
-        Plan { peers, buckets: buckets.into_iter().collect(), needed: stores.len().saturating_sub(1) }
+        Plan {
+            peers,
+            buckets: buckets.into_iter().collect(),
+            needed: stores.len().saturating_sub(1),
+            ..Plan::default()
+        }
     }
 
     /// Returns whether appends wait for a local peer. One that has never been in contact may just have started.

@@ -321,7 +321,9 @@ impl Cluster {
             let mut pusher = self.pusher(store).await;
             pusher.send(topic, bodies, AckLevel::Local).await;
             while stored.len() < bodies.len() {
-                for (tag, kind) in pusher.results(1).await {
+                // A store closes its streams when it drops the records of failed pushes.
+                let Ok(results) = pusher.try_results(1).await else { return };
+                for (tag, kind) in results {
                     assert!(matches!(kind, Kind::Stored(_)), "{kind:?}");
                     stored.push(usize::try_from(tag).unwrap() - 1);
                 }
@@ -610,14 +612,17 @@ impl Pusher {
 
     /// Waits for at least `count` results, and returns them with their tags.
     pub(crate) async fn results(&mut self, count: usize) -> Vec<(u64, Kind)> {
+        self.try_results(count).await.unwrap()
+    }
+
+    async fn try_results(&mut self, count: usize) -> Result<Vec<(u64, Kind)>, Status> {
         let mut results = Vec::new();
         while results.len() < count {
-            let next =
-                tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result").unwrap().unwrap();
+            let next = tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result")?.unwrap();
             self.foreign_writes = next.foreign_writes.max(self.foreign_writes);
             results.extend(next.results.into_iter().map(|result| (result.tag, result.kind.unwrap())));
         }
-        results
+        Ok(results)
     }
 
     /// Pushes at LOCAL and waits for all results.
