@@ -21,8 +21,9 @@ use trunkline_types::{MutexExt as _, RateLimiter};
 /// The rejections per second that a server returns without a delay, and for how long it can save them up.
 const FREE_PER_SECOND: u64 = 100;
 const BURST: Duration = Duration::from_secs(2);
-/// The longest hold. It is also at most half of the call's remaining time.
-const HOLD_MAX: Duration = Duration::from_secs(5);
+/// The longest hold of a repeated request. A new one gets half of it, which is below the default timeouts of HTTP clients. A hold
+/// also leaves a fifth of the call's remaining time.
+const HOLD_MAX: Duration = Duration::from_secs(8);
 /// A call counts as at least this many bytes. With the defaults, held calls thus leave two thirds of the listener's slots.
 const CALL_BYTES_MIN: usize = 8 << 10;
 
@@ -93,7 +94,8 @@ impl Rejections {
             return;
         }
         let (now, principal) = (Instant::now(), caller.principal_tag().map_or(0, NonZeroU64::get));
-        let wait = self.take_turn(HOLD_MAX.min(deadline.saturating_duration_since(now) / 2), now);
+        let hold_max = if is_repeated { HOLD_MAX } else { HOLD_MAX / 2 };
+        let wait = self.take_turn(hold_max.min(deadline.saturating_duration_since(now) * 4 / 5), now);
         if !wait.is_zero()
             && let Some(_held) = self.held_bytes.try_reserve(principal, request.bytes.max(CALL_BYTES_MIN))
         {
@@ -135,11 +137,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_frequent_rejections_are_held_and_never_beyond_half_of_their_time() {
-        for (timeout_seconds, longest) in [(60, HOLD_MAX), (2, Duration::from_secs(1))] {
+    async fn only_frequent_rejections_are_held_and_never_until_their_deadline() {
+        for (timeout_seconds, longest) in [(60, HOLD_MAX), (5, Duration::from_secs(4))] {
             let holds = holds(64 << 20, 10, timeout_seconds).await;
             assert!(holds[..200].iter().all(Duration::is_zero));
-            assert!(holds[700..].iter().all(|hold| (longest * 3 / 4..=longest).contains(hold)));
+            assert!(holds[850..].iter().all(|hold| (longest * 3 / 4..=longest).contains(hold)));
         }
     }
 
