@@ -37,8 +37,9 @@ struct Plan {
 }
 
 impl Plan {
-    async fn run(self, ctx: &NodeContext) -> Vec<LogEnds> {
-        let (mut pending, mut responses) = (log_ends::ask(ctx, &self.peers, &self.buckets), Vec::new());
+    async fn run(self, ctx: &NodeContext, worker: u8) -> Vec<LogEnds> {
+        let (mut pending, mut responses) =
+            (log_ends::ask(ctx, &self.peers, worker, &self.buckets), Vec::new());
         let mut missing = self.needed;
         while missing > 0
             && let Some(response) = pending.next().await
@@ -49,7 +50,8 @@ impl Plan {
         let has_responded =
             |node: &NodeId| responses.iter().any(|(from, ends)| from == node && ends.is_some());
         if !self.departed.iter().all(has_responded) {
-            responses.extend(log_ends::ask(ctx, &self.remote, &self.buckets).collect::<Vec<_>>().await);
+            responses
+                .extend(log_ends::ask(ctx, &self.remote, worker, &self.buckets).collect::<Vec<_>>().await);
         }
         responses
     }
@@ -134,7 +136,7 @@ impl Surveys {
         let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
         let task = self.ctx.process.spawn("store-survey", async move {
             // The worker may have stopped.
-            let _ = handle.send(AppendInput::Surveyed(plan.run(&ctx).await)).await;
+            let _ = handle.send(AppendInput::Surveyed(plan.run(&ctx, handle.worker).await)).await;
         });
         self.running = Some((task.abort_on_drop(), self.waiting.len()));
         true
