@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use smallvec::SmallVec;
 use trunkline_api::Message as _;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::{Storage, StorageError};
@@ -19,7 +20,7 @@ pub(crate) struct Selection<'a> {
     batch: Cow<'a, LogBatch>,
     ids: Range<MessageId>,
     /// As in [`SelectedBatch::ranges`].
-    ranges: Vec<u32>,
+    ranges: SmallVec<[u32; 2]>,
 }
 
 impl<'a> Selection<'a> {
@@ -31,7 +32,7 @@ impl<'a> Selection<'a> {
         ids: Range<MessageId>,
         find: impl Fn(MessageId) -> Option<IndexRun>,
     ) -> Option<Self> {
-        let mut selection = Self { log, batch, ids: ids.start..ids.start, ranges: Vec::new() };
+        let mut selection = Self { log, batch, ids: ids.start..ids.start, ranges: SmallVec::new() };
         selection.extend(ids.end, find);
         (!selection.ranges.is_empty()).then_some(selection)
     }
@@ -93,7 +94,7 @@ impl<'a> Selection<'a> {
 
 impl From<Selection<'_>> for SelectedBatch {
     fn from(selection: Selection<'_>) -> Self {
-        Self { batch: Some(selection.batch.into_owned().stored), ranges: selection.ranges }
+        Self { batch: Some(selection.batch.into_owned().stored), ranges: selection.ranges.into_vec() }
     }
 }
 
@@ -183,7 +184,7 @@ mod tests {
             let mut index = IndexPage::new(&storage, TOPIC, MessageId(end), runs()[..2].to_vec());
             let selection = index.select(LogNo(1), batch.clone(), MessageId(from)).await.unwrap();
             let found = selection
-                .map(|found| (found.ranges.clone(), found.end().0, found.stored_bytes(|id| index.find(id))));
+                .map(|found| (found.ranges.to_vec(), found.end().0, found.stored_bytes(|id| index.find(id))));
             assert_eq!(found, expected, "from {from}");
         }
     }

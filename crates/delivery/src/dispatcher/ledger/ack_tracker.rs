@@ -184,7 +184,10 @@ impl AckTracker {
     }
 
     pub(super) fn acknowledge(&mut self, range: Range<MessageId>, now_ms: u64) {
-        for new in self.acknowledged.missing(MessageId::raw_range(&range)) {
+        let mut rest = MessageId::raw_range(&range);
+        loop {
+            let Some(new) = self.acknowledged.gaps(rest.clone()).next() else { return };
+            rest.start = new.end;
             self.start_timer(now_ms);
             self.counts.extract_if(MessageId::range(new.clone()), |_, _| true).for_each(drop);
             self.acknowledged_count += self.acknowledged.insert(new.clone());
