@@ -39,8 +39,8 @@ pub use listener::{
     Accept, Accepted, BindError, BoundSocket, BoundSockets, Listener, ListenerKind, Page, Pages, Visitor,
     raise_open_files_limit,
 };
-pub use routes::Routes;
-pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket};
+pub use routes::{Routes, is_starting};
+pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket, is_tls_failure};
 pub use wan::{Wan, WanBytes};
 pub use wan_dialer::WanDialer;
 pub use webhooks::TcpWebhooks;

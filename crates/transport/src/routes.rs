@@ -9,6 +9,13 @@ use trunkline_api::status::{self, reason};
 use trunkline_rpc::http_api::HttpApi;
 use trunkline_rpc::{Route, Router};
 
+const STARTING: &str = "the node is starting";
+
+/// Returns whether `error` is that of a node that listens, but does not serve the method yet.
+pub fn is_starting(error: &Status) -> bool {
+    error.message() == STARTING
+}
+
 /// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
 /// the node has finished starting. Clones share the table.
 ///
@@ -110,7 +117,7 @@ impl Routes {
             Some(route) => Ok(route.clone()),
             None if table.complete => Err(Status::unimplemented(format!("{path} is not served here"))),
             None => {
-                let starting = status::unavailable(reason::UNREACHABLE, "the node is starting");
+                let starting = status::unavailable(reason::UNREACHABLE, STARTING);
                 Err(status::not_stored(&starting))
             }
         }

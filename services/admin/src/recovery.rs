@@ -20,18 +20,18 @@ use trunkline_api::{Code, Message, Status};
 use trunkline_cluster::map_sync;
 use trunkline_placement::all_voters;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_transport::{is_starting, is_tls_failure};
 use trunkline_types::recovery::{RecoveryNumber, SKIPPED_IDS};
 use trunkline_types::{ClusterMap, DatacenterName, GroupId, GroupKind, Node, Role};
 use trunkline_wire::internal::recovery_service::{INSPECT_GROUP, RECOVER_GROUP};
 use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::{
-    GetMapRequest, InspectGroupRequest, InspectGroupResponse, PollStoreRequest, PollStoreResponse,
-    RecoverGroupRequest, node_service,
+    GetMapRequest, GetStatusRequest, InspectGroupRequest, InspectGroupResponse, PollStoreRequest,
+    PollStoreResponse, RecoverGroupRequest, node_service,
 };
 
 use crate::change::cluster_id;
 use crate::fan_out::query_nodes;
-use crate::node_query::{NodeInfo, query_node};
 use crate::state::{AdminState, rejected};
 
 /// Timeout of a request to a surviving node.
@@ -144,12 +144,11 @@ struct Recovery<'a> {
 impl<'a> Recovery<'a> {
     /// Fails if a node responds that is a member of `current`, and that the recovery would retire.
     async fn check_lost_nodes(&self, current: &ClusterMap) -> Result<(), Status> {
-        let until = Instant::now() + LOST_TIMEOUT;
         let lost = current.members().filter(|node| self.map.member(node.id).is_none());
-        let queries = lost.map(|node| query_node(&self.state.network, NodeInfo::from(node), until));
-        match join_all(queries).await.into_iter().find(|node| node.error.is_empty()) {
-            Some(node) => Err(rejected(format!(
-                "{} responds, so its datacenter is not lost. A recovery is only for a cluster that cannot regain its quorum; \
+        let queries = lost.map(|node| async move { Some((node, sign_of_life(self.state, node).await?)) });
+        match join_all(queries).await.into_iter().flatten().next() {
+            Some((node, sign)) => Err(rejected(format!(
+                "{} {sign}, so its datacenter is not lost. A recovery is only for a cluster that cannot regain its quorum; \
                  see `trunkline status`. To give up that datacenter, stop all its nodes first",
                 node.name
             ))),
@@ -303,6 +302,20 @@ impl<'a> Recovery<'a> {
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
+    }
+}
+
+/// Describes the response that shows that `node` may run. Returns `None` if nothing responds, or another node does.
+async fn sign_of_life(state: &AdminState, node: &Node) -> Option<String> {
+    let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+    let options = CallOptions::until(Instant::now() + LOST_TIMEOUT);
+    match state.network.call(&peer, node_service::GET_STATUS, &GetStatusRequest::default(), options).await {
+        Ok(status) => (status.node == node.id.0).then(|| "responds".to_owned()),
+        Err(error) => {
+            let is_denied = matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied);
+            (is_denied || is_tls_failure(&error) || is_starting(&error))
+                .then(|| format!("responds with an error ({})", error.message()))
+        }
     }
 }
 
