@@ -35,6 +35,7 @@ use trunkline_api::v1::{self, backup_service};
 use trunkline_api::{Code, Status};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 use trunkline_types::limits::PEER_NUMBER_MAX;
+use trunkline_types::recovery::is_skipped_range;
 use trunkline_types::releases::{Cutoff, DueKey};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, FeatureVersion, MessageId};
 
@@ -800,7 +801,8 @@ fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     if base.last_id > index.last_id || base.topic.name != index.topic.name {
         return;
     }
-    if index.removed_ids > base.removed_ids {
+    // After a recovery, `base` can have IDs that the survivor has skipped, and whose messages now have other IDs.
+    if index.removed_ids > base.removed_ids || is_skipped_range(index.last_id - base.last_id) {
         return;
     }
     index.first_id = index.first_id.max(base.first_id);
