@@ -7,6 +7,7 @@
 //! - [`datacenter`]: whether a datacenter is part of the cluster.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`pattern`]: the regular expressions with which clients select names.
+//! - [`rounds`]: lets equal requests share an expensive result.
 //! - [`append`]: the client side of the stores' append protocol.
 
 pub mod access;
@@ -14,5 +15,6 @@ pub mod append;
 pub mod datacenter;
 pub mod guard;
 pub mod pattern;
+pub mod rounds;
 pub mod storage_quotas;
 pub mod topics;

@@ -1,6 +1,7 @@
 //! Implements `AdminService.Status` and `AdminService.GetSlos` by querying all nodes concurrently.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -30,9 +31,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the cluster's problems and the status of every node. Concurrent calls share the work, which grows with the
 /// number of topics and subscriptions.
 pub(crate) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
-    // With less time, running nodes could seem not to respond.
-    let wait_until = respond_by(deadline).checked_sub(NODE_TIMEOUT).unwrap_or_else(Instant::now);
-    state.status_rounds.share(wait_until, Box::pin(query_status(state, deadline))).await
+    let query = Box::pin(async { Ok::<_, Infallible>(query_status(state, deadline).await) });
+    let Ok(status) = state.status_rounds.share((), deadline, query).await;
+    status
 }
 
 async fn query_status(state: &AdminState, deadline: Instant) -> StatusResponse {

@@ -6,7 +6,6 @@
 //!   new ones.
 //! - `recovery`: continues a cluster in its surviving datacenters.
 //! - `access_service`: grants, quotas and revocations. `stopped` finds the webhooks that a revocation stops.
-//! - `rounds`: lets concurrent requests for the status share one.
 //! - `state`: the ports of the handlers, and the kinds of declarations.
 //! - `map_voters` and `node_query`: calls to the voters of group 0, and to one node.
 
@@ -18,7 +17,6 @@ mod fan_out;
 mod map_voters;
 mod node_query;
 mod recovery;
-mod rounds;
 mod state;
 mod stopped;
 
@@ -29,7 +27,6 @@ use trunkline_ports::services::{AccessService, AdminService};
 use trunkline_rpc::{Handler, Router};
 
 pub use self::node_query::{NodeInfo, check_identity, is_in_map, query_node};
-pub use self::rounds::Rounds;
 pub use self::state::{AdminState, DevControls};
 
 /// Returns the handlers of `AdminService` and `AccessService`.

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::admin_v1::StatusResponse;
 use trunkline_api::status::failed_precondition;
+use trunkline_frontend::rounds::Rounds;
 use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network, PauseDetector};
 use trunkline_transport::Wan;
 use trunkline_types::access::Permission;
@@ -15,7 +16,6 @@ use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Supported
 use trunkline_wire::internal::Envelope;
 
 use crate::node_query::NodeInfo;
-use crate::rounds::Rounds;
 
 /// Controls a process that runs all nodes of a cluster. Only `trunkline dev` implements this.
 pub trait DevControls: Send + Sync + 'static {
@@ -48,7 +48,7 @@ pub struct AdminState {
     /// Set only in `trunkline dev`.
     pub controls: Option<Arc<dyn DevControls>>,
     /// Shares the status between concurrent requests.
-    pub status_rounds: Rounds<StatusResponse>,
+    pub status_rounds: Rounds<(), StatusResponse>,
 }
 
 impl AdminState {

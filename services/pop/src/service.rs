@@ -13,12 +13,13 @@ use tokio::time::Instant;
 use trunkline_api::{Message, v1};
 use trunkline_delivery::dispatcher::{ClientReport, Nack, NackKind};
 use trunkline_delivery::token::Token;
+use trunkline_frontend::rounds::{Rounds, SHARED_PAGE_SIZE_MIN};
 use trunkline_ports::services::PopService;
 use trunkline_rpc::declaration::{new_subscription_target, subscription_target};
 use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Caller, Declaration, Limits, Needs, Receiver,
 };
-use trunkline_types::access::Permission;
+use trunkline_types::access::{NamePattern, Permission};
 use trunkline_types::{ConsumerName, TopicName};
 
 use crate::calls::access::Allowance;
@@ -56,6 +57,8 @@ pub(crate) struct PopServer {
     consumer: ConsumeHandler,
     creation: SubscribeHandler,
     subscriptions: SubscriptionHandler,
+    /// By the topics that the caller may see, and the encoded request.
+    listings: Rounds<(Vec<NamePattern>, Vec<u8>), v1::ListSubscriptionsResponse>,
     administration: SubscriptionAdmin,
     reader: Arc<ReadHandler>,
     keys: KeyHandler,
@@ -85,6 +88,7 @@ impl PopServer {
                 dispatch: dispatch.clone(),
                 lag_scans,
             },
+            listings: Rounds::default(),
             administration: SubscriptionAdmin { shared: shared.clone(), dispatch: dispatch.clone() },
             keys: KeyHandler { shared: shared.clone(), reader: reader.clone() },
             fetcher: FetchHandler { shared: shared.clone() },
@@ -377,8 +381,9 @@ impl PopService for PopServer {
         request: v1::ListSubscriptionsRequest,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let (size, after) = validate::page(&request)?;
+        let patterns = self.shared.access.subscription_topics(&context.caller)?;
         let list = ListQuery {
-            patterns: &self.shared.access.subscription_topics(&context.caller)?,
+            patterns: &patterns,
             topic: &request.topic,
             consumer: &request.consumer,
             size,
@@ -387,10 +392,19 @@ impl PopService for PopServer {
             by_severity: request.order_by_severity,
             partial_names: request.partial_names,
         };
-        let page = if request.order_by_lag || request.order_by_severity {
-            self.subscriptions.list_ranked(list, validate::deadline(&context)).await?
+        let (deadline, is_ranked) =
+            (validate::deadline(&context), request.order_by_lag || request.order_by_severity);
+        let page = Box::pin(async move {
+            if is_ranked {
+                self.subscriptions.list_ranked(list, deadline).await
+            } else {
+                self.subscriptions.list(list, deadline).await
+            }
+        });
+        let page = if size < SHARED_PAGE_SIZE_MIN {
+            page.await?
         } else {
-            self.subscriptions.list(list, validate::deadline(&context)).await?
+            self.listings.share((patterns.clone(), request.encode_to_vec()), deadline, page).await?
         };
         Ok(v1::ListSubscriptionsResponse {
             cut_off: self.shared.topics.client().is_cut_off_from_any(),

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{AckLevel, Message};
+use trunkline_api::v1::{AckLevel, ListTopicsResponse, Message};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_frontend::access::{Authorizer, QuotaTracker};
+use trunkline_frontend::rounds::Rounds;
 use trunkline_frontend::storage_quotas::StorageQuotas;
 use trunkline_frontend::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::{NodeContext, Resource};
 use trunkline_rpc::Caller;
 use trunkline_rpc::data_access::Amount;
+use trunkline_types::access::NamePattern;
 use trunkline_types::limits::STRANDED_AFTER;
 use trunkline_types::{NodeId, Partition, TopicId, TopicName};
 
@@ -59,6 +61,8 @@ pub(crate) struct PushContext {
     pub(crate) replicas: Replicas,
     pub(crate) metrics: Metrics,
     pub(crate) started_at: Instant,
+    /// The pages of `ListTopics`, by the topics that the caller may see and the encoded request.
+    pub(crate) listings: Rounds<(Vec<NamePattern>, Vec<u8>), ListTopicsResponse>,
 }
 
 /// The way to retry after a failed append or upload.

@@ -93,6 +93,7 @@ pub fn start(
         let storage = StorageQuotas::start(&ctx);
         let metrics = Metrics::new(metrics, storage.clone());
         let context = Arc::new(PushContext {
+            listings: Default::default(),
             writers: Writers::new(ctx.clone(), primaries.clone(), metrics.clone()),
             capacity: Capacity::new(&options),
             rejections: Rejections::new(ctx.process.clone(), options.inflight_bytes_max.as_usize()),

@@ -20,6 +20,7 @@ use trunkline_api::v1::{
 use trunkline_api::{Message as _, Status, partitions};
 use trunkline_cluster::keys::ValueSearch;
 use trunkline_cluster::respond_by;
+use trunkline_frontend::rounds::SHARED_PAGE_SIZE_MIN;
 use trunkline_ports::services::TopicService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
@@ -43,6 +44,47 @@ const TOKEN_VERSION: char = '1';
 pub(crate) struct TopicHandlers(pub(crate) Arc<PushContext>);
 
 impl TopicHandlers {
+    /// Returns the first `size` of the `visible` topics that `request` selects and that sort after `after`.
+    async fn list_page(
+        &self,
+        visible: Vec<NamePattern>,
+        request: &ListTopicsRequest,
+        after: &str,
+        size: usize,
+        until: Instant,
+    ) -> Result<ListTopicsResponse, Status> {
+        let mut parts = Vec::new();
+        // The patterns are sorted and do not overlap, so each has only names that sort after those of the previous one.
+        for pattern in patterns_to_list(visible, &request.prefix, after) {
+            parts.extend(self.list_groups(&pattern, after, size, request.consistent, until).await?);
+            let count: usize = parts.iter().map(|part| part.topics.len()).sum();
+            if count > size || parts.iter().any(|part| part.more) {
+                break;
+            }
+        }
+        if parts.is_empty() {
+            let now = UNIX_EPOCH + Duration::from_millis(self.0.node.process.wall_clock_ms());
+            return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
+        }
+        let cut_off = self.0.topics.client().is_cut_off_from_any();
+        let mut page = ListTopicsResponse { cut_off, ..merge(parts, size) };
+        // As in `GetTopic`, a search that finds nothing proves no absence here.
+        if page.topics.is_empty()
+            && after.is_empty()
+            && TopicName::new(request.prefix.as_str())
+                .is_ok_and(|name| self.0.topics.client().is_cut_off(&name))
+        {
+            let message =
+                "this datacenter is cut off from the others, and may lack new topics; use another datacenter";
+            return Err(unavailable(reason::CUT_OFF, message));
+        }
+        if request.with_stats {
+            limit_partitions(&mut page);
+            page.stats = stores::stats(self.0.topics.client(), &page.topics, until).await;
+        }
+        Ok(page)
+    }
+
     /// Returns, from each ordering group, up to `size` topics whose names match `pattern` and sort after `after`.
     async fn list_groups(
         &self,
@@ -117,7 +159,7 @@ impl TopicService for TopicHandlers {
                 "{caller} has no permission on any topic; see `trunkline acl grant`"
             )));
         }
-        let (until, mut parts) = (respond_by(call.deadline), Vec::new());
+        let until = respond_by(call.deadline);
         if let topic_id @ 1.. = request.topic_id {
             let name = self.0.topics.resolve_id(TopicId(topic_id), request.consistent, until).await?;
             if name.as_ref().is_some_and(|name| !visible.iter().any(|pattern| pattern.matches(name.as_str())))
@@ -131,35 +173,14 @@ impl TopicService for TopicHandlers {
             let topic = name.map(|name| Topic { name: name.to_string(), topic_id, options: None });
             return Ok(ListTopicsResponse { topics: Vec::from_iter(topic), ..ListTopicsResponse::default() });
         }
-        // The patterns are sorted and do not overlap, so each has only names that sort after those of the previous one.
-        for pattern in patterns_to_list(visible, &request.prefix, &after) {
-            parts.extend(self.list_groups(&pattern, &after, size, request.consistent, until).await?);
-            let count: usize = parts.iter().map(|part| part.topics.len()).sum();
-            if count > size || parts.iter().any(|part| part.more) {
-                break;
-            }
+        if size < SHARED_PAGE_SIZE_MIN {
+            return self.list_page(visible, &request, &after, size, until).await;
         }
-        if parts.is_empty() {
-            let now = UNIX_EPOCH + Duration::from_millis(self.0.node.process.wall_clock_ms());
-            return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
-        }
-        let cut_off = self.0.topics.client().is_cut_off_from_any();
-        let mut page = ListTopicsResponse { cut_off, ..merge(parts, size) };
-        // As in `GetTopic`, a search that finds nothing proves no absence here.
-        if page.topics.is_empty()
-            && after.is_empty()
-            && TopicName::new(request.prefix.as_str())
-                .is_ok_and(|name| self.0.topics.client().is_cut_off(&name))
-        {
-            let message =
-                "this datacenter is cut off from the others, and may lack new topics; use another datacenter";
-            return Err(unavailable(reason::CUT_OFF, message));
-        }
-        if request.with_stats {
-            limit_partitions(&mut page);
-            page.stats = stores::stats(self.0.topics.client(), &page.topics, until).await;
-        }
-        Ok(page)
+        let key = (visible.clone(), request.encode_to_vec());
+        self.0
+            .listings
+            .share(key, until, Box::pin(self.list_page(visible, &request, &after, size, until)))
+            .await
     }
 
     /// Creates a topic. Returns an existing topic, or `ALREADY_EXISTS` if an option that the request sets differs.
