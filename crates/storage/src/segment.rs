@@ -120,7 +120,7 @@ pub(crate) fn is_loss(error: &io::Error) -> bool {
 /// Returns whether `error` is a reason to fetch a payload from a replica, unlike a lack of file descriptors, for example.
 /// That includes an error of the device, which may be temporary.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
-    is_loss(error) || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+    is_loss(error) || page_cache::is_device_error(error)
 }
 
 /// The folder of a database's segments.
@@ -188,11 +188,16 @@ impl SegmentFolder {
         })
     }
 
-    /// Ensures that reads of a segment return only bytes that are on the disk, and returns its size.
-    pub(crate) fn sync_and_evict(&self, segment: u32) -> io::Result<u64> {
+    /// Fsyncs a segment, and returns its size.
+    pub(crate) fn sync(&self, segment: u32) -> io::Result<u64> {
         let file = File::open(self.path(segment))?;
-        page_cache::sync_and_evict(&file)?;
+        file.sync_data()?;
         Ok(file.metadata()?.len())
+    }
+
+    /// Returns the [`page_cache::durable_end`] of an fsynced segment.
+    pub(crate) fn durable_end(&self, segment: u32, start: u32) -> io::Result<u64> {
+        page_cache::durable_end(&File::open(self.path(segment))?, start.into())
     }
 
     /// Returns whether a valid header of a frame after `index` starts anywhere from `offset` on.
@@ -365,6 +370,16 @@ impl FrameReader {
 
     pub(crate) fn is_at_end(&self) -> bool {
         u64::from(self.offset) == self.file_bytes
+    }
+
+    /// Returns whether a valid header follows.
+    pub(crate) fn has_header(&self) -> io::Result<bool> {
+        if u64::from(self.offset) + u64::from(HEADER_SIZE) > self.file_bytes {
+            return Ok(false);
+        }
+        let mut header = [0; HEADER_BYTES];
+        self.file.get_ref().read_exact_at(&mut header, self.offset.into())?;
+        Ok(Header::decode(&header, self.segment, self.offset).is_some())
     }
 
     /// Reads the next frame.

@@ -222,8 +222,8 @@ impl Tail {
         is_last: bool,
     ) -> Result<(), WriteError> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why).into();
-        // A checkpoint must not get ahead of the frames that are on the disk.
-        if folder.sync_and_evict(self.segment)? < self.written.bytes.into() {
+        // A killed process may have left its last frame in the page cache, and a checkpoint must not get ahead of it.
+        if folder.sync(self.segment)? < self.written.bytes.into() {
             return Err(invalid(format!("it is shorter than the {} bytes that it had", self.written.bytes)));
         }
         let mut frames = folder.frames(self.segment, self.written.bytes)?;
@@ -247,8 +247,19 @@ impl Tail {
             if frame.entries.iter().any(|entry| !self.families.contains_key(&entry.tag)) {
                 return Err(invalid(format!("frame {index} has a payload of an unknown column family")));
             }
+            // The fsync of the very last frame may have failed.
+            let is_in_doubt = is_last
+                && index > synced
+                && !frames.has_header()?
+                && !folder.has_frame_after(self.segment, frames.offset(), index)?;
+            if is_in_doubt && folder.durable_end(self.segment, self.written.bytes)? < frames.offset().into() {
+                break;
+            }
             (self.written.bytes, self.written.last_frame) = (frames.offset(), index);
             self.apply(database, table, WriteBatch::from_data(&frame.rows), &frame.entries)?;
+            if is_in_doubt {
+                break;
+            }
         }
         Ok(())
     }

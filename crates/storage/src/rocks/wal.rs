@@ -80,10 +80,11 @@ pub(super) fn drop_torn_record(folder: &Path) -> Result<(), OpenError> {
         return Ok(());
     }
     for file in log_files(folder).map_err(disk_error)?.into_iter().rev() {
-        let content = read_from_disk(&file).map_err(disk_error)?;
-        match examine(&content) {
-            // RocksDB may have created the next file, without writing to it.
-            Ending::Intact if content.is_empty() => {}
+        // RocksDB may have created the next file, without writing to it.
+        if file.metadata().map_err(disk_error)?.len() == 0 {
+            continue;
+        }
+        match examine(&file).map_err(disk_error)? {
             Ending::Intact => break,
             Ending::Torn { at } => return truncate(&file, at).map_err(disk_error),
             Ending::Damaged { at } => {
@@ -98,7 +99,7 @@ pub(super) fn drop_torn_record(folder: &Path) -> Result<(), OpenError> {
 /// Cuts off a torn last record of a MANIFEST, unless it begins within the `synced_bytes` that are known to have been
 /// fsynced. RocksDB reports any other damage.
 pub(super) fn drop_torn_manifest_record(file: &Path, synced_bytes: u64) -> io::Result<()> {
-    match examine(&read_from_disk(file)?) {
+    match examine(file)? {
         // RocksDB fsyncs the first records before it uses the file.
         Ending::Torn { at } if at > 0 && at as u64 >= synced_bytes => truncate(file, at),
         _ => Ok(()),
@@ -109,19 +110,14 @@ pub(super) fn drop_torn_manifest_record(file: &Path, synced_bytes: u64) -> io::R
 /// `to`. The size of the file would include a record whose fsync has failed.
 pub(super) fn durable_manifest_bytes(path: &Path, from: u64, to: u64) -> io::Result<u64> {
     let (mut file, mut content) = (File::open(path)?, Vec::new());
-    page_cache::sync_and_evict(&file)?;
+    file.sync_data()?;
+    page_cache::evict(&file, 0, None);
     let block_start = from - from % BLOCK_BYTES as u64;
     file.seek(SeekFrom::Start(block_start))?;
     file.take(to.saturating_sub(block_start)).read_to_end(&mut content)?;
-    let (end, _) = skip_intact(&content, usize::try_from(from - block_start).expect("an offset in a block"));
+    let Intact { end, .. } =
+        skip_intact(&content, usize::try_from(from - block_start).expect("an offset in a block"));
     Ok(block_start + end as u64)
-}
-
-fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut content) = (File::open(path)?, Vec::new());
-    page_cache::sync_and_evict(&file)?;
-    file.read_to_end(&mut content)?;
-    Ok(content)
 }
 
 fn truncate(path: &Path, bytes: usize) -> io::Result<()> {
@@ -136,36 +132,53 @@ fn truncate(path: &Path, bytes: usize) -> io::Result<()> {
 enum Ending {
     /// Nothing, or only zeros.
     Intact,
-    /// A part of one record.
+    /// A part of one record, or bytes whose fsync has failed.
     Torn { at: usize },
     /// A damaged record, and a later one.
     Damaged { at: usize },
 }
 
-fn examine(content: &[u8]) -> Ending {
-    let (at, offset) = skip_intact(content, 0);
+fn examine(path: &Path) -> io::Result<Ending> {
+    let (mut file, mut content) = (File::open(path)?, Vec::new());
+    // A killed process may have left its last record in the page cache.
+    file.sync_data()?;
+    file.read_to_end(&mut content)?;
+    let Intact { last_start, end: at, next_fragment } = skip_intact(&content, 0);
     if content[at..].iter().all(|&byte| byte == 0) {
-        return Ending::Intact;
+        return Ok(match page_cache::durable_end(&file, last_start as u64)? {
+            durable if durable < at as u64 => Ending::Torn { at: last_start },
+            durable if durable < content.len() as u64 => Ending::Torn { at },
+            _ => Ending::Intact,
+        });
     }
     let starts_record = |start: usize| {
         matches!(content.get(start + HEADER_BYTES - 1), Some(&(WHOLE | FIRST)))
-            && fragment(content, start).is_some()
+            && fragment(&content, start).is_some()
     };
-    if (offset..content.len()).any(starts_record) { Ending::Damaged { at } } else { Ending::Torn { at } }
+    let has_later_record = (next_fragment..content.len()).any(starts_record);
+    Ok(if has_later_record { Ending::Damaged { at } } else { Ending::Torn { at } })
 }
 
-/// Skips the intact fragments from `start` on. Returns the end of the last whole record, and the next fragment's offset.
-fn skip_intact(content: &[u8], start: usize) -> (usize, usize) {
-    let (mut record_end, mut offset) = (start, start);
+/// The offsets of a run of intact fragments.
+struct Intact {
+    /// The start and the end of its last whole record.
+    last_start: usize,
+    end: usize,
+    /// The first fragment that is missing or damaged.
+    next_fragment: usize,
+}
+
+fn skip_intact(content: &[u8], start: usize) -> Intact {
+    let mut intact = Intact { last_start: start, end: start, next_fragment: start };
     loop {
-        if BLOCK_BYTES - offset % BLOCK_BYTES < HEADER_BYTES {
-            offset = offset.next_multiple_of(BLOCK_BYTES);
+        if BLOCK_BYTES - intact.next_fragment % BLOCK_BYTES < HEADER_BYTES {
+            intact.next_fragment = intact.next_fragment.next_multiple_of(BLOCK_BYTES);
         }
-        let Some((kind, end)) = fragment(content, offset) else { return (record_end, offset) };
+        let Some((kind, end)) = fragment(content, intact.next_fragment) else { return intact };
         if kind != FIRST && kind != MIDDLE {
-            record_end = end;
+            (intact.last_start, intact.end) = (intact.end, end);
         }
-        offset = end;
+        intact.next_fragment = end;
     }
 }
 
