@@ -282,6 +282,9 @@ impl LinkTask {
                         self.lingering.push(next);
                     }
                     if !may_linger {
+                        if is_tick && self.pending.has_local_push() {
+                            self.linger.on_slow_results();
+                        }
                         self.linger.on_frame(is_tick, now);
                         let batches = self.build_frame(stream);
                         if !batches.is_empty() {

@@ -60,6 +60,11 @@ impl Linger {
         self.unshared_frames < UNSHARED_FRAMES_MAX && now >= self.suspended_until
     }
 
+    /// Notes that earlier pushes are still in flight after a wait. The stores are then slow, so the wait costs little.
+    pub(super) fn on_slow_results(&mut self) {
+        (self.vain_waits, self.frame_since) = (0, None);
+    }
+
     /// Notes that a frame is sent. `is_tick` is whether it has waited until a tick.
     pub(super) fn on_frame(&mut self, is_tick: bool, now: Instant) {
         self.unshared_frames = self.unshared_frames.saturating_add(1);

@@ -78,6 +78,11 @@ impl PendingAppends {
         self.sent.is_empty()
     }
 
+    /// Returns whether a push that needs no ID waits for its result.
+    pub(super) fn has_local_push(&self) -> bool {
+        self.sent.values().rev().any(|sent| sent.waiter.level < AckLevel::Ordered)
+    }
+
     /// Registers a batch that holds the records of `waiters`, in this order. Returns the tag of its first record.
     pub(super) fn register(&mut self, checksum: u64, waiters: Vec<Waiter>) -> u64 {
         let (first_tag, is_shared) = (self.last_tag + 1, waiters.len() > 1);
