@@ -28,6 +28,8 @@ const SURGE_TARGET_PERCENT: f64 = 90.0;
 /// milliseconds late, so with much more the queue would swing between empty and overfull. It doubles with each
 /// [`IDLE_AFTER`] without congestion.
 const HEADROOM: f64 = 0.4;
+/// From 1 on, half of a share would cover a tenant's whole rate, and nothing would limit it.
+const HEADROOM_MAX: f64 = 0.9;
 /// The time constant of the average pressure.
 const AVERAGE_OVER: Duration = Duration::from_secs(1);
 /// The lowest limit, in cost per second: two or three messages of 5 kB. It must be below the capacity of any cluster.
@@ -228,7 +230,7 @@ impl Limit {
             return (200.0 - percent) / (200.0 - target_percent);
         }
         let headroom = HEADROOM * (now - self.congested_at).div_duration_f64(IDLE_AFTER).exp2();
-        1.0 + headroom * (1.0 - percent / target_percent)
+        1.0 + headroom.min(HEADROOM_MAX) * (1.0 - percent / target_percent)
     }
 }
 
@@ -426,6 +428,23 @@ mod tests {
             model.run(10, [CAPACITY / 2]);
             model.queue_ms += other_work_ms;
             assert_eq!(model.run(4, [CAPACITY / 2]).0 < [CAPACITY / 2], is_limited);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_rises_gradually_after_a_long_overload() {
+        let (mut state, demand) = (State::new(Instant::now()), Demand::new(1, 1, 5_000, 1));
+        for second in 0..15 {
+            state.store = Pressure { resource: Resource::Disk, percent: if second < 10 { 200 } else { 0 } };
+            let mut admitted = 0;
+            for _ in 0..1_000 {
+                state.advance(state.now + Duration::from_millis(1), Pressure::default());
+                if state.check(demand).is_ok() {
+                    state.charge(demand);
+                    admitted += 1;
+                }
+            }
+            assert!(admitted < 200, "{admitted} pushes in second {second}");
         }
     }
 
