@@ -59,6 +59,11 @@ impl QueueDelay {
 
     /// Notes that records are sent that the follower has missed earlier.
     pub(crate) fn on_backlog_sent(&mut self, now: Duration) {
+        self.mark_degraded(now);
+    }
+
+    /// Makes the follower degraded until it has been healthy for a while.
+    pub(crate) fn mark_degraded(&mut self, now: Duration) {
         self.degraded_at.get_or_insert(now);
         self.postpone_health(now);
     }

@@ -196,6 +196,13 @@ impl<L: Copy + Ord, B: Clone> Source<L, B> {
         self.followers.get(&node).is_some_and(|follower| follower.queue_delay.is_congested(now))
     }
 
+    /// Notes that the follower `node` has reported a slow disk, so that it does not count in [`Self::wan_delay`].
+    pub fn on_disk_slow(&mut self, node: NodeId, now: Duration) {
+        if let Some(follower) = self.followers.get_mut(&node) {
+            follower.queue_delay.mark_degraded(now);
+        }
+    }
+
     /// Returns how long new pushes make records queue for the slowest follower in another datacenter. A follower does
     /// not count if it has a backlog, or has become slower than it was.
     pub fn wan_delay(&self, now: Duration) -> Duration {

@@ -294,7 +294,10 @@ impl Replication {
             while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
                 self.follower.poll(node, now, &mut self.follower_output);
                 let frame = messages::to_source(store, node, self.follower_output.drain(..));
-                let (congested, write_ms) = (self.ctx.load.is_congested(), self.ctx.load.disk().latency_ms());
+                let (congested, disk) = (self.ctx.load.is_congested(), self.ctx.load.disk());
+                // A store in another datacenter gets the latency only while this disk is slow.
+                let write_ms =
+                    if store.topology().is_local(node) || disk.is_slow() { disk.latency_ms() } else { 0 };
                 source.tx.send(ReplicateRequest { congested, write_ms, ..frame });
             }
         }
@@ -556,8 +559,11 @@ impl Replication {
                 self.on_peer_progress(store, node, counter, log, served_end);
             }
         }
-        if !frame.on_disk.is_empty() && store.topology().is_local(node) {
+        let is_local = store.topology().is_local(node);
+        if is_local && !frame.on_disk.is_empty() {
             self.ctx.load.disk().compare(frame.write_ms);
+        } else if !is_local && frame.write_ms > 0 {
+            self.source.on_disk_slow(node, store.now());
         }
         for ack in frame.on_disk {
             self.on_follower_ack(store, node, counter, ack)?;
