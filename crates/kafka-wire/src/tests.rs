@@ -63,8 +63,8 @@ fn flexible_string_has_the_same_limit() {
 
 #[test]
 fn invalid_utf8_is_replaced() {
-    let decoded = decode_request::<ListGroupsRequest>(0, Bytes::from_static(b"\0\x04caf\xe9"), 0);
-    assert_eq!(decoded.unwrap().client_id, "caf\u{fffd}");
+    let decoded = decode_request::<ListGroupsRequest>(0, Bytes::from_static(b"\0\x04app\xe9"), 0);
+    assert_eq!(decoded.unwrap().client_id, "app\u{fffd}");
 }
 
 #[test]

@@ -87,17 +87,17 @@ def test_last_datacenter_keeps_its_data_and_grows_again(tmp_path):
         stateful = [name for name in lost if not name.endswith("front")]
         cluster.start(*stateful)
         for name in stateful:
-            wait_until(lambda: "the node is retired" in cluster.log(name), PATIENCE)
+            wait_until(lambda name=name: "the node is retired" in cluster.log(name), PATIENCE)
         cluster.kill(*stateful)
 
         for name in stateful:
             shutil.rmtree(cluster.directory / name)
         cluster.start(*lost)
         for name in stateful:
-            wait_until(lambda: cluster.node_call(name, "Identify"))
+            wait_until(lambda name=name: cluster.node_call(name, "Identify"))
         cluster.cli("cluster", "add", "--map", cluster.directory / "map.toml", "--yes")
         cluster.wait_healthy(*lost)
         expected += cluster.client("sea").push(b"later", level=ACK_LEVEL_EVERYWHERE)
         for datacenter in DATACENTERS:
-            wait_until(lambda: tail(cluster, "t", datacenter) == expected)
+            wait_until(lambda datacenter=datacenter: tail(cluster, "t", datacenter) == expected)
         cluster.assert_no_panic()
