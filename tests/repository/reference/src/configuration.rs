@@ -48,7 +48,7 @@ impl Section {
         };
         let name = match unqualified(rust_type) {
             "bool" => "boolean",
-            "u16" | "u32" | "u64" | "usize" | "NonZeroU32" => "integer",
+            "u8" | "u16" | "u32" | "u64" | "usize" | "NonZeroU32" => "integer",
             "f64" => "number",
             "String" | "DatacenterName" | "Role" => "string",
             "Vec<String>" => "list of strings",

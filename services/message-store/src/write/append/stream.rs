@@ -52,8 +52,8 @@ pub(crate) async fn serve(
 struct Silence(Mutex<Instant>);
 
 impl Silence {
-    /// Fails if the store was paused for so long that the push server has given up. That server has failed the batches that are
-    /// still in the socket, and has continued through another store (I13).
+    /// Fails if the store was paused for the failure timeout. The push server has then failed the batches that are still in the
+    /// socket, and has continued through another store (I13).
     fn check(&self) -> Result<(), StoreError> {
         if self.0.locked().elapsed() < failure_timeout() { Ok(()) } else { Err(StoreError::Paused) }
     }
