@@ -25,6 +25,13 @@ use super::{disk_space, wal};
 use crate::forecast::UsageHistory;
 use crate::preallocation::CommitSizes;
 
+/// The room in a [`WriteBatch`] for its header and for the position of the log.
+const BATCH_OVERHEAD_BYTES: usize = 128;
+/// The room for the kind, the column family and the sizes of a row.
+const ROW_OVERHEAD_BYTES: usize = 8;
+/// The room for the key and the location of a payload.
+const LOCATION_ROW_BYTES: usize = 40;
+
 /// The writer thread's state for the preallocation of log files.
 struct Preallocation {
     commits: CommitSizes,
@@ -115,7 +122,10 @@ fn write(
     jobs: &[WriteJob],
     bytes: u64,
 ) -> Result<(), WriteError> {
-    let (mut rows, mut payload_changes) = (WriteBatch::new(), Vec::new());
+    let all_changes = jobs.iter().flat_map(|job| &job.batch.changes);
+    let mut rows =
+        WriteBatch::with_capacity_bytes(all_changes.map(row_bytes).sum::<usize>() + BATCH_OVERHEAD_BYTES);
+    let mut payload_changes = Vec::new();
     for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| a.family() == b.family())) {
         if changes[0].family().has_payloads {
             payload_changes.extend(changes);
@@ -152,6 +162,11 @@ fn write(
         integrity.synced(last_write(database, log.as_ref()));
     }
     Ok(())
+}
+
+/// Returns an estimate of the space that `change` takes in a [`WriteBatch`]. Of a payload, that has only the location.
+fn row_bytes(change: &Change) -> usize {
+    if change.family().has_payloads { LOCATION_ROW_BYTES } else { change.bytes() + ROW_OVERHEAD_BYTES }
 }
 
 fn limits_replays(change: &Change) -> bool {
