@@ -5,6 +5,7 @@
 //!
 //! Format 11 stored each row by itself. Such a row has a key without the zero byte, and is read as a page of one row.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -21,8 +22,30 @@ const PAGE_BYTES: usize = 2 << 10;
 const LONG_VALUE: u8 = u8::MAX;
 
 /// The key of a row, padded with zeros. It is stored inline, so a search in memory follows no pointers to keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Key([u8; KEY_BYTES_MAX]);
+
+const _: () = assert!(KEY_BYTES_MAX.is_multiple_of(8), "keys are compared in whole words");
+
+impl Ord for Key {
+    /// Returns the order of the bytes. Most keys differ in their first two words, which take less time than a call of `memcmp`.
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        for (left, right) in self.0.as_chunks::<8>().0.iter().zip(other.0.as_chunks::<8>().0) {
+            if left != right {
+                return u64::from_be_bytes(*left).cmp(&u64::from_be_bytes(*right));
+            }
+        }
+        Ordering::Equal
+    }
+}
+
+impl PartialOrd for Key {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Key {
     pub(super) const START: Self = Self([0; KEY_BYTES_MAX]);

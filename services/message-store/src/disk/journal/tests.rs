@@ -223,3 +223,20 @@ async fn golden_bytes() {
     assert_eq!(TABLES.map(|table| table.family.name).join(" "), names);
     assert_eq!(TABLES.map(|table| table.number), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
 }
+
+#[test]
+fn keys_have_the_order_of_their_bytes() {
+    let mut keys = vec![[0_u8; 40]];
+    for at in 0..40 {
+        for byte in [1, 255] {
+            let mut bytes = [0; 40];
+            bytes[at] = byte;
+            keys.push(bytes);
+        }
+    }
+    for left in &keys {
+        for right in &keys {
+            assert_eq!(Key::new(left).cmp(&Key::new(right)), left.cmp(right));
+        }
+    }
+}
