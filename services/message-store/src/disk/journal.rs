@@ -239,7 +239,9 @@ impl scan::Source for Journal {
     }
 
     fn with_layers<T>(&self, read: impl FnOnce(&Layers) -> T) -> T {
-        read(&self.state.locked().layers)
+        let mut state = self.state.locked();
+        state.layers.active.sort();
+        read(&state.layers)
     }
 }
 

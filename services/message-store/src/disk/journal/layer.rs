@@ -12,6 +12,9 @@ use super::pages::{Key, TABLES, Table, put_value, take_value};
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_RANGE: u8 = 2;
+/// A layer sorts its latest commits when they reach this size, or before a read. The nodes of its maps then stay in the
+/// CPU's cache for many insertions, and the worker pauses only briefly.
+const UNSORTED_BYTES_MAX: usize = 64 << 10;
 
 /// A row's key, and its new value. `None` deletes the row.
 pub(super) type RowChange<'a> = (Key, Option<&'a [u8]>);
@@ -188,6 +191,8 @@ pub(super) fn merge<'a>(
 #[derive(Default)]
 pub(super) struct Layer {
     tables: [Changes; TABLES.len()],
+    /// The concatenation of the latest commits, which are not in `tables` yet.
+    unsorted: Vec<u8>,
     /// The size of the commits in the journal.
     bytes: usize,
 }
@@ -195,16 +200,28 @@ pub(super) struct Layer {
 impl Layer {
     pub(super) fn apply(&mut self, commit: &Commit) {
         self.bytes += commit.0.len();
-        for (table, edit) in commit.edits() {
+        self.unsorted.extend_from_slice(&commit.0);
+        if self.unsorted.len() >= UNSORTED_BYTES_MAX {
+            self.sort();
+        }
+    }
+
+    /// Makes all applied commits readable.
+    pub(super) fn sort(&mut self) {
+        let mut rest = &self.unsorted[..];
+        while let Some((table, edit)) = take_edit(&mut rest) {
             let changes = &mut self.tables[usize::from(table.number)];
             match edit {
                 Edit::Row(row) => changes.set(row),
                 Edit::DeleteRange(keys) => changes.delete_range(keys),
             }
         }
+        self.unsorted.clear();
+        self.unsorted.shrink_to(2 * UNSORTED_BYTES_MAX);
     }
 
     pub(super) fn changes(&self, table: Table) -> &Changes {
+        assert!(self.unsorted.is_empty(), "a layer is sorted before it is read");
         &self.tables[usize::from(table.number)]
     }
 
@@ -228,6 +245,7 @@ impl Layers {
     /// Starts a new active layer, and returns the previous one, which the caller must pack.
     pub(super) fn freeze(&mut self) -> Arc<Layer> {
         assert_eq!(self.frozen.bytes, 0, "only one layer is packed at a time");
+        self.active.sort();
         self.frozen = Arc::new(std::mem::take(&mut self.active));
         self.frozen.clone()
     }
