@@ -225,7 +225,9 @@ fn start_worker(
     };
     let (options, shutdown) = (common.options.clone(), common.shutdown.clone());
     let compaction = Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
-    rpc.ctx.process.spawn_balanced("store-pack", pack_journal(journal, rpc.ctx.clone(), shutdown.clone()));
+    rpc.ctx
+        .process
+        .spawn_balanced("store-pack", pack_journal(journal.clone(), rpc.ctx.clone(), shutdown.clone()));
     let stats = Arc::new(StoreStats::default());
     let init = WorkerInit {
         usage: TopicUsage::register(registry, options.metrics_topics_max),
@@ -238,6 +240,7 @@ fn start_worker(
         stats: stats.clone(),
         options,
         shutdown,
+        journal,
         recovered,
     };
     rpc.ctx.process.spawn_balanced("store-worker", Worker::new(&rpc, init).run());

@@ -13,11 +13,11 @@ use trunkline_ordering::store::{
     AcceptResult, Catalog, CatalogEffect, Dependency, IndexRun, LogNo, LogState, RowWrite, Run, StagedChange,
     TopicIndex, Writer,
 };
-use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
 use trunkline_types::{Bucket, BucketRole, Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use self::waiting_pushes::WaitingPushes;
+use crate::disk::journal::JournaledStorage;
 use crate::disk::loader::Loader;
 use crate::disk::log_batch::LogBatch;
 use crate::disk::recent::RecentBatches;
@@ -96,7 +96,7 @@ impl StoreState {
         layout: Layout,
         catalog: Catalog,
         catalog_effects: Vec<CatalogEffect>,
-        storage: &Arc<dyn Storage>,
+        storage: JournaledStorage,
         space: MessageSpace,
         cache_bytes: usize,
         contacts: Contacts,
@@ -106,7 +106,7 @@ impl StoreState {
             catalog,
             recent: RecentBatches::new(cache_bytes),
             batcher: WriteBatcher::new(storage.clone()),
-            loader: Loader::new(storage.clone()),
+            loader: Loader::new(Arc::new(storage)),
             received: ReceivedBytes::default(),
             uncounted: UncountedBytes::default(),
             waiting_pushes: WaitingPushes::default(),

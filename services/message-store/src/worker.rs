@@ -23,6 +23,7 @@ use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
 use crate::describe;
+use crate::disk::journal::JournaledStorage;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::write_batcher::BatchCompletion;
@@ -66,6 +67,7 @@ pub(crate) struct WorkerInit {
     pub(crate) drained_in: u64,
     /// See [`Witnesses::are_unchanged`].
     pub(crate) has_same_witnesses: bool,
+    pub(crate) journal: JournaledStorage,
     pub(crate) recovered: Recovered,
     pub(crate) stats: Arc<StoreStats>,
     pub(crate) usage: TopicUsage,
@@ -108,13 +110,13 @@ impl Worker {
     /// Creates the components, and starts their connections to peers and voters.
     pub(crate) fn new(rpc: &RpcContext, init: WorkerInit) -> Self {
         let RpcContext { ctx, handle, storage, space, metrics, .. } = rpc.clone();
-        let WorkerInit { options, shutdown, layout, wake, .. } = init;
+        let WorkerInit { options, shutdown, layout, wake, journal, .. } = init;
         let Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, .. } =
             init.recovered;
         let buckets = layout.topology.buckets().count();
         let cache_bytes = options.record_cache_bytes.as_usize();
         let mut store =
-            StoreState::new(layout, catalog, effects, &storage, space, cache_bytes, handle.contacts.clone());
+            StoreState::new(layout, catalog, effects, journal, space, cache_bytes, handle.contacts.clone());
         let mut worker = Self {
             primary: Primary::new(rpc, shutdown.clone(), buckets),
             replication: Replication::new(rpc, incarnations, options.catch_up_bytes.as_usize()),

@@ -47,6 +47,8 @@ const HEADROOM_BYTES: usize = 16 << 20;
 const PACK_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause between two steps of packing. It spreads the CPU time, so that pushes do not wait behind it.
 const PACK_PAUSE: Duration = Duration::from_millis(25);
+/// The initial capacity of a row of the journal, which is enough for the index of about 15 batches.
+const COMMIT_BYTES_MIN: usize = 4 << 10;
 
 type Written = Shared<BoxFuture<'static, Result<(), StorageError>>>;
 
@@ -55,6 +57,41 @@ struct PendingWrite {
     number: u64,
     commit: Commit,
     written: Written,
+}
+
+/// The row of the journal for a [`Batch`] that is still growing. It takes rows without allocating their keys and values.
+#[derive(Default)]
+pub(crate) struct JournalRow {
+    encoded: Vec<u8>,
+    /// The number of leading changes of the batch that are known to belong to none of the [`TABLES`].
+    checked: usize,
+}
+
+impl JournalRow {
+    /// Has the effect of [`Batch::put`] on `batch`. `family` must be one of the [`TABLES`].
+    pub(crate) fn put(&mut self, batch: &mut Batch, family: ColumnFamily, key: &[u8], value: &[u8]) {
+        if self.encoded.is_empty() {
+            self.encoded.reserve(COMMIT_BYTES_MIN);
+        }
+        self.take_from(batch);
+        let table = Table::of(family).expect("the column family is journaled");
+        layer::encode_put(&mut self.encoded, table, key, value);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.encoded.is_empty()
+    }
+
+    /// Moves the changes of the [`TABLES`] out of `batch`, so that they keep their order with those of [`Self::put`].
+    fn take_from(&mut self, batch: &mut Batch) {
+        let moved = batch.changes.extract_if(self.checked.., |change| {
+            let Some(table) = Table::of(change.family()) else { return false };
+            layer::encode(&mut self.encoded, table, change);
+            true
+        });
+        moved.for_each(drop);
+        self.checked = batch.changes.len();
+    }
 }
 
 #[derive(Default)]
@@ -105,6 +142,25 @@ impl JournaledStorage {
         }
         let (pack_due, packed) = (Notify::new(), Notify::new());
         Ok(Self(Arc::new(Journal { disk, max_bytes, state: Mutex::new(state), pack_due, packed })))
+    }
+
+    /// Like [`Storage::write`], for a batch of which `row` has a part.
+    pub(crate) fn write_with(
+        &self,
+        mut batch: Batch,
+        mut row: JournalRow,
+    ) -> BoxFuture<'static, Result<(), StorageError>> {
+        row.take_from(&mut batch);
+        if row.is_empty() {
+            return self.0.disk.write(batch);
+        }
+        let (number, written) = self.0.start_write(batch, Commit::new(row.encoded));
+        let journal = self.0.clone();
+        Box::pin(async move {
+            journal.finish_write(number, written).await?;
+            journal.wait_for_headroom().await;
+            Ok(())
+        })
     }
 
     /// Packs the journal whenever that is due. Returns only if the storage fails.
@@ -257,23 +313,8 @@ fn within(mut rows: Vec<Row>, limit: ScanLimit) -> Vec<Row> {
 }
 
 impl Storage for JournaledStorage {
-    fn write(&self, mut batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
-        let mut encoded = Vec::new();
-        batch.changes.retain(|change| {
-            let Some(table) = Table::of(change.family()) else { return true };
-            layer::encode(&mut encoded, table, change);
-            false
-        });
-        if encoded.is_empty() {
-            return self.0.disk.write(batch);
-        }
-        let (number, written) = self.0.start_write(batch, Commit::new(encoded));
-        let journal = self.0.clone();
-        Box::pin(async move {
-            journal.finish_write(number, written).await?;
-            journal.wait_for_headroom().await;
-            Ok(())
-        })
+    fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
+        self.write_with(batch, JournalRow::default())
     }
 
     fn get(

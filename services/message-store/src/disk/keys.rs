@@ -29,7 +29,7 @@ use trunkline_types::{
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 pub(crate) use fields::PayloadNo;
-use fields::{FieldReader, NUMBER_MAX};
+use fields::{FieldReader, Fields, NUMBER_MAX};
 pub(crate) use meta::*;
 
 /// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end. The fifth byte
@@ -146,7 +146,12 @@ pub(crate) fn decode_journal_key(key: &[u8]) -> Option<u64> {
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.
 pub(crate) fn record_key(log: LogNo, seq: Sequence) -> Bytes {
-    [&log.0.to_be_bytes()[..], &seq.0.to_be_bytes()].concat().into()
+    record_fields(log, seq).into()
+}
+
+/// Returns [`record_key`] without an allocation.
+pub(crate) fn record_fields(log: LogNo, seq: Sequence) -> Fields {
+    Fields::EMPTY.with_u32(log.0).with_u64(seq.0)
 }
 
 /// Returns the inclusive lower bound of a log's [`record_key`]s.
@@ -168,12 +173,22 @@ pub(crate) fn decode_log_key(key: &[u8]) -> Option<LogNo> {
 }
 
 pub(crate) fn topic_key(topic: TopicId) -> Bytes {
-    Bytes::copy_from_slice(&topic.0.to_be_bytes())
+    topic_fields(topic).into()
+}
+
+/// Returns [`topic_key`] without an allocation.
+pub(crate) fn topic_fields(topic: TopicId) -> Fields {
+    Fields::EMPTY.with_u64(topic.0)
 }
 
 /// Returns the key of a message ID in a topic.
 pub(crate) fn id_key(topic: TopicId, id: MessageId) -> Bytes {
-    [topic.0.to_be_bytes(), id.0.to_be_bytes()].concat().into()
+    id_fields(topic, id).into()
+}
+
+/// Returns [`id_key`] without an allocation.
+pub(crate) fn id_fields(topic: TopicId, id: MessageId) -> Fields {
+    topic_fields(topic).with_u64(id.0)
 }
 
 /// Decodes an [`id_key`].
@@ -182,16 +197,16 @@ pub(crate) fn decode_id_key(key: &[u8]) -> Option<(TopicId, MessageId)> {
     Some((TopicId(fields.u64()?), MessageId(fields.u64()?)))
 }
 
-pub(crate) fn time_value(ms: u64) -> Bytes {
-    Bytes::copy_from_slice(&ms.to_be_bytes())
+pub(crate) fn time_value(ms: u64) -> Fields {
+    Fields::EMPTY.with_u64(ms)
 }
 
 pub(crate) fn decode_time(value: &[u8]) -> Option<u64> {
     FieldReader(value).u64()
 }
 
-pub(crate) fn producer_key(topic: TopicId, producer: &ProducerId) -> Bytes {
-    [&topic.0.to_be_bytes()[..], &producer.0].concat().into()
+pub(crate) fn producer_key(topic: TopicId, producer: &ProducerId) -> Fields {
+    topic_fields(topic).with(&producer.0)
 }
 
 pub(crate) fn decode_producer_key(key: &[u8]) -> Option<(TopicId, ProducerId)> {
@@ -200,8 +215,8 @@ pub(crate) fn decode_producer_key(key: &[u8]) -> Option<(TopicId, ProducerId)> {
 }
 
 /// Encodes a set of sequence numbers as half-open ranges.
-pub(crate) fn ranges_value(sequences: &IntervalSet) -> Bytes {
-    encode(sequences)
+pub(crate) fn ranges_value(sequences: &IntervalSet) -> Vec<u8> {
+    postcard::to_extend(sequences, Vec::<u8>::with_capacity(32)).expect("writing to memory cannot fail")
 }
 
 pub(crate) fn decode_ranges(value: &[u8]) -> Option<IntervalSet> {
@@ -209,7 +224,11 @@ pub(crate) fn decode_ranges(value: &[u8]) -> Option<IntervalSet> {
 }
 
 pub(crate) fn sequence_key(topic: TopicId, dedup_key: &ProducerSeq) -> Bytes {
-    [&topic.0.to_be_bytes()[..], &dedup_key.producer.0, &dedup_key.sequence.to_be_bytes()].concat().into()
+    sequence_fields(topic, dedup_key).into()
+}
+
+fn sequence_fields(topic: TopicId, dedup_key: &ProducerSeq) -> Fields {
+    producer_key(topic, &dedup_key.producer).with_u64(dedup_key.sequence)
 }
 
 pub(crate) fn decode_sequence_key(key: &[u8]) -> Option<(TopicId, ProducerSeq)> {
@@ -228,13 +247,13 @@ pub(crate) struct SequenceRow {
 
 impl SequenceRow {
     /// Returns the key in [`SEQUENCES`].
-    pub(crate) fn key(&self, topic: TopicId) -> Bytes {
-        [&sequence_key(topic, &self.first)[..], &self.first_id.0.to_be_bytes()].concat().into()
+    pub(crate) fn key(&self, topic: TopicId) -> Fields {
+        sequence_fields(topic, &self.first).with_u64(self.first_id.0)
     }
 
     /// Returns the value in [`SEQUENCE_IDS`].
-    pub(crate) fn id_value(&self) -> Bytes {
-        encode(&(self.first, self.count))
+    pub(crate) fn id_value(&self) -> Fields {
+        Fields::encode(&(self.first, self.count))
     }
 
     /// Decodes a row of [`SEQUENCE_IDS`].
@@ -353,8 +372,8 @@ pub(crate) fn decode_topic_key(key: &[u8]) -> Option<TopicId> {
     FieldReader(key).u64().map(TopicId)
 }
 
-pub(crate) fn index_value(run: &IndexRun) -> Bytes {
-    [&run.log.0.to_be_bytes()[..], &run.seq.0.to_be_bytes(), &run.count.to_be_bytes()].concat().into()
+pub(crate) fn index_value(run: &IndexRun) -> Fields {
+    record_fields(run.log, run.seq).with_u64(run.count)
 }
 
 pub(crate) fn decode_index_run(key: &[u8], value: &[u8]) -> Option<IndexRun> {
@@ -367,13 +386,12 @@ pub(crate) fn decode_index_run(key: &[u8], value: &[u8]) -> Option<IndexRun> {
     })
 }
 
-pub(crate) fn order_value(run: &OrderedRun) -> Bytes {
-    let mut value = [run.topic.0, run.first_id.0, run.count].map(u64::to_be_bytes).concat();
-    if let Some(dedup_key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-        value.extend(dedup_key.producer.0);
-        value.extend(dedup_key.sequence.to_be_bytes());
+pub(crate) fn order_value(run: &OrderedRun) -> Fields {
+    let value = id_fields(run.topic, run.first_id).with_u64(run.count);
+    match run.producer_seq.filter(|_| run.is_duplicate()) {
+        Some(dedup_key) => value.with(&dedup_key.producer.0).with_u64(dedup_key.sequence),
+        None => value,
     }
-    value.into()
 }
 
 pub(crate) fn decode_ordered_run(value: &[u8]) -> Option<OrderedRun> {
@@ -398,7 +416,12 @@ pub(crate) fn decode_kept_until(value: &[u8]) -> Option<MessageId> {
 }
 
 pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
-    [a.to_be_bytes(), b.to_be_bytes()].concat().into()
+    pair_fields(a, b).into()
+}
+
+/// Returns [`pair_value`] without an allocation.
+pub(crate) fn pair_fields(a: u64, b: u64) -> Fields {
+    Fields::EMPTY.with_u64(a).with_u64(b)
 }
 
 pub(crate) fn decode_pair(value: &[u8]) -> Option<(u64, u64)> {
@@ -407,13 +430,13 @@ pub(crate) fn decode_pair(value: &[u8]) -> Option<(u64, u64)> {
 }
 
 /// Encodes a row of [`MARKS`].
-pub(crate) fn marks_value(topic: &TopicIndex) -> Bytes {
-    let ids = pair_value(topic.staged_next.0, topic.watermark().0 + 1);
+pub(crate) fn marks_value(topic: &TopicIndex) -> Fields {
+    let ids = pair_fields(topic.staged_next.0, topic.watermark().0 + 1);
     match topic.transactions.to_raw() {
         (0, 0, 0) => ids,
-        (open_from, aborted_below, 0) => [ids, pair_value(open_from, aborted_below)].concat().into(),
+        (open_from, aborted_below, 0) => ids.with_u64(open_from).with_u64(aborted_below),
         (open_from, aborted_below, held_below) => {
-            [&ids[..], &pair_value(open_from, aborted_below), &held_below.to_be_bytes()].concat().into()
+            ids.with_u64(open_from).with_u64(aborted_below).with_u64(held_below)
         }
     }
 }
@@ -506,12 +529,12 @@ pub(crate) struct RunsRow {
 impl RunsRow {
     /// Encodes each run as its topic, count, first deduplication key, whether its batch continues, and its `seen_below`. The
     /// dependencies, which need feature version 2, follow one by one as the batch, the awaited log and its end.
-    pub(crate) fn value(&self) -> Bytes {
-        let runs = postcard::to_stdvec(&self.runs);
+    pub(crate) fn value(&self) -> Vec<u8> {
+        let runs = postcard::to_extend(&self.runs, Vec::<u8>::with_capacity(48 * self.runs.len()));
         let value = self.dependencies.iter().fold(runs, |value, Dependency { batch, awaited }| {
             postcard::to_extend(&(batch.0, &log_id_key(&awaited.log)[..], awaited.end.0), value?)
         });
-        value.expect("writing to memory cannot fail").into()
+        value.expect("writing to memory cannot fail")
     }
 
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {

@@ -198,7 +198,7 @@ pub(crate) async fn sequences_from(
     let next = rows.last().filter(|_| rows.len() == max).map(|last| last.first_id + 1);
     let mut current = Vec::with_capacity(rows.len());
     for rows in rows.chunks(CONCURRENT_GETS) {
-        let gets = rows.iter().map(|row| storage.get(keys::SEQUENCES, row.key(topic)));
+        let gets = rows.iter().map(|row| storage.get(keys::SEQUENCES, row.key(topic).into()));
         let found = futures::future::try_join_all(gets).await?;
         // The rows of a forgotten producer are missing from `sequences`.
         current.extend(rows.iter().zip(found).filter_map(|(row, found)| found.map(|_| *row)));

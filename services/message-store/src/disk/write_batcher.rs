@@ -7,7 +7,6 @@
 //! - Index rows, because their content is already committed in Raft and no caller waits for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,11 +16,12 @@ use futures::stream::FuturesOrdered;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRIMMED_TOPIC};
-use trunkline_ports::{Batch, Batching, FlushSchedule, Storage, StorageError};
+use trunkline_ports::{Batch, Batching, FlushSchedule, StorageError};
 use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::AppliedHash;
 
+use crate::disk::journal::{JournalRow, JournaledStorage};
 use crate::disk::keys::{self, PayloadNo, PeerProgress, RunsRow, SequenceRow};
 use crate::disk::log_batch::LogBatch;
 use crate::disk::payloads::{self, PayloadRef};
@@ -91,6 +91,8 @@ pub(crate) struct BatchCompletion {
 #[derive(Default)]
 struct OpenBatch {
     batch: Batch,
+    /// The part of `batch` that is already encoded for the journal.
+    journal: JournalRow,
     completion: BatchCompletion,
     /// The first sequence and the runs of each log's records in this batch.
     runs: BTreeMap<LogNo, (Sequence, RunsRow)>,
@@ -111,13 +113,13 @@ struct OpenBatch {
 impl OpenBatch {
     /// Also checks `runs`, because skipped records add a run but no row.
     fn is_empty(&self) -> bool {
-        self.batch.is_empty() && self.runs.is_empty()
+        self.batch.is_empty() && self.journal.is_empty() && self.runs.is_empty()
     }
 }
 
 /// Batches all of the worker's writes and tracks the batches in flight.
 pub(crate) struct WriteBatcher {
-    storage: Arc<dyn Storage>,
+    storage: JournaledStorage,
     open: OpenBatch,
     /// The writes of records that were received from another datacenter.
     remote_writes: FlushSchedule,
@@ -125,13 +127,13 @@ pub(crate) struct WriteBatcher {
     peer_progress: BTreeMap<NodeId, PeerProgress>,
     old_runs: BTreeMap<LogNo, OldRuns>,
     /// Closed batches that wait for a free write slot.
-    sealed: VecDeque<(Batch, BatchCompletion)>,
+    sealed: VecDeque<(Batch, JournalRow, BatchCompletion)>,
     in_flight: VecDeque<BatchCompletion>,
     writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
 }
 
 impl WriteBatcher {
-    pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
+    pub(crate) fn new(storage: JournaledStorage) -> Self {
         Self {
             storage,
             open: OpenBatch::default(),
@@ -231,7 +233,7 @@ impl WriteBatcher {
     pub(crate) fn notify_when_aborts_durable(&mut self, reply: oneshot::Sender<()>) {
         self.open.urgent |= self.open.completion.has_aborts;
         let closed =
-            self.in_flight.iter_mut().chain(self.sealed.iter_mut().map(|(_, completion)| completion));
+            self.in_flight.iter_mut().chain(self.sealed.iter_mut().map(|(.., completion)| completion));
         match closed.chain([&mut self.open.completion]).rfind(|completion| completion.has_aborts) {
             Some(completion) => completion.waiters.push(reply),
             None => reply.send(()).unwrap_or_default(),
@@ -305,7 +307,7 @@ impl WriteBatcher {
     }
 
     fn add_row(&mut self, catalog: &Catalog, row: RowWrite) {
-        let batch = &mut self.open.batch;
+        let (batch, journal) = (&mut self.open.batch, &mut self.open.journal);
         self.open.completion.bytes += ROW_BYTES;
         match row {
             RowWrite::Bucket { bucket, state, copied_index } => match keys::bucket_value(state, copied_index)
@@ -342,13 +344,13 @@ impl WriteBatcher {
                 batch.put(keys::HOLDS, keys::hold_key(topic, hold.ids.end - 1), value);
             }
             RowWrite::Index { topic, run } => {
-                batch.put(keys::INDEX, keys::id_key(topic, run.first), keys::index_value(&run));
+                journal.put(batch, keys::INDEX, &keys::id_fields(topic, run.first), &keys::index_value(&run));
             }
             RowWrite::Order { log, seq, run } => {
-                batch.put(keys::ORDERS, keys::record_key(log, seq), keys::order_value(&run));
+                journal.put(batch, keys::ORDERS, &keys::record_fields(log, seq), &keys::order_value(&run));
             }
             RowWrite::CommitTime { topic, id, ms } => {
-                batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
+                journal.put(batch, keys::TIMES, &keys::id_fields(topic, id), &keys::time_value(ms));
             }
             RowWrite::Trim(id) => {
                 if let Some(topic) = catalog.topic(id) {
@@ -364,8 +366,8 @@ impl WriteBatcher {
             }
             RowWrite::Sequences { topic, first, first_id, count } => {
                 let row = SequenceRow { first, first_id, count };
-                batch.put(keys::SEQUENCES, row.key(topic), keys::pair_value(first_id.0, count));
-                batch.put(keys::SEQUENCE_IDS, keys::id_key(topic, first_id), row.id_value());
+                journal.put(batch, keys::SEQUENCES, &row.key(topic), &keys::pair_fields(first_id.0, count));
+                journal.put(batch, keys::SEQUENCE_IDS, &keys::id_fields(topic, first_id), &row.id_value());
             }
             RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
             RowWrite::ForgetProducer { topic, producer } => forget_producer(batch, catalog, topic, producer),
@@ -409,13 +411,13 @@ impl WriteBatcher {
 
     /// Returns the approximate size of the writes that have been added and are not durable yet.
     pub(crate) fn pending_bytes(&self) -> u64 {
-        let closed = self.sealed.iter().map(|(_, completion)| completion).chain(&self.in_flight);
+        let closed = self.sealed.iter().map(|(.., completion)| completion).chain(&self.in_flight);
         closed.chain([&self.open.completion]).map(|completion| completion.bytes as u64).sum()
     }
 
     /// Returns when the oldest unwritten batch was sealed.
     pub(crate) fn writing_since(&self) -> Option<Instant> {
-        self.in_flight.front().or(self.sealed.front().map(|(_, completion)| completion))?.sealed_at
+        self.in_flight.front().or(self.sealed.front().map(|(.., completion)| completion))?.sealed_at
     }
 
     /// Returns how long the oldest unwritten batch has waited, if writes are queueing. Call it after a completion, so that
@@ -425,7 +427,7 @@ impl WriteBatcher {
         sealed_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Lets `edit` add operations, usually deletions, to the next write.
+    /// Lets `edit` append operations, usually deletions, to the next write.
     pub(crate) fn edit_batch(&mut self, edit: impl FnOnce(&mut Batch)) {
         let before = self.open.batch.changes.len();
         edit(&mut self.open.batch);
@@ -452,8 +454,8 @@ impl WriteBatcher {
             if self.sealed.is_empty() && ready {
                 self.seal(catalog);
             }
-            let Some((batch, completion)) = self.sealed.pop_front() else { return };
-            self.writes.push_back(self.storage.write(batch));
+            let Some((batch, journal, completion)) = self.sealed.pop_front() else { return };
+            self.writes.push_back(self.storage.write_with(batch, journal));
             self.in_flight.push_back(completion);
         }
     }
@@ -466,16 +468,17 @@ impl WriteBatcher {
         if self.open.has_remote_records {
             self.remote_writes.record_flush(Instant::now());
         }
-        let OpenBatch { mut batch, completion, runs, marks, producers, .. } = std::mem::take(&mut self.open);
+        let OpenBatch { mut batch, mut journal, completion, runs, marks, producers, .. } =
+            std::mem::take(&mut self.open);
         for (log, (seq, row)) in runs {
-            batch.put(keys::RUNS, keys::record_key(log, seq), row.value());
+            journal.put(&mut batch, keys::RUNS, &keys::record_fields(log, seq), &row.value());
             if let Some(state) = catalog.logs().get(log) {
                 self.old_runs.entry(log).or_default().on_row(&mut batch, log, seq, state.ordered_end());
             }
         }
         for id in marks {
             if let Some(topic) = catalog.topic(id) {
-                batch.put(keys::MARKS, keys::topic_key(id), keys::marks_value(topic));
+                journal.put(&mut batch, keys::MARKS, &keys::topic_fields(id), &keys::marks_value(topic));
             }
         }
         for (topic, producer) in producers {
@@ -484,10 +487,14 @@ impl WriteBatcher {
                 catalog.producers().sequences(topic, &producer).filter(|set| !set.is_empty())
             {
                 let value = keys::ranges_value(sequences);
-                batch.put(keys::PRODUCERS, keys::producer_key(topic, &producer), value);
+                journal.put(&mut batch, keys::PRODUCERS, &keys::producer_key(topic, &producer), &value);
             }
         }
-        self.sealed.push_back((batch, BatchCompletion { sealed_at: Some(Instant::now()), ..completion }));
+        self.sealed.push_back((
+            batch,
+            journal,
+            BatchCompletion { sealed_at: Some(Instant::now()), ..completion },
+        ));
     }
 
     /// Waits for the oldest write in flight to complete. Stays pending if there is none. Cancel safe.

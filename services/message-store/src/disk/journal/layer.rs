@@ -27,21 +27,10 @@ enum Edit<'a> {
 /// Appends `change` to a row of the journal: the table's number, the kind of change, the key, and then the value or the
 /// end of the range.
 pub(super) fn encode(out: &mut Vec<u8>, table: Table, change: &Change) {
-    let mut start = |kind: u8, key: &Bytes| {
-        assert_eq!(key.len(), table.key_bytes, "the size of a key of {}", table.family.name);
-        out.extend([table.number, kind]);
-        out.extend_from_slice(key);
-    };
     match change {
-        Change::Put(_, key, value) => {
-            start(PUT, key);
-            put_value(out, value);
-        }
-        Change::PutParts(_, key, parts) => {
-            start(PUT, key);
-            put_value(out, &parts.concat());
-        }
-        Change::Delete(_, key) => start(DELETE, key),
+        Change::Put(_, key, value) => encode_put(out, table, key, value),
+        Change::PutParts(_, key, parts) => encode_put(out, table, key, &parts.concat()),
+        Change::Delete(_, key) => start_edit(out, table, DELETE, key),
         Change::DeleteRange(_, from, to) => {
             let keys = table.keys(from, to);
             out.extend([table.number, DELETE_RANGE]);
@@ -49,6 +38,18 @@ pub(super) fn encode(out: &mut Vec<u8>, table: Table, change: &Change) {
             table.put_key(out, keys.end);
         }
     }
+}
+
+/// Like [`encode`], for a change that sets a row.
+pub(super) fn encode_put(out: &mut Vec<u8>, table: Table, key: &[u8], value: &[u8]) {
+    start_edit(out, table, PUT, key);
+    put_value(out, value);
+}
+
+fn start_edit(out: &mut Vec<u8>, table: Table, kind: u8, key: &[u8]) {
+    assert_eq!(key.len(), table.key_bytes, "the size of a key of {}", table.family.name);
+    out.extend([table.number, kind]);
+    out.extend_from_slice(key);
 }
 
 fn take_edit<'a>(input: &mut &'a [u8]) -> Option<(Table, Edit<'a>)> {

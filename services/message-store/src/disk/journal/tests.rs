@@ -188,6 +188,21 @@ async fn writes_wait_while_the_journal_is_too_large() {
 }
 
 #[tokio::test]
+async fn encoded_rows_keep_their_order_with_the_changes_of_the_batch() {
+    let storage = open(&MemoryStorage::new()).await;
+    let (mut batch, mut row) = (put(keys::TOPICS, key(1, 1), b"other"), JournalRow::default());
+    for id in 1..=3 {
+        row.put(&mut batch, keys::INDEX, &key(1, id), b"old");
+    }
+    batch.delete_range(keys::INDEX, key(1, 1), key(1, 3));
+    row.put(&mut batch, keys::INDEX, &key(1, 2), b"new");
+    batch.delete(keys::INDEX, key(1, 3));
+    storage.write_with(batch, row).await.unwrap();
+    assert_eq!(all_rows(&storage, keys::INDEX).await, [(key(1, 2), Bytes::from_static(b"new"))]);
+    assert_eq!(all_rows(&storage, keys::TOPICS).await, [(key(1, 1), Bytes::from_static(b"other"))]);
+}
+
+#[tokio::test]
 async fn missing_commit_is_corrupt() {
     let disk = MemoryStorage::new();
     let storage = open(&disk).await;
