@@ -6,19 +6,20 @@
 // DIRECTORY/PID then holds the totals of the process as a JSON object, which is at most 20 ms old. A count that this
 // machine or binary cannot provide is a string with the reason.
 //
-// Copies and fsyncs are counted by replacing functions of the C library. The other counts are uprobes, which need root
-// and add about a microsecond to each call. COUNTERS_PROBES lists the wanted ones, such as "rows,polls".
+// Copies and fsyncs are counted by replacing functions of the C library. The other counts are calls of a function in the
+// binary, and need x86-64: every reference to the function is redirected to a stub that counts. Uprobes would trap at each
+// call, which overloads a virtual machine. COUNTERS_PROBES lists the wanted ones, such as "rows,polls".
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <elf.h>
-#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
-#include <linux/perf_event.h>
+#include <link.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdatomic.h>
+#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -30,28 +31,29 @@
 // Smaller copies are mostly moves of structures.
 #define COPY_BYTES_MIN 1000
 #define REPORT_INTERVAL_US 20000
+#define PAGE_BYTES 4096
 
 struct probe {
     const char *name;
     // A part of the function's mangled name.
     const char *symbol;
-    // The counter, or -1. It includes all later threads.
-    int fd;
+    // NULL unless the probe is attached.
+    _Atomic uint64_t *calls;
     char problem[200];
 };
 
 static struct probe probes[] = {
-    {"rows", "_ZN7rocksdb8MemTable3AddE", -1, ""},
+    {"rows", "_ZN7rocksdb8MemTable3AddE", NULL, ""},
     // Tokio calls it after each poll that leaves a task pending.
-    {"polls", "5State18transition_to_idle", -1, ""},
-    {"allocations", "mi_malloc_aligned", -1, ""},
+    {"polls", "5State18transition_to_idle", NULL, ""},
+    {"allocations", "mi_malloc_aligned", NULL, ""},
 };
 #define PROBES_END (probes + sizeof probes / sizeof *probes)
 
 static _Atomic uint64_t copied_bytes, fsyncs;
 static void *(*real_memmove)(void *, const void *, size_t);
-// The kernel reads this path again whenever a thread starts.
-static char binary[PATH_MAX];
+// The binary, as it is loaded.
+static struct dl_phdr_info program;
 static char report_path[PATH_MAX], pending_path[PATH_MAX];
 
 static void *copy(void *to, const void *from, size_t bytes) {
@@ -74,11 +76,11 @@ int fdatasync(int fd) {
     return syscall(SYS_fdatasync, fd);
 }
 
-// Returns the position in the file `elf` of the function with the shortest name that contains `part`, or 0.
+// Returns the address that the file `elf` gives to the function with the shortest name that contains `part`, or 0.
 static uint64_t find_function(const char *elf, const char *part) {
     const Elf64_Ehdr *header = (const void *)elf;
     const Elf64_Shdr *sections = (const void *)(elf + header->e_shoff);
-    uint64_t offset = 0;
+    uint64_t address = 0;
     size_t shortest = SIZE_MAX;
     for (const Elf64_Shdr *table = sections; table < sections + header->e_shnum; table++) {
         if (table->sh_type != SHT_SYMTAB) continue;
@@ -88,25 +90,88 @@ static uint64_t find_function(const char *elf, const char *part) {
             if (ELF64_ST_TYPE(symbol->st_info) != STT_FUNC || symbol->st_size == 0) continue;
             if (!strstr(name, part) || strlen(name) >= shortest) continue;
             shortest = strlen(name);
-            offset = symbol->st_value - sections[symbol->st_shndx].sh_addr + sections[symbol->st_shndx].sh_offset;
+            address = symbol->st_value;
         }
     }
-    return offset;
+    return address;
+}
+
+// Returns whether the four bytes at `at` can be the distance of a call, of a jump, or of `lea` relative to RIP.
+static bool is_distance(const uint8_t *at) {
+    bool is_conditional_jump = at[-2] == 0x0f && (at[-1] & 0xf0) == 0x80;
+    bool is_lea = at[-2] == 0x8d && (at[-1] & 0xc7) == 0x05;
+    return at[-1] == 0xe8 || at[-1] == 0xe9 || is_conditional_jump || is_lea;
+}
+
+// Makes the instructions and the pointers in `segment` that refer to `function` refer to `stub`. Only one thread may run.
+static bool redirect(const Elf64_Phdr *segment, uint8_t *function, uint8_t *stub) {
+    uint8_t *start = (uint8_t *)program.dlpi_addr + segment->p_vaddr, *end = start + segment->p_filesz;
+    uint8_t *page = start - (uintptr_t)start % PAGE_BYTES;
+    if (mprotect(page, end - page, PROT_READ | PROT_WRITE)) return false;
+    if (!(segment->p_flags & PF_X)) {
+        for (uint8_t **pointer = (uint8_t **)(start + -(uintptr_t)start % 8); pointer + 1 <= (uint8_t **)end; pointer++) {
+            if (*pointer == function) *pointer = stub;
+        }
+        return true;
+    }
+    for (uint8_t *at = start + 2; at + 4 <= end; at++) {
+        int32_t distance;
+        __builtin_memcpy(&distance, at, 4);
+        if (distance != function - (at + 4) || !is_distance(at)) continue;
+        distance = stub - (at + 4);
+        __builtin_memcpy(at, &distance, 4);
+    }
+    return mprotect(page, end - page, PROT_READ | PROT_EXEC) == 0;
+}
+
+// Returns a page that counts in the page after it and jumps to `function`, or NULL. A distance has only 32 bits, so the
+// pages lie just below the binary.
+static uint8_t *make_stub(uint8_t *function) {
+    static uint8_t *lowest;
+    Dl_info binary;
+    if (!lowest && dladdr(function, &binary)) lowest = binary.dli_fbase;
+    lowest -= 2 * PAGE_BYTES;
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED_NOREPLACE;
+    uint8_t *stub = mmap(lowest, 2 * PAGE_BYTES, PROT_READ | PROT_WRITE, flags, -1, 0);
+    if (stub != lowest) return NULL;
+    int32_t to_counter = PAGE_BYTES - 8, to_function = function - (stub + 13);
+    // lock incq to_counter(%rip); jmp to_function
+    __builtin_memcpy(stub, "\xf0\x48\xff\x05", 4);
+    __builtin_memcpy(stub + 4, &to_counter, 4);
+    stub[8] = 0xe9;
+    __builtin_memcpy(stub + 9, &to_function, 4);
+    return mprotect(stub, PAGE_BYTES, PROT_READ | PROT_EXEC) ? NULL : stub;
 }
 
 static void attach(struct probe *probe, const char *elf) {
-    struct perf_event_attr event = {.size = sizeof event, .inherit = 1, .inherit_thread = 1};
-    event.uprobe_path = (uintptr_t)binary;
-    event.probe_offset = elf == MAP_FAILED ? 0 : find_function(elf, probe->symbol);
-    FILE *type = fopen("/sys/bus/event_source/devices/uprobe/type", "r");
-    if (!type || fscanf(type, "%u", &event.type) != 1) {
-        snprintf(probe->problem, sizeof probe->problem, "the kernel has no uprobes");
-    } else if (!event.probe_offset) {
+    uint64_t address = elf == MAP_FAILED ? 0 : find_function(elf, probe->symbol);
+    if (!address) {
         snprintf(probe->problem, sizeof probe->problem, "the binary has no symbol with %s", probe->symbol);
-    } else if ((probe->fd = syscall(SYS_perf_event_open, &event, 0, -1, -1, PERF_FLAG_FD_CLOEXEC)) < 0) {
-        snprintf(probe->problem, sizeof probe->problem, "uprobes need root and Linux 5.13: %s", strerror(errno));
+        return;
     }
-    if (type) fclose(type);
+    if (((const Elf64_Ehdr *)elf)->e_machine != EM_X86_64) {
+        snprintf(probe->problem, sizeof probe->problem, "the processor is not x86-64");
+        return;
+    }
+    uint8_t *function = (uint8_t *)program.dlpi_addr + address, *stub = make_stub(function);
+    bool is_attached = stub;
+    for (const Elf64_Phdr *segment = program.dlpi_phdr; segment < program.dlpi_phdr + program.dlpi_phnum; segment++) {
+        if (is_attached && segment->p_type == PT_LOAD && segment->p_flags & (PF_X | PF_W)) {
+            is_attached = redirect(segment, function, stub);
+        }
+    }
+    if (is_attached) {
+        probe->calls = (_Atomic uint64_t *)(stub + PAGE_BYTES);
+    } else {
+        snprintf(probe->problem, sizeof probe->problem, "the process may not change its code");
+    }
+}
+
+// The first object is the binary.
+static int find_program(struct dl_phdr_info *object, size_t size, void *unused) {
+    (void)size, (void)unused;
+    program = *object;
+    return 1;
 }
 
 static void write_report(void) {
@@ -114,11 +179,10 @@ static void write_report(void) {
     if (!file) return;
     fprintf(file, "{\"copied\": %ju, \"fsyncs\": %ju", (uintmax_t)copied_bytes, (uintmax_t)fsyncs);
     for (struct probe *probe = probes; probe < PROBES_END; probe++) {
-        uint64_t count;
         if (probe->problem[0]) {
             fprintf(file, ", \"%s\": \"%s\"", probe->name, probe->problem);
-        } else if (probe->fd >= 0 && read(probe->fd, &count, sizeof count) == sizeof count) {
-            fprintf(file, ", \"%s\": %ju", probe->name, (uintmax_t)count);
+        } else if (probe->calls) {
+            fprintf(file, ", \"%s\": %ju", probe->name, (uintmax_t)*probe->calls);
         }
     }
     fprintf(file, "}\n");
@@ -136,10 +200,11 @@ static void *report(void *unused) {
 
 __attribute__((constructor)) static void start(void) {
     const char *directory = getenv("COUNTERS_DIR"), *wanted = getenv("COUNTERS_PROBES");
-    if (!directory || readlink("/proc/self/exe", binary, sizeof binary - 1) < 0) return;
+    if (!directory) return;
+    dl_iterate_phdr(find_program, NULL);
     snprintf(report_path, sizeof report_path, "%s/%d", directory, getpid());
     snprintf(pending_path, sizeof pending_path, "%s/%d.new", directory, getpid());
-    int fd = open(binary, O_RDONLY);
+    int fd = open("/proc/self/exe", O_RDONLY);
     size_t bytes = lseek(fd, 0, SEEK_END);
     char *elf = mmap(NULL, bytes, PROT_READ, MAP_PRIVATE, fd, 0);
     for (struct probe *probe = probes; probe < PROBES_END; probe++) {

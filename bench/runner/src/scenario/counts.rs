@@ -43,7 +43,13 @@ pub(super) async fn of_dev(run: &mut Run<'_>, workload: Workload) -> Result<Valu
         totals = Some((before, counters.read(&cluster).await));
         Ok(())
     };
-    run.apply_with(&spec, counting).await?;
+    let report = run.apply_with(&spec, counting).await?;
+    ensure!(
+        report.failed * 100 <= report.sent,
+        "{} of {} pushes failed, and their work would count toward the others; use an idle machine with more cores",
+        report.failed,
+        report.sent
+    );
     let (before, after) = totals.context("the load has ended early")?;
     after?.per_message_since(&before?, workload.sizes.mean() as f64, run.context)
 }
