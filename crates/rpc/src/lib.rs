@@ -11,6 +11,7 @@
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`spans`]: the spans of calls and messages.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
+//! - [`rejections`]: holds back clients that retry at once.
 //! - [`process`]: tasks, the wall clock, random numbers and process exit.
 //! - [`backoff`]: delays between retries.
 //! - [`fallback`]: attempts to connect to several addresses.
@@ -27,6 +28,7 @@ mod pauses;
 pub mod peer_timer;
 pub mod process;
 pub mod raw_message;
+pub mod rejections;
 mod responder;
 pub mod router;
 mod seen_set;

@@ -16,6 +16,7 @@ use trunkline_delivery::token::Token;
 use trunkline_frontend::rounds::{Rounds, SHARED_PAGE_SIZE_MIN};
 use trunkline_ports::services::PopService;
 use trunkline_rpc::declaration::{new_subscription_target, subscription_target};
+use trunkline_rpc::rejections::{Fingerprint, Rejections};
 use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Caller, Declaration, Limits, Needs, Receiver,
 };
@@ -54,6 +55,8 @@ pub(crate) struct PopServer {
     scheduler: Arc<PollScheduler>,
     deliveries: Arc<DeliveryHandler>,
     anonymous_pops: AnonymousPops,
+    /// The Pops that exceed a rate quota.
+    rejections: Rejections,
     consumer: ConsumeHandler,
     creation: SubscribeHandler,
     subscriptions: SubscriptionHandler,
@@ -81,6 +84,7 @@ impl PopServer {
             scheduler,
             deliveries: deliveries.clone(),
             anonymous_pops: AnonymousPops::new(),
+            rejections: Rejections::default(),
             consumer: ConsumeHandler { shared: shared.clone(), deliveries, reader: reader.clone() },
             creation: SubscribeHandler::new(shared.clone(), dispatch.clone()),
             subscriptions: SubscriptionHandler {
@@ -123,6 +127,17 @@ impl PopServer {
         let size = paced.measure(response.amounts(), request.max_messages.max(1), request.max_bytes);
         paced.finish(size, || Poller::subscription(caller, &request.topic, &request.consumer));
         Ok(response)
+    }
+
+    /// Returns when the rejection of a Pop may be sent. That can take a while if there are many.
+    async fn hold_back(&self, caller: &Caller, request: &v1::PopRequest, deadline: Instant) {
+        let identity = (&request.topic, &request.consumer, &request.client_id);
+        let fingerprint = Fingerprint::new(identity, request.encoded_len());
+        tokio::select! {
+            biased;
+            () = self.rejections.hold(caller, fingerprint, deadline) => {}
+            () = self.shared.shutdown.draining() => {}
+        }
     }
 
     fn client_report(&self, caller: &Caller) -> ClientReport {
@@ -270,6 +285,9 @@ impl PopService for PopServer {
             self.deliveries
                 .run_throttled_pop(&subscriber, &request, self.client_report(caller), deadline)
                 .await;
+            drop(anonymous);
+            self.hold_back(caller, &request, deadline).await;
+            return result;
         }
         let response = result?;
         if let Some(anonymous) = anonymous {

@@ -45,13 +45,13 @@ use trunkline_frontend::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{BatchService, PushService, TopicService as _};
 use trunkline_rpc::Router;
+use trunkline_rpc::rejections::Rejections;
 use trunkline_types::{ByteSizeExt as _, GroupId};
 
 use context::PushContext;
 use drain::Drain;
 use metrics::Metrics;
 use overload::capacity::Capacity;
-use overload::rejections::Rejections;
 use push_service::PushHandlers;
 use request::sequences::{FirstBatches, Gaps};
 use stores::lanes::LaneBarriers;
@@ -96,7 +96,7 @@ pub fn start(
             listings: Default::default(),
             writers: Writers::new(ctx.clone(), primaries.clone(), metrics.clone()),
             capacity: Capacity::new(&options),
-            rejections: Rejections::new(ctx.process.clone(), options.inflight_bytes_max.as_usize()),
+            rejections: Rejections::new(options.inflight_bytes_max.as_usize()),
             drain: Drain::new(shutdown),
             lanes: LaneBarriers::new(primaries.clone()),
             gaps: Gaps::new(),

@@ -6,18 +6,30 @@ use trunkline_api::gateway_v1::{PushBatchesRequest, PushBatchesResponse};
 use trunkline_api::v1::{
     GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
 };
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Message as _, Status};
 use trunkline_cluster::respond_by;
 use trunkline_ports::services::{BatchService, PushService};
+use trunkline_rpc::rejections::Fingerprint;
 use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
 };
 
 use crate::context::PushContext;
 use crate::error::PushError;
-use crate::overload::rejections::Fingerprint;
 use crate::request::spans::SendSpans;
 use crate::{receipt, stream, unary};
+
+/// The bytes at each end of a payload by which a repeated request is recognized.
+const SAMPLE_BYTES: usize = 64;
+
+fn fingerprint_of(request: &PushRequest) -> Fingerprint {
+    let first = request.messages.first();
+    let payload = first.map_or(&[][..], |message| &message.payload[..]);
+    let sample = payload.len().min(SAMPLE_BYTES);
+    let ends = (&payload[..sample], &payload[payload.len() - sample..]);
+    let (sequence, bytes) = (first.map(|message| message.producer_sequence), request.encoded_len());
+    Fingerprint::new((&request.topic, ends, sequence, bytes), bytes)
+}
 
 /// The handlers of both services. Errors become gRPC statuses here.
 #[derive(Debug)]
@@ -61,7 +73,7 @@ impl PushService for PushHandlers {
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.drain.enter()?;
         let spans = SendSpans::new(&self.0.node.traces, &call.caller);
-        let fingerprint = Fingerprint::of(&request);
+        let fingerprint = fingerprint_of(&request);
         let results =
             match unary::push(&self.0, &call.caller, &spans, request, respond_by(call.deadline)).await {
                 Ok(results) => results,

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, CallClass, Caller, Process, Reservation, ResponseMeter};
 use trunkline_types::limits::OVERLOAD_RETRY;
@@ -198,6 +199,13 @@ impl Connection {
     /// Returns `None` unless the listener is for clients.
     pub(super) fn limits(&self) -> Option<&ClientLimits> {
         self.all.limits.as_ref()
+    }
+
+    /// Returns when a call may fail with `error`. That can take a while if the [`ClientLimits`] reject many calls.
+    pub(crate) async fn hold_back(&self, error: &Status, deadline: Instant) {
+        if let Some(limits) = self.limits().filter(|_| ClientLimits::is_rejection(error)) {
+            limits.held_rejections.hold_unread(self.id, self.owner(), deadline).await;
+        }
     }
 
     pub(super) fn request_budget(&self, class: CallClass) -> &Budget {

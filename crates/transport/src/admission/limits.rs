@@ -1,12 +1,15 @@
 //! Limits on the calls and the memory of a listener for clients.
 
+use std::sync::Arc;
+
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use trunkline_api::{Status, status};
+use trunkline_api::{Code, Status, status};
+use trunkline_rpc::rejections::Rejections;
 use trunkline_rpc::{Budget, CallClass, Reservation};
 use trunkline_types::limits::{OVERLOAD_RETRY, STREAMS_PER_CONNECTION_MAX};
 
@@ -35,6 +38,8 @@ const BYTES_PER_SHARED_BUFFER: usize = 8 << 20;
 const REFLECTION_CALLS_MAX: usize = 256;
 /// The request budget of health checks and of reflection, whose requests are small.
 const SMALL_BUDGET_BYTES: usize = 16 << 20;
+/// Precedes the name of the limit in a rejection.
+const SETTING_PREFIX: &str = "server setting clients.";
 
 /// The limits on concurrent calls and memory for the listener that serves clients. `docs/operations/limits.md`
 /// describes their effects.
@@ -81,6 +86,7 @@ pub struct ClientLimits {
     /// The number of buffers that unwritten responses refer to.
     pub(super) shared_buffers: Budget,
     rejections: Family<[(&'static str, &'static str); 1], Counter>,
+    pub(super) held_rejections: Arc<Rejections>,
     pub(super) evictions: Counter,
 }
 
@@ -97,6 +103,7 @@ impl ClientLimits {
             responses: empty(),
             shared_buffers: empty(),
             rejections: Family::default(),
+            held_rejections: Arc::default(),
             evictions: Counter::default(),
         };
         limits.configure(options);
@@ -152,9 +159,14 @@ impl ClientLimits {
         self.reject("response-bytes-max", "too many responses of this client are unread")
     }
 
+    /// Returns whether `error` reports one of these limits.
+    pub(super) fn is_rejection(error: &Status) -> bool {
+        error.code() == Code::ResourceExhausted && error.message().contains(SETTING_PREFIX)
+    }
+
     fn reject(&self, limit: &'static str, problem: &str) -> Status {
         self.rejections.get_or_create(&[("limit", limit)]).inc();
-        status::overloaded(format!("{problem} (server setting clients.{limit}); retry later"), OVERLOAD_RETRY)
+        status::overloaded(format!("{problem} ({SETTING_PREFIX}{limit}); retry later"), OVERLOAD_RETRY)
     }
 }
 

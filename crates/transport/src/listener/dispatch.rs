@@ -238,7 +238,8 @@ impl RequestDispatcher {
         let body = Exchange { target, body, responding };
         let request =
             Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
-        let response = layers::stack(service_fn(start_target)).oneshot(request);
+        let hold_back = layers::hold_back::<_, Response>(&request);
+        let response = layers::stack(service_fn(start_target)).oneshot(request).or_else(hold_back);
         Either::Right(response.unwrap_or_else(framing::error_response))
     }
 

@@ -20,7 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{Either, Map};
+use futures::future::{BoxFuture, Either, Map};
 use pin_project_lite::pin_project;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Timeout, timeout_at};
@@ -37,6 +37,24 @@ use crate::bounds::NO_DEADLINE_TIMEOUT;
 /// Wraps `handler` in all layers.
 pub(super) fn stack<S>(handler: S) -> Admit<TraceContext<Deadline<S>>> {
     Admit(TraceContext(Deadline(handler)))
+}
+
+/// Returns the handler of the error with which the layers may fail `request`. It holds back a client that retries at once.
+///
+/// It runs outside the layers, so that the call has released its slot and its request by then.
+pub(super) fn hold_back<B, T: Send + 'static>(
+    request: &Request<Arrival<B>>,
+) -> impl FnOnce(Status) -> BoxFuture<'static, Result<T, Status>> + Send + use<B, T> {
+    let timeout = request.header("grpc-timeout").and_then(parse).unwrap_or(DEADLINE_DEFAULT);
+    let (connection, deadline) =
+        (request.body.connection.clone(), Instant::now() + timeout.min(DEADLINE_MAX));
+    move |error: Status| {
+        let held = async move {
+            connection.hold_back(&error, deadline).await;
+            Err::<T, Status>(error)
+        };
+        held.boxed()
+    }
 }
 
 /// Admits or rejects a call, and records its outcome. The inner service receives the [`InFlight`].

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header};
 use http_body_util::{Full, StreamBody};
@@ -161,7 +161,8 @@ fn admit(
     let (body, responding) = RequestBody::new(body, Some((lingering, connection.clone())));
     let body = Exchange { serve: route.map(|_| serve), routes: routes.clone(), body, responding };
     let request = Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
-    let outcome = layers::stack(service_fn(start_admitted)).oneshot(request);
+    let hold_back = layers::hold_back::<_, HttpResponse>(&request);
+    let outcome = layers::stack(service_fn(start_admitted)).oneshot(request).or_else(hold_back);
     outcome.map(move |outcome| to_response(finish(outcome))).boxed()
 }
 

@@ -204,6 +204,19 @@ async fn polls_do_not_block_other_calls() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_that_retries_at_once_is_held_back() {
+    let server = Server::new(ClientOptions { polls_max: 1, ..Default::default() });
+    let mut client = server.connect().await;
+    let (_, _poll) = client.open(POP, empty());
+    settle().await;
+    let started = Instant::now();
+    for _ in 0..400 {
+        assert_overloaded(client.call(POP, empty()).await, "clients.polls-max");
+    }
+    assert!(started.elapsed() > Duration::from_millis(1_900), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn incomplete_requests_are_counted() {
     let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
     let (mut stalled, mut other) = (server.connect().await, server.connect().await);

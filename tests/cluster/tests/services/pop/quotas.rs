@@ -43,6 +43,22 @@ async fn rate_quota_rejects_calls_but_not_acks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pops_that_retry_at_once_are_held_back() {
+    let cluster = &with_quota(ten_per_second()).await;
+    cluster.topics.push("t", 1_000).await;
+    let until = Instant::now() + Duration::from_secs(5);
+    let clients = (0..20).map(|_| async move {
+        let mut rejections = 0;
+        while Instant::now() < until {
+            rejections += u32::from(is_exceeded(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await));
+        }
+        rejections
+    });
+    let rejections: u32 = join_all(clients).await.into_iter().sum();
+    assert!((200..800).contains(&rejections), "{rejections}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_anonymous_pop_acknowledges_the_previous_one() {
     let cluster = shared_subscription(v1::AckMode::OnNextPop).await;
     let mut policy = policy(&[("alice", Consume, "t")]);

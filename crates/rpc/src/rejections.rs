@@ -1,6 +1,6 @@
-//! Holds back the rejections of unary pushes while there are many.
+//! Holds back the rejections of calls while there are many.
 //!
-//! A rejection costs a good part of the CPU time of an accepted push. Clients that retry at once would therefore leave no time
+//! A rejection costs a good part of the CPU time of an accepted call. Clients that retry at once would therefore leave no time
 //! for anything else. They cannot retry before they have the response.
 //!
 //! Holding is of no use against a connection that multiplexes new messages at its own rate. Beyond a few calls per connection,
@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_api::Message as _;
-use trunkline_api::v1::PushRequest;
-use trunkline_rpc::{Budget, Caller, Process};
 use trunkline_types::{MutexExt as _, RateLimiter};
+
+use crate::budget::Budget;
+use crate::caller::Caller;
 
 /// The rejections per second that a server returns without a delay, and for how long it can save them up.
 const FREE_PER_SECOND: u64 = 100;
@@ -26,37 +26,31 @@ const BURST: Duration = Duration::from_secs(2);
 const HOLD_MAX: Duration = Duration::from_secs(8);
 /// A call counts as at least this many bytes. With the defaults, held calls thus leave two thirds of the listener's slots.
 const CALL_BYTES_MIN: usize = 8 << 10;
+const HELD_BYTES_DEFAULT: usize = 64 << 20;
 
 /// The most held calls of one connection whose requests are new.
 const NEW_CALLS_MAX: usize = 16;
 /// The sizes of the tables of connections and of rejected requests. A collision only changes whether a call is held.
 const CONNECTION_SLOTS: usize = 1 << 10;
 const REQUEST_SLOTS: usize = 1 << 15;
-/// The bytes at each end of a payload by which a request is recognized.
-const SAMPLE_BYTES: usize = 64;
 
 /// The properties of a request that are needed after its rejection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fingerprint {
+pub struct Fingerprint {
     hash: u64,
     bytes: usize,
 }
 
 impl Fingerprint {
-    pub(crate) fn of(request: &PushRequest) -> Self {
-        let first = request.messages.first();
-        let payload = first.map_or(&[][..], |message| &message.payload[..]);
-        let sample = payload.len().min(SAMPLE_BYTES);
-        let ends = (&payload[..sample], &payload[payload.len() - sample..]);
-        let (sequence, bytes) = (first.map(|message| message.producer_sequence), request.encoded_len());
-        Self { hash: hash((&request.topic, ends, sequence, bytes)), bytes }
+    /// Describes a request of `bytes` bytes. Its retries have the same `identity`.
+    pub fn new(identity: impl Hash, bytes: usize) -> Self {
+        Self { hash: hash(identity), bytes }
     }
 }
 
-/// The rejections of one push server.
+/// Delays the rejections of one service or listener. See the [module documentation](self).
 #[derive(Debug)]
-pub(crate) struct Rejections {
-    process: Process,
+pub struct Rejections {
     rate: Mutex<RateLimiter<Instant>>,
     /// The listener counts a request's bytes until its call returns.
     held_bytes: Budget,
@@ -64,6 +58,8 @@ pub(crate) struct Rejections {
     connections: Vec<Arc<()>>,
     /// The hashes of recently rejected requests.
     requests: Vec<AtomicU64>,
+    /// Varies the length of the longest holds.
+    jitter: AtomicU64,
 }
 
 fn hash(value: impl Hash) -> u64 {
@@ -74,30 +70,53 @@ fn slot<T>(slots: &[T], hash: u64) -> &T {
     &slots[usize::try_from(hash % slots.len() as u64).expect("it is below the length")]
 }
 
+impl Default for Rejections {
+    fn default() -> Self {
+        Self::new(HELD_BYTES_DEFAULT)
+    }
+}
+
 impl Rejections {
-    pub(crate) fn new(process: Process, held_bytes_max: usize) -> Self {
+    /// Creates the state of a server whose held requests may have `held_bytes_max` bytes in total.
+    pub fn new(held_bytes_max: usize) -> Self {
         Self {
-            process,
             rate: Mutex::new(RateLimiter::new(FREE_PER_SECOND, BURST, Instant::now()).filled()),
             held_bytes: Budget::new(held_bytes_max),
             connections: std::iter::repeat_with(Arc::default).take(CONNECTION_SLOTS).collect(),
             requests: std::iter::repeat_with(AtomicU64::default).take(REQUEST_SLOTS).collect(),
+            jitter: AtomicU64::new(0),
         }
     }
 
     /// Returns when the rejection of `request` may be sent. Cancel safe.
-    pub(crate) async fn hold(&self, caller: &Caller, request: Fingerprint, deadline: Instant) {
+    pub async fn hold(&self, caller: &Caller, request: Fingerprint, deadline: Instant) {
         let is_repeated =
             slot(&self.requests, request.hash).swap(request.hash, Ordering::Relaxed) == request.hash;
-        let connection = slot(&self.connections, hash(caller.address));
+        let principal = caller.principal_tag().map_or(0, NonZeroU64::get);
+        self.hold_call(hash(caller.address), principal, is_repeated, request.bytes, deadline).await;
+    }
+
+    /// Like [`Self::hold`], for a call whose request has been discarded. `connection` is the number of its connection.
+    pub async fn hold_unread(&self, connection: u64, owner: u64, deadline: Instant) {
+        self.hold_call(connection, owner, false, 0, deadline).await;
+    }
+
+    async fn hold_call(
+        &self,
+        connection: u64,
+        owner: u64,
+        is_repeated: bool,
+        bytes: usize,
+        deadline: Instant,
+    ) {
+        let (connection, now) = (slot(&self.connections, connection), Instant::now());
         if !is_repeated && Arc::strong_count(connection) > NEW_CALLS_MAX {
             return;
         }
-        let (now, principal) = (Instant::now(), caller.principal_tag().map_or(0, NonZeroU64::get));
         let hold_max = if is_repeated { HOLD_MAX } else { HOLD_MAX / 2 };
         let wait = self.take_turn(hold_max.min(deadline.saturating_duration_since(now) * 4 / 5), now);
         if !wait.is_zero()
-            && let Some(_held) = self.held_bytes.try_reserve(principal, request.bytes.max(CALL_BYTES_MIN))
+            && let Some(_held) = self.held_bytes.try_reserve(owner, bytes.max(CALL_BYTES_MIN))
         {
             let _connection = connection.clone();
             sleep(wait).await;
@@ -113,21 +132,20 @@ impl Rejections {
             return wait;
         }
         // With equal delays, the clients would return in waves.
-        wait_max.mul_f64(1.0 - (self.process.random() % 250) as f64 / 1_000.0)
+        wait_max.mul_f64(1.0 - (self.jitter.fetch_add(97, Ordering::Relaxed) % 250) as f64 / 1_000.0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
-    use trunkline_testkit::SimulatedProcess;
 
     use super::*;
 
     /// Returns how long each of 1,000 simultaneous rejections is held. They have this many different `requests`.
     async fn holds(held_bytes_max: usize, requests: u64, timeout_seconds: u64) -> Vec<Duration> {
-        let (process, caller) = (SimulatedProcess::standalone(1), &Caller::UNRESTRICTED);
-        let (rejections, start) = (&Rejections::new(process.process(), held_bytes_max), Instant::now());
+        let (rejections, start) = (&Rejections::new(held_bytes_max), Instant::now());
+        let caller = &Caller::UNRESTRICTED;
         let calls = (0..1_000).map(|number| async move {
             let request = Fingerprint { hash: 1 + number % requests, bytes: 100 };
             rejections.hold(caller, request, start + Duration::from_secs(timeout_seconds)).await;
