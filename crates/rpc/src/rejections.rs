@@ -3,8 +3,8 @@
 //! A rejection costs a good part of the CPU time of an accepted call. Clients that retry at once would therefore leave no time
 //! for anything else. They cannot retry before they have the response.
 //!
-//! Holding is of no use against a connection that multiplexes new messages at its own rate. Beyond a few calls per connection,
-//! only requests that have been rejected before are therefore held.
+//! Holding is of no use against a connection that multiplexes new requests at its own rate, and each hold costs another wake-up.
+//! On such a connection, only requests that have been rejected before are therefore held.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::num::NonZeroU64;
@@ -28,8 +28,9 @@ const HOLD_MAX: Duration = Duration::from_secs(8);
 const CALL_BYTES_MIN: usize = 8 << 10;
 const HELD_BYTES_DEFAULT: usize = 64 << 20;
 
-/// The most held calls of one connection whose requests are new.
+/// A connection counts as multiplexing for [`MULTIPLEXING_FOR`] if it sends a new request while this many calls are held.
 const NEW_CALLS_MAX: usize = 16;
+const MULTIPLEXING_FOR: Duration = Duration::from_secs(4);
 /// The sizes of the tables of connections and of rejected requests. A collision only changes whether a call is held.
 const CONNECTION_SLOTS: usize = 1 << 10;
 const REQUEST_SLOTS: usize = 1 << 15;
@@ -54,8 +55,8 @@ pub struct Rejections {
     rate: Mutex<RateLimiter<Instant>>,
     /// The listener counts a request's bytes until its call returns.
     held_bytes: Budget,
-    /// Each held call has a clone of its connection's slot.
-    connections: Vec<Arc<()>>,
+    /// The time until which each connection counts as multiplexing. Each held call has a clone of its connection's slot.
+    connections: Vec<Arc<Mutex<Option<Instant>>>>,
     /// The hashes of recently rejected requests.
     requests: Vec<AtomicU64>,
     /// Varies the length of the longest holds.
@@ -68,6 +69,15 @@ fn hash(value: impl Hash) -> u64 {
 
 fn slot<T>(slots: &[T], hash: u64) -> &T {
     &slots[usize::try_from(hash % slots.len() as u64).expect("it is below the length")]
+}
+
+/// Notes a new request on `connection`, and returns whether its client sends them without waiting for responses.
+fn is_multiplexing(connection: &Arc<Mutex<Option<Instant>>>, now: Instant) -> bool {
+    let mut until = connection.locked();
+    if Arc::strong_count(connection) > NEW_CALLS_MAX {
+        *until = Some(now + MULTIPLEXING_FOR);
+    }
+    until.is_some_and(|until| now < until)
 }
 
 impl Default for Rejections {
@@ -110,7 +120,7 @@ impl Rejections {
         deadline: Instant,
     ) {
         let (connection, now) = (slot(&self.connections, connection), Instant::now());
-        if !is_repeated && Arc::strong_count(connection) > NEW_CALLS_MAX {
+        if !is_repeated && is_multiplexing(connection, now) {
             return;
         }
         let hold_max = if is_repeated { HOLD_MAX } else { HOLD_MAX / 2 };
@@ -161,6 +171,19 @@ mod tests {
             assert!(holds[..200].iter().all(Duration::is_zero));
             assert!(holds[850..].iter().all(|hold| (longest * 3 / 4..=longest).contains(hold)));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_that_sends_at_its_own_rate_is_rarely_held() {
+        let (rejections, caller) = (&Rejections::default(), &Caller::UNRESTRICTED);
+        let calls = (0..5_000_u64).map(|number| async move {
+            sleep(Duration::from_millis(2 * number)).await;
+            let start = Instant::now();
+            rejections.hold(caller, Fingerprint::new(number, 100), start + HOLD_MAX).await;
+            start.elapsed()
+        });
+        let held = join_all(calls).await.iter().filter(|hold| !hold.is_zero()).count();
+        assert!((NEW_CALLS_MAX..100).contains(&held), "{held}");
     }
 
     #[tokio::test(start_paused = true)]
