@@ -499,17 +499,3 @@ async fn idle_group_sends_few_messages() {
     // The heartbeats to two followers with their responses, plus the rare keepalives of the other links.
     assert!(per_second <= 2 * 2 * 5 + 2, "{per_second} messages a second");
 }
-
-/// The followers of an idle group send only keepalives.
-#[tokio::test(start_paused = true)]
-async fn every_voter_limits_batching_by_the_round_trip_to_another_datacenter() {
-    let mut cluster =
-        Cluster::new(three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(20), no_balancing());
-    let voters = cluster.start_all().await;
-    tokio::time::sleep(Duration::from_secs(20)).await;
-    for voter in &voters {
-        let batching = &voter.node.ctx.batching;
-        batching.set_dense_from(0);
-        assert_eq!(batching.interval(), Duration::from_millis(8), "{}", voter.name);
-    }
-}

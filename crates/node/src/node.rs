@@ -10,7 +10,7 @@ use trunkline_api::admin_v1::NodeReport;
 use trunkline_cluster::Shutdown;
 use trunkline_cluster::map_sync::MapPoller;
 use trunkline_cluster::replaced::retirement;
-use trunkline_ports::{NodeContext, Storage};
+use trunkline_ports::{Batching, NodeContext, Storage};
 use trunkline_rpc::Router;
 use trunkline_types::ClusterMap;
 
@@ -141,6 +141,8 @@ impl Node {
             return Ok(());
         }
         stage.send_replace(Stage::Starting);
+        let (map, batching) = (self.ctx.map.clone(), self.ctx.batching.clone());
+        self.ctx.process.spawn("round trip", follow_round_trip(map, batching));
         let follows_map = options.seeds.is_some();
         let ports = host.service_ports(self.ctx.clone(), self.storage.clone());
         let started = service::start(ports, options, self.shutdown.clone(), &host).await?;
@@ -177,6 +179,22 @@ impl Node {
     }
 }
 
+/// Gives `batching` the shortest round trip between two datacenters of each version of `maps`.
+async fn follow_round_trip(mut maps: watch::Receiver<Arc<ClusterMap>>, batching: Batching) {
+    loop {
+        let map = maps.borrow_and_update().clone();
+        let mut round_trips = Vec::new();
+        for (index, from) in map.datacenters.iter().enumerate() {
+            round_trips
+                .extend(map.datacenters[..index].iter().map(|to| map.round_trip(&from.name, &to.name)));
+        }
+        batching.set_round_trip(round_trips.into_iter().min().unwrap_or_default());
+        if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Copies each map that group 0 commits into this node's cache.
 async fn sync_committed_map(cache: Arc<MapCache>, mut committed: MapCommitted) {
     loop {
@@ -188,6 +206,29 @@ async fn sync_committed_map(cache: Arc<MapCache>, mut committed: MapCommitted) {
         }
         if committed.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_testkit::MapBuilder;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn ticks_follow_the_shortest_round_trip_of_the_latest_map() {
+        let batching = Batching::default();
+        batching.set_dense_from(0);
+        for (builder, interval_ms) in [
+            (MapBuilder::three_datacenters(), 16),
+            (MapBuilder::three_datacenters().round_trip("mci", "sea", 20), 8),
+            (MapBuilder::with_datacenters(&["nyc"]), 0),
+        ] {
+            let (sender, maps) = watch::channel(Arc::new(MapBuilder::three_datacenters().build()));
+            let change = async move { drop(sender.send_replace(Arc::new(builder.build()))) };
+            tokio::join!(biased; follow_round_trip(maps, batching.clone()), change);
+            assert_eq!(batching.interval().as_millis(), interval_ms);
         }
     }
 }

@@ -19,7 +19,7 @@ use trunkline_types::{ClusterMap, MutexExt as _, RateMeter};
 /// Traffic stays dense for this long after its rate has fallen, so that a node does not switch back and forth.
 const DENSE_FOR: Duration = Duration::from_secs(1);
 
-/// Derives the interval between a node's ticks from the round trip to other datacenters. Clones share the measurements.
+/// Derives the interval between a node's ticks from the round trip to other datacenters. Clones share the state.
 ///
 /// The interval is at most half of a round trip, so that batching adds only a share of the latency that the WAN causes
 /// anyway. It is a power of two of milliseconds, so that the ticks of a longer interval are also ticks of the shorter ones.
@@ -28,7 +28,7 @@ pub struct Batching {
     origin: Instant,
     interval_max: Duration,
     factor: u32,
-    /// The shortest round trip so far, or `u64::MAX` before the first.
+    /// The shortest round trip between two datacenters, or 0 if there is none.
     round_trip_micros: Arc<AtomicU64>,
     traffic: Arc<Traffic>,
 }
@@ -65,7 +65,7 @@ impl Batching {
 
     /// Creates a policy whose ticks are at most `interval_max` apart. Below 1 ms, the node never waits for a tick.
     pub fn new(interval_max: Duration) -> Self {
-        let round_trip_micros = Arc::new(AtomicU64::new(u64::MAX));
+        let round_trip_micros = Arc::new(AtomicU64::new(0));
         Self { origin: Instant::now(), interval_max, factor: 1, round_trip_micros, traffic: Traffic::new() }
     }
 
@@ -110,17 +110,16 @@ impl Batching {
         micros(self.origin.elapsed()) < self.traffic.dense_until_micros.load(Ordering::Relaxed)
     }
 
-    /// Records the duration of an exchange that needed another datacenter. Only the shortest one counts, so it may
-    /// include any queueing.
-    pub fn record_round_trip(&self, duration: Duration) {
-        self.round_trip_micros.fetch_min(micros(duration), Ordering::Relaxed);
+    /// Sets the shortest round trip between two datacenters. The node has no ticks before the first call.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.round_trip_micros.store(micros(round_trip), Ordering::Relaxed);
     }
 
     /// Returns the current interval between ticks, which is the longest that batching delays one step. It is zero while
     /// the node is not batching.
     pub fn interval(&self) -> Duration {
         let round_trip = self.round_trip_micros.load(Ordering::Relaxed);
-        if !(micros(Self::ROUND_TRIP_MIN)..u64::MAX).contains(&round_trip) || !self.has_dense_traffic() {
+        if round_trip < micros(Self::ROUND_TRIP_MIN) || !self.has_dense_traffic() {
             return Duration::ZERO;
         }
         let ms = (round_trip / 2).min(micros(self.interval_max)) / 1_000;
@@ -212,26 +211,25 @@ fn micros(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn batching(is_dense: bool, round_trips_ms: &[u64]) -> Batching {
+    fn batching(is_dense: bool, round_trip_ms: u64) -> Batching {
         let batching = Batching::default();
         batching.set_dense_from(if is_dense { 0 } else { u32::MAX });
-        round_trips_ms.iter().for_each(|ms| batching.record_round_trip(Duration::from_millis(*ms)));
+        batching.set_round_trip(Duration::from_millis(round_trip_ms));
         batching
     }
 
     #[tokio::test(start_paused = true)]
     async fn interval_is_up_to_half_of_the_shortest_round_trip() {
-        let interval_ms = |round_trips_ms: &[u64]| batching(true, round_trips_ms).interval().as_millis();
-        assert_eq!([0, 3, 4, 20, 33, 150].map(|ms| interval_ms(&[ms])), [0, 0, 2, 8, 16, 16]);
-        assert_eq!([interval_ms(&[]), interval_ms(&[70, 10, 300])], [0, 4]);
-        let limited = Batching { interval_max: Duration::from_millis(2), ..batching(true, &[150]) };
+        let interval_ms = |round_trip_ms| batching(true, round_trip_ms).interval().as_millis();
+        assert_eq!([0, 3, 4, 20, 33, 150].map(interval_ms), [0, 0, 2, 8, 16, 16]);
+        let limited = Batching { interval_max: Duration::from_millis(2), ..batching(true, 150) };
         assert_eq!(limited.interval(), Duration::from_millis(2));
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_node_with_dense_traffic_has_ticks() {
         let other = Batching::default();
-        other.record_round_trip(Duration::from_millis(70));
+        other.set_round_trip(Duration::from_millis(70));
         let batching = other.for_another_node();
         for (period_ms, is_busy) in [(15, false), (5, true), (15, false)] {
             for _ in 0..1_000 {
@@ -244,7 +242,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clones_flush_at_the_same_ticks_until_the_traffic_ends() {
-        let (batching, origin) = (batching(true, &[33]), Instant::now());
+        let (batching, origin) = (batching(true, 33), Instant::now());
         let clone = batching.clone();
         let at = |ms| origin + Duration::from_millis(ms);
         for (now, tick) in [(0, 16), (1, 16), (15, 16), (16, 32), (40, 48)] {
@@ -256,7 +254,7 @@ mod tests {
 
     /// Returns the times of the flushes of a step whose work arrives at `arrivals_ms`. Ticks are 16 ms apart.
     fn flushes_ms(is_dense: bool, arrivals_ms: impl IntoIterator<Item = u64>) -> Vec<u128> {
-        let (batching, origin) = (batching(is_dense, &[150]), Instant::now());
+        let (batching, origin) = (batching(is_dense, 150), Instant::now());
         let (mut schedule, mut flushes) = (FlushSchedule::default(), Vec::<Instant>::new());
         for now in arrivals_ms.into_iter().map(|ms| origin + Duration::from_millis(ms)) {
             if flushes.last().is_none_or(|pending| *pending < now) {

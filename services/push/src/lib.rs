@@ -82,8 +82,6 @@ pub fn start(
 ) -> BoxFuture<'_, Result<Service, StartError>> {
     Box::pin(async move {
         options.validate().map_err(StartError::Options)?;
-        // A push server calls no other datacenter, so it cannot measure this.
-        ctx.batching.record_round_trip(ctx.map().round_trip_worst());
         let primaries = Primaries::start(&ctx);
         let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
         let peers = PeerSelector::new(ctx.clone());

@@ -81,17 +81,10 @@ pub(super) async fn run(
                     });
                     guard.record(peer, incarnation, message.writes);
                 };
-                let is_remote =
-                    ctx.map().member(peer).is_some_and(|node| node.datacenter != ctx.identity.datacenter);
-                let on_round_trip = |duration| {
-                    if is_remote {
-                        ctx.batching.record_round_trip(duration);
-                    }
-                };
                 // A blocked write never delays reading.
                 let Err(error) = tokio::select! {
                     biased;
-                    ended = read(inbound, &pending, on_message, on_round_trip) => ended,
+                    ended = read(inbound, &pending, on_message) => ended,
                     ended = write(outbound, &mut queue, &contact, &pending, &ctx.batching, &guard) => ended,
                     () = probe_timeout(contact.subscribe()) => Err(StreamError::Unresponsive),
                 };
@@ -144,13 +137,11 @@ async fn probe_timeout(mut contact: watch::Receiver<Contact>) {
 }
 
 /// Dispatches responses to their requests until the stream ends or times out. Calls `on_message` for each
-/// message, and `on_round_trip` for each response. Keepalives count too, because a follower may send nothing
-/// else.
+/// message.
 async fn read(
     mut inbound: Inbound<RaftFrames>,
     pending: &PendingRequests,
     on_message: impl Fn(&RaftFrames),
-    on_round_trip: impl Fn(Duration),
 ) -> Result<Infallible, StreamError> {
     let deadline = |silent_since: Instant| match pending.busy_since() {
         Some(busy_since) => silent_since.max(busy_since) + failure_timeout(),
@@ -159,12 +150,7 @@ async fn read(
     loop {
         let message = inbound.next_until(deadline).await?;
         on_message(&message);
-        if message.frames.is_empty()
-            && let Some(duration) = pending.complete_keepalive()
-        {
-            on_round_trip(duration);
-        }
-        message.frames.into_iter().filter_map(|frame| pending.complete(frame)).for_each(&on_round_trip);
+        message.frames.into_iter().for_each(|frame| pending.complete(frame));
     }
 }
 
@@ -216,7 +202,6 @@ async fn write(
             }
         };
         if message.frames.is_empty() {
-            pending.register_keepalive();
             keepalive_sent_at = Instant::now();
         }
         if message.frames.is_empty() || message.frames.iter().any(|frame| frame.id != NO_RESPONSE_ID) {
@@ -306,10 +291,8 @@ pub(crate) struct PendingRequests(Mutex<Inner>);
 struct Inner {
     /// The most recently assigned frame ID.
     last_id: u64,
-    /// When each request was sent, and the channel for its result.
-    waiting: BTreeMap<u64, (Instant, oneshot::Sender<LinkResult>)>,
-    /// When the unanswered keepalives were sent. The peer answers each of them, in order.
-    keepalives: VecDeque<Instant>,
+    /// The channel for the result of each request.
+    waiting: BTreeMap<u64, oneshot::Sender<LinkResult>>,
     /// The frame ID at which cancelled requests were last removed.
     swept_at: u64,
     busy_since: Option<Instant>,
@@ -326,22 +309,11 @@ impl PendingRequests {
         let id = inner.last_id;
         if id - inner.swept_at >= SWEEP_EVERY {
             inner.swept_at = id;
-            inner.waiting.retain(|_, (_, reply)| !reply.is_closed());
+            inner.waiting.retain(|_, reply| !reply.is_closed());
         }
-        let now = Instant::now();
-        inner.waiting.insert(id, (now, reply));
-        inner.busy_since.get_or_insert(now);
+        inner.waiting.insert(id, reply);
+        inner.busy_since.get_or_insert_with(Instant::now);
         id
-    }
-
-    /// Registers a keepalive that is about to be sent.
-    pub(crate) fn register_keepalive(&self) {
-        self.0.locked().keepalives.push_back(Instant::now());
-    }
-
-    /// Returns the round-trip time of the oldest unanswered keepalive, whose response has just arrived.
-    pub(crate) fn complete_keepalive(&self) -> Option<Duration> {
-        self.0.locked().keepalives.pop_front().map(|sent_at| sent_at.elapsed())
     }
 
     /// Returns the time since which responses have been outstanding without interruption, or `None` if none
@@ -350,24 +322,23 @@ impl PendingRequests {
         self.0.locked().busy_since
     }
 
-    /// Passes a response to its request, and returns the round-trip time. Ignores a frame with an unknown ID.
-    pub(crate) fn complete(&self, frame: RaftFrame) -> Option<Duration> {
-        let (sent_at, reply) = {
+    /// Passes a response to its request. Ignores a frame with an unknown ID.
+    pub(crate) fn complete(&self, frame: RaftFrame) {
+        let reply = {
             let mut inner = self.0.locked();
-            let waiting = inner.waiting.remove(&frame.id);
+            let reply = inner.waiting.remove(&frame.id);
             inner.busy_since = inner.busy_since.filter(|_| !inner.waiting.is_empty());
-            waiting?
+            reply
         };
-        if let Some(body) = frame.body {
+        if let Some((reply, body)) = reply.zip(frame.body) {
             drop(reply.send(Ok(body)));
         }
-        Some(sent_at.elapsed())
     }
 
     /// Fails all in-flight requests with `Lost`. Called when the connection has ended.
     pub(crate) fn fail_all(&self) {
         let waiting = std::mem::take(&mut self.0.locked().waiting);
-        for (_, reply) in waiting.into_values() {
+        for reply in waiting.into_values() {
             drop(reply.send(Err(LinkError::Lost)));
         }
     }

@@ -81,6 +81,7 @@ async fn busy_leader_holds_back_notices_except_after_a_pause() {
     let voters = start(&mut cluster).await;
     let leader = &voters[0];
     let idle = apply_delay_ms(leader, &voters[1]).await;
+    leader.node.ctx.batching.set_round_trip(Duration::from_millis(150));
     leader.node.ctx.batching.set_dense_from(0);
     for _ in 0..4 {
         let busy = apply_delay_ms(leader, &voters[1]).await;

@@ -81,7 +81,7 @@ mod tests {
     async fn waiting_push_brings_the_assignment_forward() {
         let (batching, origin) = (Batching::default(), Instant::now());
         batching.set_dense_from(0);
-        batching.record_round_trip(Duration::from_millis(70));
+        batching.set_round_trip(Duration::from_millis(70));
         let (mut pace, at) = (AssignmentPace::new(&batching), |ms| origin + Duration::from_millis(ms));
         assert_eq!(pace.poll(at(1)), at(1), "after a pause");
         pace.on_proposed(1, false, at(1));

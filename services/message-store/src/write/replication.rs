@@ -76,7 +76,6 @@ struct FollowerConnection {
     bulk: Pacer,
     /// The bytes of all records on this stream.
     sent: RateMeter<Duration>,
-    round_trip: RoundTripTimer,
 }
 
 /// The task that keeps a stream from one peer open.
@@ -272,7 +271,6 @@ impl Replication {
         self.follower.forget(log);
         for follower in self.followers.values_mut() {
             follower.backlogs.forget(log);
-            follower.round_trip.forget(log);
         }
     }
 
@@ -507,11 +505,10 @@ impl Replication {
             store.emit(Effect::RemoteFollowerConnected(node));
         }
         self.source.connect(&peer, incarnation);
-        let (skips, backlogs, round_trip) = Default::default();
+        let (skips, backlogs) = Default::default();
         let bulk = Pacer::bulk(&self.ctx.load, BULK_START_RATE, BULK_BURST);
         let sent = RateMeter::new(Duration::ZERO);
-        self.followers
-            .insert(node, FollowerConnection { connection, skips, backlogs, bulk, sent, round_trip });
+        self.followers.insert(node, FollowerConnection { connection, skips, backlogs, bulk, sent });
     }
 
     fn on_follower_frame(
@@ -628,11 +625,6 @@ impl Replication {
         let Some(log) = store.catalog.logs().find(&name) else { return Ok(()) };
         let now = store.now();
         self.source.on_ack(node, log, end, now);
-        if let Some(follower) = self.followers.get_mut(&node)
-            && let Some(round_trip) = follower.round_trip.on_ack(log, end, now)
-        {
-            self.ctx.batching.record_round_trip(round_trip);
-        }
         for other in ack.other_datacenters {
             let end = Sequence(number(other.end, "other_datacenters.end")?);
             if let Some(datacenter) = store.layout.datacenter_index(&other.datacenter)
@@ -655,9 +647,7 @@ impl Replication {
     fn flush_followers(&mut self, store: &mut StoreState, payloads: &LargePayloads, is_tick: bool) {
         let now = store.now();
         self.source.set_old_bytes_budget(self.copy_limit.budget());
-        for (&node, FollowerConnection { connection, skips, backlogs, bulk, sent, round_trip }) in
-            &mut self.followers
-        {
+        for (&node, FollowerConnection { connection, skips, backlogs, bulk, sent }) in &mut self.followers {
             let must_pause = |bytes: usize| {
                 bulk.charge(bytes as u64);
                 !bulk.wait().is_zero()
@@ -679,10 +669,6 @@ impl Replication {
                         SourceOutput::AnnouncementsDone => frame.announced = true,
                         SourceOutput::Records { log, seqs, batches, bytes } => {
                             let state = store.catalog.log(log);
-                            let is_new = state.log_id.node == store.me() && seqs.end > state.durable_end();
-                            if is_new && !store.topology().is_local(node) {
-                                round_trip.start(log, seqs.end, now);
-                            }
                             frame.records.push(messages::records(state, seqs.start, batches));
                             frame_bytes += bytes as u64;
                         }
@@ -981,47 +967,5 @@ fn is_open(followers: &BTreeMap<NodeId, FollowerConnection>, node: NodeId) -> bo
 fn reject(follower: &Connection<ReplicateResponse>, reason: replicate_rejected::Reason) {
     if follower.tx.has_capacity() {
         follower.tx.send(messages::rejection(reason));
-    }
-}
-
-/// Measures the round trip to a follower in another datacenter, which limits the node's batching interval.
-///
-/// Times one transfer at a time, from its sending to its acknowledgement.
-#[derive(Debug, Default)]
-struct RoundTripTimer {
-    /// The log and the end of the records in flight, and when they were sent.
-    sent: Option<(LogNo, Sequence, Duration)>,
-}
-
-impl RoundTripTimer {
-    /// Starts the timer unless it is running. The records must be new, because the follower could otherwise acknowledge
-    /// a copy from another source at once.
-    fn start(&mut self, log: LogNo, end: Sequence, now: Duration) {
-        self.sent.get_or_insert((log, end, now));
-    }
-
-    /// Returns the round trip if the acknowledgement covers the timed records.
-    fn on_ack(&mut self, log: LogNo, end: Sequence, now: Duration) -> Option<Duration> {
-        let (_, _, at) = self.sent.take_if(|(sent_log, sent_end, _)| *sent_log == log && *sent_end <= end)?;
-        Some(now.saturating_sub(at))
-    }
-
-    fn forget(&mut self, log: LogNo) {
-        self.sent.take_if(|(sent_log, ..)| *sent_log == log);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_timed_records_end_a_round_trip() {
-        let (mut timer, ms) = (RoundTripTimer::default(), Duration::from_millis);
-        timer.start(LogNo(1), Sequence(5), ms(10));
-        timer.start(LogNo(1), Sequence(9), ms(30));
-        for (log, end, expected) in [(2, 9, None), (1, 4, None), (1, 9, Some(ms(70))), (1, 9, None)] {
-            assert_eq!(timer.on_ack(LogNo(log), Sequence(end), ms(80)), expected, "{log}, {end}");
-        }
     }
 }

@@ -182,18 +182,11 @@ fn was_processed(result: &CommitReply) -> bool {
 
 /// Sends the commits to the group. Returns one result per commit, in order.
 async fn call_group(peers: &PeerSelector, group: GroupId, commits: Vec<CommitRequest>) -> Vec<CommitReply> {
-    let (voters, started) = (peers.voters(group), Instant::now());
+    let (voters, deadline) = (peers.voters(group), Instant::now() + CALL_TIMEOUT);
     let (count, envelope) = (commits.len(), Some(peers.ctx().envelope()));
     let request = CommitAllRequest { envelope, commits };
-    match peers.call(&voters, COMMIT_ALL, &request, started + CALL_TIMEOUT).await {
-        Ok(result) if result.outcomes.len() == count => {
-            let results: Vec<CommitReply> = result.outcomes.into_iter().map(outcome).collect();
-            // A rejection may not have needed another datacenter.
-            if results.iter().flatten().any(|response| response.committed) {
-                peers.ctx().batching.record_round_trip(started.elapsed());
-            }
-            results
-        }
+    match peers.call(&voters, COMMIT_ALL, &request, deadline).await {
+        Ok(result) if result.outcomes.len() == count => result.outcomes.into_iter().map(outcome).collect(),
         Ok(_) => vec![Err(PopError::MalformedResponse("outcomes").into()); count],
         Err(error) => vec![Err(error); count],
     }

@@ -61,7 +61,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn records_linger_only_if_they_are_frequent_small_and_not_urgent() {
         let (batching, origin) = (Batching::default(), Instant::now());
-        batching.record_round_trip(Duration::from_millis(70));
+        batching.set_round_trip(Duration::from_millis(70));
         let mut linger = WanLinger::new(&batching);
         for (case, is_dense, ms, bytes, is_urgent, lingers) in [
             ("after a pause", true, 1, 1, false, false),

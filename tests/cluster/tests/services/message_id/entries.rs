@@ -9,7 +9,7 @@ async fn ordering_costs_four_bytes_per_message() {
     let cluster = Cluster::new().await;
     for voter in cluster.voters() {
         voter.ctx.batching.set_dense_from(0);
-        voter.ctx.batching.record_round_trip(Duration::from_millis(33));
+        voter.ctx.batching.set_round_trip(Duration::from_millis(33));
     }
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
     let mut stores = Vec::new();
