@@ -101,7 +101,7 @@ impl Timeouts {
 pub struct Batching {
     /// The longest interval between the ticks at which a node with dense traffic flushes its frames and disk writes. It is
     /// shorter if the datacenters are close to each other, and there are no ticks without a WAN. A message waits for a
-    /// tick at each of several steps, and at some for several, up to 64 ms. From 1 ms to 32 ms. Default: 16 ms.
+    /// tick at each of several steps, and at some for several, up to 128 ms. From 1 ms to 32 ms. Default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
 }

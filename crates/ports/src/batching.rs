@@ -28,6 +28,8 @@ pub struct Batching {
     origin: Instant,
     interval_max: Duration,
     factor: u32,
+    /// The limit of the interval after it is multiplied by `factor`.
+    linger_max: Duration,
     /// The shortest round trip between two datacenters, or 0 if there is none.
     round_trip_micros: Arc<AtomicU64>,
     traffic: Arc<Traffic>,
@@ -65,8 +67,14 @@ impl Batching {
 
     /// Creates a policy whose ticks are at most `interval_max` apart. Below 1 ms, the node never waits for a tick.
     pub fn new(interval_max: Duration) -> Self {
-        let round_trip_micros = Arc::new(AtomicU64::new(0));
-        Self { origin: Instant::now(), interval_max, factor: 1, round_trip_micros, traffic: Traffic::new() }
+        Self {
+            origin: Instant::now(),
+            interval_max,
+            factor: 1,
+            linger_max: BACKGROUND_LINGER,
+            round_trip_micros: Arc::default(),
+            traffic: Traffic::new(),
+        }
     }
 
     /// Returns the policy of another node in the same process. It measures its own traffic, and has the same ticks, so that
@@ -86,6 +94,18 @@ impl Batching {
     #[must_use]
     pub fn slower(&self, factor: u32) -> Self {
         Self { factor, ..self.clone() }
+    }
+
+    /// Returns the policy for assignments for which no push waits. Its interval is at most [`Self::assignment_linger`].
+    #[must_use]
+    pub fn for_background_assignments(&self, map: &ClusterMap) -> Self {
+        let factor = Self::BACKGROUND_FACTOR * assignment_scale(map);
+        Self { factor, linger_max: Self::assignment_linger(map), ..self.clone() }
+    }
+
+    /// Returns the longest time for which batching delays an assignment.
+    pub fn assignment_linger(map: &ClusterMap) -> Duration {
+        BACKGROUND_LINGER * assignment_scale(map)
     }
 
     /// Replaces [`Self::DEFAULT_DENSE_FROM`]. With 0, the traffic is always dense, and with `u32::MAX` never.
@@ -124,7 +144,7 @@ impl Batching {
         }
         let ms = (round_trip / 2).min(micros(self.interval_max)) / 1_000;
         let interval = Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent));
-        BACKGROUND_LINGER.min(interval * self.factor)
+        self.linger_max.min(interval * self.factor)
     }
 
     /// Returns whether the node is batching.
@@ -201,6 +221,11 @@ impl GroupSchedules {
     pub fn record_flush(&mut self, group: u32, now: Instant) {
         self.0.entry(group).or_default().record_flush(now);
     }
+}
+
+/// Returns how many times longer an assignment may wait than other background work. It costs an fsync on every voter.
+fn assignment_scale(map: &ClusterMap) -> u32 {
+    if map.voters_per_datacenter > 1 { 2 } else { 1 }
 }
 
 fn micros(duration: Duration) -> u64 {

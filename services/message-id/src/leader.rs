@@ -128,7 +128,7 @@ impl LeaderDriver {
             confirmations: clocks.confirmations(),
             clock: GroupClock::new(clocks, member.id(), &metrics),
             location: LeaderLocation::new(member.id(), options.leader_window, &metrics),
-            pace: AssignmentPace::new(&ctx.batching),
+            pace: AssignmentPace::new(&ctx.batching, &ctx.map()),
             position_query: None,
             position_query_at: Instant::now(),
             compactions: mpsc::channel(COMPACTION_QUEUE_MAX),
@@ -226,7 +226,7 @@ impl LeaderDriver {
             let leader = Leader::new(replicas(&map, self.layout)).with_event_runs_kept(runs_kept);
             self.leading = Some((term, leader));
             self.location.start_term();
-            self.pace = AssignmentPace::new(&self.ctx.batching);
+            self.pace = AssignmentPace::new(&self.ctx.batching, &map);
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
             tracing::debug!(group = %self.member.id(), term, "became leader");

@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 use trunkline_ports::{Batching, FlushSchedule};
+use trunkline_types::ClusterMap;
 use trunkline_types::limits::BACKGROUND_LINGER;
 
 /// The pace of the assignments of one term. `Id` identifies a proposal.
@@ -11,6 +12,8 @@ use trunkline_types::limits::BACKGROUND_LINGER;
 #[derive(Debug)]
 pub(super) struct AssignmentPace<Id> {
     batching: Batching,
+    /// The policy while no push waits for its ID.
+    background: Batching,
     schedule: FlushSchedule,
     /// When the waiting records are due by `schedule`.
     due: Option<Instant>,
@@ -21,9 +24,15 @@ pub(super) struct AssignmentPace<Id> {
 }
 
 impl<Id: Copy + Eq> AssignmentPace<Id> {
-    pub(super) fn new(batching: &Batching) -> Self {
-        let schedule = FlushSchedule::default();
-        Self { batching: batching.clone(), schedule, due: None, is_awaited: false, previous: None }
+    pub(super) fn new(batching: &Batching, map: &ClusterMap) -> Self {
+        Self {
+            batching: batching.clone(),
+            background: batching.for_background_assignments(map),
+            schedule: FlushSchedule::default(),
+            due: None,
+            is_awaited: false,
+            previous: None,
+        }
     }
 
     /// Notes a report of records for which a push may wait.
@@ -35,8 +44,8 @@ impl<Id: Copy + Eq> AssignmentPace<Id> {
 
     /// Returns when to assign the waiting records. Once that time has come, the caller must try to assign them.
     pub(super) fn poll(&mut self, now: Instant) -> Instant {
-        let factor = if self.is_awaited { 1 } else { Batching::BACKGROUND_FACTOR };
-        let due = self.due.unwrap_or_else(|| self.schedule.flush_at(&self.batching.slower(factor), now));
+        let batching = if self.is_awaited { &self.batching } else { &self.background };
+        let due = self.due.unwrap_or_else(|| self.schedule.flush_at(batching, now));
         let at = self.previous.map_or(due, |(_, until)| until.max(due));
         self.due = Some(due).filter(|_| now < at);
         at
@@ -63,11 +72,20 @@ impl<Id: Copy + Eq> AssignmentPace<Id> {
 mod tests {
     use std::time::Duration;
 
+    use trunkline_testkit::MapBuilder;
+    use trunkline_types::Role;
+
     use super::*;
+
+    fn map(voters_per_datacenter: u16) -> ClusterMap {
+        let nodes =
+            MapBuilder::three_datacenters().nodes(Role::MessageId, 3).nodes(Role::SubscriptionPosition, 3);
+        nodes.voters(voters_per_datacenter).build()
+    }
 
     #[tokio::test(start_paused = true)]
     async fn assignment_waits_for_the_previous_one_but_not_for_good() {
-        let (mut pace, now) = (AssignmentPace::new(&Batching::default()), Instant::now());
+        let (mut pace, now) = (AssignmentPace::new(&Batching::default(), &map(1)), Instant::now());
         pace.on_proposed(2, true, now);
         pace.on_completed(1);
         assert_eq!(pace.poll(now), now + BACKGROUND_LINGER);
@@ -82,7 +100,8 @@ mod tests {
         let (batching, origin) = (Batching::default(), Instant::now());
         batching.set_dense_from(0);
         batching.set_round_trip(Duration::from_millis(70));
-        let (mut pace, at) = (AssignmentPace::new(&batching), |ms| origin + Duration::from_millis(ms));
+        let (mut pace, at) =
+            (AssignmentPace::new(&batching, &map(1)), |ms| origin + Duration::from_millis(ms));
         assert_eq!(pace.poll(at(1)), at(1), "after a pause");
         pace.on_proposed(1, false, at(1));
         assert_eq!(pace.poll(at(2)), at(64));
@@ -92,5 +111,18 @@ mod tests {
         assert_eq!(pace.poll(at(17)), at(64));
         pace.on_awaited_records(at(30));
         assert_eq!(pace.poll(at(30)), at(30), "after a pause of the shorter interval");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nine_voters_halve_only_the_assignments_that_no_push_waits_for() {
+        let (batching, origin) = (Batching::default(), Instant::now());
+        batching.set_dense_from(0);
+        batching.set_round_trip(Duration::from_millis(70));
+        let (mut pace, at) =
+            (AssignmentPace::new(&batching, &map(3)), |ms| origin + Duration::from_millis(ms));
+        pace.on_proposed(1, false, at(1));
+        assert_eq!(pace.poll(at(2)), at(128));
+        pace.on_awaited_records(at(3));
+        assert_eq!(pace.poll(at(3)), at(16));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{Load, Resource};
+use trunkline_ports::{Batching, Load, Resource};
 use trunkline_types::Sequence;
 use trunkline_types::limits::BACKGROUND_LINGER;
 
@@ -68,7 +68,7 @@ impl Delays {
         let (mut wan, mut ordering) = (wan_delay, Duration::ZERO);
         for [to_replicate, to_order] in self.groups.values_mut() {
             wan = wan.max(to_replicate.measure(now, round_trip + BACKGROUND_LINGER, wan_limit, replicated));
-            let normal = round_trip * 5 / 2 + BACKGROUND_LINGER;
+            let normal = round_trip * 5 / 2 + Batching::assignment_linger(&store.layout.map);
             ordering = ordering.max(to_order.measure(now, normal, ordering_limit, ordered));
         }
         load.record(Resource::Wan, wan, wan_limit);
