@@ -188,17 +188,18 @@ impl RaftNode {
     /// peer then carries the heartbeats of all groups that this node leads.
     async fn tick_members(self) {
         let NodeResources { ctx, options, stopped, .. } = self.shared.as_ref();
-        let mut has_stalled = false;
+        let mut lateness = Duration::ZERO;
         loop {
             let members = self.members.all();
             let interval = members.iter().map(|member| member.timing().heartbeat).min();
             let interval =
                 interval.unwrap_or_else(|| Timing::new(ctx.map().round_trip_worst(), options).heartbeat);
             let next_at = next_multiple(interval);
-            self.shared.peers.compare_disks();
+            self.shared.peers.compare_disks(lateness);
             if ctx.load.disk().is_slow() {
                 members.iter().for_each(|member| leave_slow_disk(member));
             }
+            let has_stalled = lateness >= STALL_MIN;
             // A group whose queue is full must not delay the heartbeats of the others.
             let _late =
                 timeout_at(next_at, join_all(members.iter().map(|member| member.tick(has_stalled)))).await;
@@ -208,8 +209,8 @@ impl RaftNode {
                 () = stopped.cancelled() => return,
                 () = tokio::time::sleep_until(next_at) => {}
             }
-            has_stalled = next_at.elapsed() >= STALL_MIN;
-            if next_at.elapsed() >= LATE_TICK_MIN {
+            lateness = next_at.elapsed();
+            if lateness >= LATE_TICK_MIN {
                 // A voter has no other use for the pressure, which is measured only while it is read.
                 ctx.load.pressure_on(trunkline_ports::Resource::Cpu);
             }

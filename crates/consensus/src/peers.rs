@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::NodeContext;
@@ -55,13 +56,14 @@ impl PeerLinks {
         self.links.locked().values().for_each(|link| link.probe());
     }
 
-    /// Compares this voter's disk with the median of its peers', as far as they have just reported.
-    pub(crate) fn compare_disks(&self) {
+    /// Compares this voter's disk with the median of its peers', as far as they have just reported. `cpu_delay` is how long
+    /// the caller has waited for the CPU.
+    pub(crate) fn compare_disks(&self, cpu_delay: Duration) {
         let mut latencies_ms =
             Vec::from_iter(self.links.locked().values().filter_map(|link| link.write_ms()));
         latencies_ms.sort_unstable();
         if let Some(median_ms) = latencies_ms.get(latencies_ms.len() / 2) {
-            self.ctx.load.disk().compare(*median_ms);
+            self.ctx.load.disk().compare(*median_ms, cpu_delay);
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_types::MutexExt as _;
 
-/// A disk is *late* if its writes take at least this long, and this many times as long as its peers'.
+/// A disk is *late* if its writes take at least this long, and this many times as long as its peers' and as a wait for the CPU.
 const LATENCY_MIN: Duration = Duration::from_millis(150);
 const FACTOR_MIN: u32 = 5;
 /// A disk is slow once it has been late for this long.
@@ -77,9 +77,12 @@ impl DiskHealth {
 
     /// Compares this disk with the [`Self::latency_ms`] of its peers. That must be newer than [`SLOW_AFTER`], because a stall
     /// of all disks would otherwise make each of them slow.
-    pub fn compare(&self, peer_ms: u32) {
+    ///
+    /// `cpu_delay` is how long the node's tasks currently wait for the CPU. A write is timed by such a task, so that wait would
+    /// otherwise count against the disk.
+    pub fn compare(&self, peer_ms: u32, cpu_delay: Duration) {
         let (mut state, now) = (self.0.locked(), Instant::now());
-        let limit = LATENCY_MIN.max(Duration::from_millis(peer_ms.into()) * FACTOR_MIN);
+        let limit = LATENCY_MIN.max(Duration::from_millis(peer_ms.into()).max(cpu_delay) * FACTOR_MIN);
         if state.update(now) || state.latency(now) < limit {
             state.late_since = None;
         } else if now >= *state.late_since.get_or_insert(now) + SLOW_AFTER {
@@ -108,7 +111,7 @@ mod tests {
             disk.set_writing_since(Some(began_at));
             advance(Duration::from_millis(own_ms)).await;
             disk.record_write(began_at, None);
-            disk.compare(peer_ms);
+            disk.compare(peer_ms, Duration::ZERO);
         }
         disk.is_slow()
     }
@@ -132,9 +135,23 @@ mod tests {
         disk.set_writing_since(Some(Instant::now()));
         for _ in 0..60 {
             advance(Duration::from_secs(1)).await;
-            disk.compare(2);
+            disk.compare(2, Duration::ZERO);
         }
         assert!(disk.is_slow());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_the_cpu_does_not_count_against_the_disk() {
+        for (cpu_delay_ms, is_slow) in [(400, false), (20, true)] {
+            let disk = DiskHealth::default();
+            for _ in 0..10 {
+                let began_at = Instant::now();
+                advance(Duration::from_millis(800)).await;
+                disk.record_write(began_at, None);
+                disk.compare(2, Duration::from_millis(cpu_delay_ms));
+            }
+            assert_eq!(disk.is_slow(), is_slow, "tasks wait {cpu_delay_ms} ms");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -169,6 +169,12 @@ impl Load {
         Pressure { resource, percent: self.gauge(resource).percent }
     }
 
+    /// Returns how long a task that is ready waits on the busiest runtime. It is zero unless the pressure on the CPU has been
+    /// read within the last second, because it is measured only then.
+    pub fn cpu_delay(&self) -> Duration {
+        self.probe.delays.locked().iter().copied().max().unwrap_or_default()
+    }
+
     /// Returns the highest current pressure, with the resource that causes it.
     pub fn pressure(&self) -> Pressure {
         Resource::ALL

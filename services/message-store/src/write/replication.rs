@@ -558,7 +558,7 @@ impl Replication {
         }
         let is_local = store.topology().is_local(node);
         if is_local && !frame.on_disk.is_empty() {
-            self.ctx.load.disk().compare(frame.write_ms);
+            self.ctx.load.disk().compare(frame.write_ms, self.ctx.load.cpu_delay());
         } else if !is_local && frame.write_ms > 0 {
             self.source.on_disk_slow(node, store.now());
         }
