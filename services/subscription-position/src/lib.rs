@@ -6,6 +6,7 @@
 //! on every voter, and `commits` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
+//! - `pace`: lets frequent creations and acquisitions share Raft appends.
 //! - `offsets`: serves the calls that concern consumer groups.
 //! - `transactions`: decides transactions, and passes their outcomes to the participants.
 //! - `cleanup`: removes idle subscriptions, expired offsets, and the state of deleted topics.
@@ -18,6 +19,7 @@ mod error;
 mod groups;
 mod metrics;
 mod offsets;
+mod pace;
 mod service;
 #[cfg(test)]
 mod tests;

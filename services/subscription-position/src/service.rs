@@ -27,6 +27,7 @@ use crate::commits::commit_all;
 use crate::convert;
 use crate::error::{PositionError, at_most};
 use crate::groups::{GroupMember, PositionGroups, admit, catch_up};
+use crate::pace::ProposalPace;
 
 /// Serves the calls of pop servers and message-id nodes to this node's position groups.
 pub(crate) struct PositionServer {
@@ -34,6 +35,7 @@ pub(crate) struct PositionServer {
     groups: Arc<PositionGroups>,
     /// For creations, which name no version of the state.
     pauses: Arc<PauseDetector>,
+    pace: ProposalPace,
 }
 
 impl PositionService for PositionServer {
@@ -57,7 +59,10 @@ impl PositionService for PositionServer {
             token_key: TokenSecret(self.ctx.process.random(), self.ctx.process.random()),
         });
         let (index, result) = loop {
-            let proposal = self.groups.propose_indexed(member, "create", &entry, until);
+            let proposal = async {
+                self.pace.wait().await;
+                self.groups.propose_indexed(member, "create", &entry, until).await
+            };
             match self
                 .pauses
                 .unless_abandoned(&context.caller, proposal)
@@ -120,6 +125,7 @@ impl PositionService for PositionServer {
         let token_seen = FencingToken(request.fencing_token_seen);
         let dispatcher = convert::pop_node(request.dispatcher)?;
         let entry = Entry::Acquire(Acquire { topic_id, consumer, token_seen, dispatcher });
+        self.pace.wait().await;
         let (subscription, acquired) = match self.groups.propose(member, "acquire", &entry, until).await? {
             ApplyResult::Acquired(subscription) => (subscription, true),
             ApplyResult::AcquireConflict(subscription) => (subscription, false),
@@ -334,7 +340,7 @@ impl PositionService for PositionServer {
 
 impl PositionServer {
     pub(crate) fn new(ctx: NodeContext, groups: Arc<PositionGroups>) -> Self {
-        Self { pauses: ctx.process.pauses(), ctx, groups }
+        Self { pauses: ctx.process.pauses(), pace: ProposalPace::new(&ctx.batching), ctx, groups }
     }
 
     /// Frees the global name `consumer` if the topic `holder` is deleted, because the sweep can take minutes to remove
