@@ -185,7 +185,7 @@ async fn open(
         slot: Some(slot),
         token,
     };
-    Ok(RawStream { sender, receiver: frames.boxed() })
+    Ok(RawStream { sender, receiver: frames.boxed(), is_in_process: false })
 }
 
 /// Resolves when the end is signaled. Never resolves if the sender is dropped without a signal.

@@ -159,7 +159,7 @@ impl Caller {
     }
 
     /// Opens a stream to `endpoint`. `deadline` limits only the opening.
-    pub(crate) async fn open<Q: Message, A: Message + Default>(
+    pub(crate) async fn open<Q: Message, A: Message + Default + 'static>(
         &self,
         endpoint: usize,
         class: TrafficClass,

@@ -111,7 +111,7 @@ impl Dialer {
     ///
     /// # Errors
     /// [`StreamError::Unresponsive`] after [`CONNECT_TIMEOUT`], or the reason why the peer has ended the stream.
-    pub async fn connect<Q: Message, A: Message + Default>(
+    pub async fn connect<Q: Message, A: Message + Default + 'static>(
         &mut self,
         peer: &Peer,
         method: Streaming<Q, A>,
@@ -132,7 +132,7 @@ impl Dialer {
     ///
     /// # Errors
     /// [`StreamError::Unresponsive`] after [`CONNECT_TIMEOUT`], or the transport's error.
-    pub async fn open<Q: Message, A: Message + Default>(
+    pub async fn open<Q: Message, A: Message + Default + 'static>(
         &mut self,
         peer: &Peer,
         method: Streaming<Q, A>,
@@ -325,6 +325,21 @@ impl<T: Message> Outbound<T> {
         Ok(())
     }
 
+    /// Like [`Outbound::send`], but without encoding for a peer in the same process. See [`Sender::send_owned`].
+    ///
+    /// # Errors
+    /// The same as [`Outbound::send`].
+    pub async fn send_owned(&mut self, message: T) -> Result<(), StreamError>
+    where
+        T: 'static,
+    {
+        peer_timeout(failure_timeout(), self.sender.send_owned(message))
+            .await
+            .ok_or(StreamError::Unresponsive)??;
+        self.sent_at = Instant::now();
+        Ok(())
+    }
+
     /// Returns a timer that fires at most [`HEARTBEAT_INTERVAL`] after the last message was sent. The timers of all
     /// streams of a process are aligned, so that they share wake-ups.
     pub fn heartbeat_due(&self) -> Sleep {
@@ -340,7 +355,10 @@ impl<T: Message> Outbound<T> {
         &mut self,
         messages: impl Stream<Item = T>,
         heartbeat: impl Fn() -> T,
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), StreamError>
+    where
+        T: 'static,
+    {
         let mut messages = pin!(messages);
         loop {
             let message = tokio::select! {
@@ -349,7 +367,7 @@ impl<T: Message> Outbound<T> {
                 () = self.heartbeat_due() => Some(heartbeat()),
             };
             let Some(message) = message else { return Ok(()) };
-            self.send(&message).await?;
+            self.send_owned(message).await?;
         }
     }
 }

@@ -25,6 +25,8 @@ pub struct Caller {
     pub credential: Option<IssuedCredential>,
     /// The remote address of the connection. `None` for a call within the process.
     pub address: Option<SocketAddr>,
+    /// Set if the caller is a node in the same process, so that messages need no encoding.
+    pub is_in_process: bool,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
     pub forwarded_for: Option<IpAddr>,
     /// Set for a `Pop`. If two calls have the same value, they came from one client connection, and the client has not
@@ -98,6 +100,7 @@ impl Caller {
             authentication,
             credential: None,
             address: None,
+            is_in_process: false,
             forwarded_for: None,
             connection_id: None,
             may_time_out_unnoticed: false,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use prost::Message;
+use prost::{DecodeError, Message};
 use thiserror::Error;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -80,6 +80,8 @@ pub struct RawStream {
     pub sender: mpsc::Sender<RawMessage>,
     /// Responses from the peer. An error is the stream's final status.
     pub receiver: BoxStream<'static, Result<RawMessage, Status>>,
+    /// Whether the peer is a node in the same process, so that messages need no encoding.
+    pub is_in_process: bool,
 }
 
 impl fmt::Debug for RawStream {
@@ -175,19 +177,27 @@ impl Network {
     /// # Errors
     /// The same as [`Network::call`]. A rejection by the peer's handler may instead be returned by the first
     /// [`Receiver::next`].
-    pub async fn open<Q: Message, A: Message + Default>(
+    pub async fn open<Q: Message, A: Message + Default + 'static>(
         &self,
         to: &Peer,
         method: Streaming<Q, A>,
         options: CallOptions,
     ) -> Result<(Sender<Q>, Receiver<A>), Status> {
         let raw = self.0.open(to, method.path(), options).await?;
-        Ok((Sender::new(raw.sender), Receiver::new(raw.receiver)))
+        Ok(if raw.is_in_process {
+            (Sender::in_process(raw.sender), Receiver::in_process(raw.receiver))
+        } else {
+            (Sender::new(raw.sender), Receiver::new(raw.receiver))
+        })
     }
 }
 
 fn decode<A: Message + Default>(message: RawMessage) -> Result<A, Status> {
-    message.decode().map_err(|error| Status::internal(format!("malformed message: {error}")))
+    message.decode().map_err(|error| malformed(&error))
+}
+
+fn malformed(error: &DecodeError) -> Status {
+    Status::internal(format!("malformed message: {error}"))
 }
 
 /// The error of sending on a stream that the other side has closed, or whose connection is lost.
@@ -199,6 +209,7 @@ pub struct StreamClosed;
 /// backpressure.
 pub struct Sender<Q> {
     raw: mpsc::Sender<RawMessage>,
+    is_in_process: bool,
     message: PhantomData<fn(Q)>,
 }
 
@@ -210,14 +221,19 @@ impl<Q> fmt::Debug for Sender<Q> {
 
 impl<Q> Clone for Sender<Q> {
     fn clone(&self) -> Self {
-        Self::new(self.raw.clone())
+        Self { raw: self.raw.clone(), is_in_process: self.is_in_process, message: PhantomData }
     }
 }
 
 impl<Q> Sender<Q> {
     /// Wraps a channel of encoded messages.
     pub fn new(raw: mpsc::Sender<RawMessage>) -> Self {
-        Self { raw, message: PhantomData }
+        Self { raw, is_in_process: false, message: PhantomData }
+    }
+
+    /// Wraps a channel to a node in the same process.
+    pub(crate) fn in_process(raw: mpsc::Sender<RawMessage>) -> Self {
+        Self { raw, is_in_process: true, message: PhantomData }
     }
 
     /// Waits until the stream is closed.
@@ -257,6 +273,20 @@ impl<Q: Message> Sender<Q> {
     pub async fn send(&self, message: &Q) -> Result<(), StreamClosed> {
         self.raw.send(RawMessage::encode(message)).await.map_err(|_| StreamClosed)
     }
+
+    /// Like [`Self::send`], but a peer in the same process receives `message` itself, without encoding.
+    ///
+    /// That peer may cache the `bytes` fields, so they must not be small slices of large buffers.
+    ///
+    /// # Errors
+    /// [`StreamClosed`] if the stream has ended.
+    pub async fn send_owned(&self, message: Q) -> Result<(), StreamClosed>
+    where
+        Q: 'static,
+    {
+        let raw = if self.is_in_process { RawMessage::typed(message) } else { RawMessage::encode(&message) };
+        self.raw.send(raw).await.map_err(|_| StreamClosed)
+    }
 }
 
 /// The receiving half of a stream.
@@ -285,6 +315,16 @@ impl<A> Receiver<A> {
 }
 
 impl<A: Message + Default> Receiver<A> {
+    /// Wraps a stream from a node in the same process, whose messages may be typed.
+    pub(crate) fn in_process(raw: BoxStream<'static, Result<RawMessage, Status>>) -> Self
+    where
+        A: 'static,
+    {
+        let messages = raw
+            .map(|frame| -> Result<A, Status> { frame?.into_message().map_err(|error| malformed(&error)) });
+        Self::typed(messages.boxed())
+    }
+
     /// Returns the next message, or `None` after the other side has closed its half. Cancel safe.
     ///
     /// # Errors

@@ -7,8 +7,9 @@
 //! | [`RawMessage::encode`] | is the sender's own `Bytes`, if it has at least [`SHARED_BYTES_MIN`]. |
 //! | [`RawMessage::push_received`] | is a copy. With at least [`SHARED_BYTES_MIN`], it has a buffer of exactly its size. |
 //! | one `Bytes` | is a slice of it. |
+//! | a sender that has moved its message | is the sender's own `Bytes`, whatever its size. |
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ const FIELD_BLOCK_BYTES_MAX: usize = 16 << 10;
 const GAP_BYTES_MAX: usize = 1 << 10;
 
 /// The bytes of an encoded message, which need not be contiguous. A clone shares them.
+///
+/// Between two nodes of one process, it can instead hold the typed message, which cannot be read as a [`Buf`].
 #[derive(Clone, Default)]
 pub struct RawMessage {
     /// Empty only if the message is.
@@ -42,6 +45,31 @@ pub struct RawMessage {
     is_received: bool,
     shared_buffers: u32,
     guard: Option<Arc<dyn Any + Send + Sync>>,
+    /// If this is set, there are no pieces, and `rest_bytes` is the size that they would have.
+    typed: Option<Arc<dyn TypedMessage>>,
+}
+
+/// A message of any type.
+trait TypedMessage: Send + Sync {
+    fn to_raw(&self) -> RawMessage;
+
+    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
+
+    fn message_type(&self) -> TypeId;
+}
+
+impl<M: Message + 'static> TypedMessage for M {
+    fn to_raw(&self) -> RawMessage {
+        RawMessage::encode(self)
+    }
+
+    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
+        self
+    }
+
+    fn message_type(&self) -> TypeId {
+        TypeId::of::<M>()
+    }
 }
 
 impl RawMessage {
@@ -54,12 +82,34 @@ impl RawMessage {
         writer.finish()
     }
 
+    /// Wraps `message` without encoding it, for a receiver in the same process.
+    pub(crate) fn typed<M: Message + 'static>(message: M) -> Self {
+        Self { rest_bytes: message.encoded_len(), typed: Some(Arc::new(message)), ..Self::default() }
+    }
+
+    /// Like [`Self::decode`], but moves a [typed](Self::typed) `M` out, unless a clone shares it.
+    pub(crate) fn into_message<M: Message + Default + 'static>(mut self) -> Result<M, DecodeError> {
+        let Some(typed) = self.typed.take_if(|typed| typed.message_type() == TypeId::of::<M>()) else {
+            return self.decode();
+        };
+        let Ok(message) = typed.into_any().downcast::<M>() else { unreachable!("the type was checked") };
+        Arc::try_unwrap(message).or_else(|shared| Self::encode(&*shared).decode())
+    }
+
+    /// Encodes the message if it is typed.
+    fn into_encoded(self) -> Self {
+        match self.typed {
+            Some(typed) => Self { guard: self.guard, ..typed.to_raw() },
+            None => self,
+        }
+    }
+
     /// Decodes the message.
     ///
     /// # Errors
     /// If the bytes are not a valid `M`.
     pub fn decode<M: Message + Default>(self) -> Result<M, DecodeError> {
-        M::decode(FieldReader { message: self, block: BytesMut::new(), block_bytes: 0 })
+        M::decode(FieldReader { message: self.into_encoded(), block: BytesMut::new(), block_bytes: 0 })
     }
 
     /// Returns the size in bytes.
@@ -70,7 +120,7 @@ impl RawMessage {
 
     /// Returns whether the size is zero.
     pub fn is_empty(&self) -> bool {
-        self.first.is_empty()
+        self.first.is_empty() && self.rest_bytes == 0
     }
 
     /// Appends a slice of a connection's read buffer. Decode the message soon, because it keeps that buffer allocated.
@@ -80,10 +130,11 @@ impl RawMessage {
     }
 
     /// Returns the message in one buffer, which keeps what it is [holding](Self::holding).
-    pub fn into_bytes(mut self) -> Bytes {
-        let is_whole = self.rest.is_empty() && !self.is_received;
-        let bytes = if is_whole { mem::take(&mut self.first) } else { self.copy(self.len()) };
-        match self.guard {
+    pub fn into_bytes(self) -> Bytes {
+        let mut message = self.into_encoded();
+        let is_whole = message.rest.is_empty() && !message.is_received;
+        let bytes = if is_whole { mem::take(&mut message.first) } else { message.copy(message.len()) };
+        match message.guard {
             Some(guard) => counted(bytes, guard),
             None => bytes,
         }
@@ -133,6 +184,7 @@ impl RawMessage {
     }
 
     fn advance_over_pieces(&mut self, mut count: usize) {
+        assert!(self.typed.is_none(), "a typed message has no bytes");
         assert!(count <= self.len(), "cannot advance past the end of a message");
         while !self.is_empty() && count >= self.first.len() {
             count -= self.pop().len();
@@ -242,7 +294,8 @@ impl MessageWriter {
     }
 
     /// Appends `other`. Below [`SHARED_BYTES_MIN`], it is copied. Otherwise its pieces and its reservations are moved.
-    pub fn append(&mut self, mut other: RawMessage) {
+    pub fn append(&mut self, other: RawMessage) {
+        let mut other = other.into_encoded();
         if other.len() < SHARED_BYTES_MIN {
             self.reserve(other.len());
             self.block.put(other);
@@ -393,6 +446,28 @@ mod tests {
             let is_shared = !sent.payload.is_empty() && sent.payload.as_ptr() == decoded.payload.as_ptr();
             assert_eq!(is_shared, sent.payload.len() >= SHARED_BYTES_MIN);
         }
+    }
+
+    #[test]
+    fn typed_message_is_moved() {
+        let sent = mixed_sizes();
+        let (bytes, list) = (sent.encoded_len(), sent.messages.as_ptr());
+        let typed = RawMessage::typed(sent);
+        assert_eq!((typed.len(), typed.is_empty()), (bytes, false));
+        let received: v1::PushRequest = typed.into_message().unwrap();
+        assert_eq!(received.messages.as_ptr(), list);
+    }
+
+    #[test]
+    fn typed_message_is_encoded_if_it_cannot_be_moved() {
+        let sent = mixed_sizes();
+        let typed = RawMessage::typed(sent.clone());
+        assert!(typed.clone().into_message::<v1::PushRequest>().unwrap() == sent);
+        assert!(typed.clone().into_bytes() == sent.encode_to_vec());
+        let mut writer = MessageWriter::default();
+        writer.append(typed);
+        assert!(writer.finish().into_bytes() == sent.encode_to_vec());
+        assert_eq!(RawMessage::typed(7_u32).into_message::<u64>().unwrap(), 7);
     }
 
     #[test]

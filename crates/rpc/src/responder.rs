@@ -21,6 +21,8 @@ pub struct Responder<A> {
 pub(crate) enum Sink<A> {
     /// A transport takes the encoded responses.
     Transport(mpsc::Sender<RawMessage>),
+    /// A node in the same process takes the responses, encoded or typed.
+    InProcess(mpsc::Sender<RawMessage>),
     /// A gateway in the same node takes the responses as they are.
     Gateway(mpsc::Sender<(A, Option<Reservation>)>),
 }
@@ -55,6 +57,7 @@ impl<A> Clone for Responder<A> {
     fn clone(&self) -> Self {
         let sink = match &self.sink {
             Sink::Transport(queue) => Sink::Transport(queue.clone()),
+            Sink::InProcess(queue) => Sink::InProcess(queue.clone()),
             Sink::Gateway(queue) => Sink::Gateway(queue.clone()),
         };
         Self { sink, meter: self.meter.clone() }
@@ -75,16 +78,30 @@ impl<A: Message> Responder<A> {
         A: Clone,
     {
         let prepared = match self.sink {
-            Sink::Transport(_) => self.encode(message),
+            Sink::Transport(_) | Sink::InProcess(_) => self.encode(message),
             Sink::Gateway(_) => self.prepare(message.clone()),
         };
         self.send_prepared(prepared).await
     }
 
+    /// Like [`Self::send`], but without encoding for a caller in the same process. See [`Sender::send_owned`].
+    ///
+    /// # Errors
+    /// [`StreamClosed`] if the caller has closed the stream.
+    pub async fn send_owned(&self, message: A) -> Result<(), StreamClosed>
+    where
+        A: 'static,
+    {
+        match &self.sink {
+            Sink::InProcess(queue) => queue.send(RawMessage::typed(message)).await.map_err(|_| StreamClosed),
+            Sink::Transport(_) | Sink::Gateway(_) => self.send_prepared(self.prepare(message)).await,
+        }
+    }
+
     /// Prepares `message` for [`Responder::send_prepared`]. A handler that keeps its own queue of responses should queue
     /// them in this form, so that their memory is counted.
     pub fn prepare(&self, message: A) -> Prepared<A> {
-        if let Sink::Transport(_) = self.sink {
+        if let Sink::Transport(_) | Sink::InProcess(_) = self.sink {
             return self.encode(&message);
         }
         let bytes = message.encoded_len();
@@ -108,7 +125,7 @@ impl<A: Message> Responder<A> {
     /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn send_prepared(&self, response: Prepared<A>) -> Result<(), StreamClosed> {
         match (&self.sink, response.form) {
-            (Sink::Transport(queue), Form::Encoded(bytes)) => {
+            (Sink::Transport(queue) | Sink::InProcess(queue), Form::Encoded(bytes)) => {
                 queue.send(bytes).await.map_err(|_| StreamClosed)
             }
             (Sink::Gateway(queue), Form::Typed(message, reservation)) => {
@@ -133,7 +150,9 @@ impl<A: Message> Responder<A> {
     /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn flushed(&self) -> Result<(), StreamClosed> {
         let emptied = match &self.sink {
-            Sink::Transport(queue) => queue.reserve_many(queue.max_capacity()).await.map(drop),
+            Sink::Transport(queue) | Sink::InProcess(queue) => {
+                queue.reserve_many(queue.max_capacity()).await.map(drop)
+            }
             Sink::Gateway(queue) => queue.reserve_many(queue.max_capacity()).await.map(drop),
         };
         emptied.map_err(|_| StreamClosed)
@@ -145,14 +164,17 @@ impl<A: Message> Responder<A> {
     /// # Panics
     /// If a gateway has opened the stream.
     pub fn into_sender(self) -> Sender<A> {
-        let Sink::Transport(queue) = self.sink else { panic!("gateways call only public methods") };
-        Sender::new(queue)
+        match self.sink {
+            Sink::Transport(queue) => Sender::new(queue),
+            Sink::InProcess(queue) => Sender::in_process(queue),
+            Sink::Gateway(_) => panic!("gateways call only public methods"),
+        }
     }
 
     /// Waits until the caller has closed the stream.
     pub async fn closed(&self) {
         match &self.sink {
-            Sink::Transport(queue) => queue.closed().await,
+            Sink::Transport(queue) | Sink::InProcess(queue) => queue.closed().await,
             Sink::Gateway(queue) => queue.closed().await,
         }
     }

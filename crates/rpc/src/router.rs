@@ -240,9 +240,14 @@ impl Router {
                 Err(error) => Box::pin(ready(Err(error))),
             });
         let handler = typed.clone();
-        let handler = Handler::Streaming(Arc::new(move |context, requests, responses| {
-            let responses = Responder::new(Sink::Transport(responses), context.meter.clone());
-            handler(context, Receiver::new(requests), responses)
+        let handler = Handler::Streaming(Arc::new(move |context: CallContext, requests, responses| {
+            let (requests, sink) = if context.caller.is_in_process {
+                (Receiver::in_process(requests), Sink::InProcess(responses))
+            } else {
+                (Receiver::new(requests), Sink::Transport(responses))
+            };
+            let responses = Responder::new(sink, context.meter.clone());
+            handler(context, requests, responses)
         }));
         let typed = Some(Arc::new(typed) as _);
         self.with(

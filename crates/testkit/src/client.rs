@@ -93,7 +93,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns the server's or the transport's error.
-    pub async fn open<Q: Frame, A: Frame + Default>(
+    pub async fn open<Q: Frame, A: Frame + Default + 'static>(
         &self,
         method: Streaming<Q, A>,
     ) -> Result<(Sender<Q>, Receiver<A>), Status> {

@@ -33,10 +33,10 @@ impl<T: Transport> Transport for RetryableDenials<T> {
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
         let (opening, address) = (self.0.open(to, path, options), to.address.clone());
         Box::pin(async move {
-            let RawStream { sender, receiver } =
+            let RawStream { sender, receiver, is_in_process } =
                 opening.await.map_err(|error| convert(&address, path, error))?;
             let receiver = receiver.map_err(move |error| convert(&address, path, error)).boxed();
-            Ok(RawStream { sender, receiver })
+            Ok(RawStream { sender, receiver, is_in_process })
         })
     }
 }

@@ -1,7 +1,8 @@
 //! In-memory calls between nodes of one datacenter that share an OS process, bypassing HTTP/2 and the
 //! loopback interface.
 //!
-//! A message is encoded, but its payloads are [shared](trunkline_rpc::raw_message) and not copied.
+//! A message that its sender [gives up](trunkline_rpc::Sender::send_owned) is moved. Any other is encoded, but its payloads
+//! are [shared](trunkline_rpc::raw_message) and not copied.
 //!
 //! Callers see the same behavior as over gRPC. A handler runs in its own node's process and ends when its
 //! caller or its node does. A node that has stopped is `UNAVAILABLE`.
@@ -162,8 +163,7 @@ impl LocalNode {
         let Handler::Unary(handler) = self.routes.find(path)?.handler.clone() else {
             return Err(wrong_method_kind(path));
         };
-        let context =
-            CallContext { deadline, trace: options.trace, meter: None, caller: Caller::UNRESTRICTED };
+        let context = CallContext { deadline, trace: options.trace, meter: None, caller: local_caller() };
         let response = run_in_process(handler(context, check_size(request)?), self.process);
         timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded())).and_then(check_size)
     }
@@ -174,8 +174,7 @@ impl LocalNode {
             return Err(wrong_method_kind(path));
         };
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT);
-        let context =
-            CallContext { deadline, trace: options.trace, meter: None, caller: Caller::UNRESTRICTED };
+        let context = CallContext { deadline, trace: options.trace, meter: None, caller: local_caller() };
         let (sender, requests) = mpsc::channel(STREAM_QUEUE_MAX);
         let requests = ReceiverStream::new(requests).map(check_size).boxed();
         let handled = |responder| -> BoxFuture<'static, _> {
@@ -186,8 +185,13 @@ impl LocalNode {
             })
         };
         let responses = ResponseStream::spawn(handled, options.deadline, STREAM_QUEUE_MAX, &self.process);
-        Ok(RawStream { sender, receiver: responses.map(|frame| frame.and_then(check_size)).boxed() })
+        let receiver = responses.map(|frame| frame.and_then(check_size)).boxed();
+        Ok(RawStream { sender, receiver, is_in_process: true })
     }
+}
+
+fn local_caller() -> Caller {
+    Caller { is_in_process: true, ..Caller::UNRESTRICTED }
 }
 
 /// Enforces the same size limit as gRPC.

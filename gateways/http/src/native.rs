@@ -64,7 +64,7 @@ impl Native {
         &self,
         method: Streaming<Q, A>,
     ) -> Result<(mpsc::Sender<RawMessage>, Receiver<A>), Status> {
-        let RawStream { sender, receiver } = self.0.open(method.path()).await?;
+        let RawStream { sender, receiver, .. } = self.0.open(method.path()).await?;
         Ok((sender, Receiver::new(receiver)))
     }
 }

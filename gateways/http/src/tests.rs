@@ -75,7 +75,7 @@ impl HttpBackend for Script {
             .map(|response| response.map(RawMessage::from))
             .chain(pending())
             .boxed();
-        Box::pin(std::future::ready(Ok(RawStream { sender, receiver })))
+        Box::pin(std::future::ready(Ok(RawStream { sender, receiver, is_in_process: false })))
     }
 
     fn feature_version(&self) -> trunkline_types::FeatureVersion {

@@ -205,8 +205,9 @@ impl<T: Transport> Transport for ObservedTransport<T> {
             AwaitedResponse { monitor: self.monitor.clone(), address: Some(to.address.clone()) };
         let opening = self.transport.open(to, path, options);
         Box::pin(async move {
-            let RawStream { sender, receiver } = opening.await?;
-            Ok(RawStream { sender, receiver: receiver.inspect_ok(move |_| response.arrived()).boxed() })
+            let RawStream { sender, receiver, is_in_process } = opening.await?;
+            let receiver = receiver.inspect_ok(move |_| response.arrived()).boxed();
+            Ok(RawStream { sender, receiver, is_in_process })
         })
     }
 }

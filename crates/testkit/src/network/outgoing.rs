@@ -123,7 +123,11 @@ impl Transport for Outgoing {
                 }
                 drop(cancel_guard);
             });
-            Ok(RawStream { sender, receiver: with_deadline(deadline, frames_of(frame_rx), cancel) })
+            Ok(RawStream {
+                sender,
+                receiver: with_deadline(deadline, frames_of(frame_rx), cancel),
+                is_in_process: false,
+            })
         }
         .boxed()
     }

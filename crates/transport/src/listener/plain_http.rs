@@ -273,7 +273,11 @@ impl Backend {
             async move { call.finish(credential.while_valid(stream).await) }.boxed()
         };
         let process = self.in_flight.call().connection().process();
-        Ok(RawStream { sender, receiver: ResponseStream::spawn(handled, None, 1, process).boxed() })
+        Ok(RawStream {
+            sender,
+            receiver: ResponseStream::spawn(handled, None, 1, process).boxed(),
+            is_in_process: false,
+        })
     }
 }
 

@@ -42,3 +42,23 @@ async fn other_datacenters_use_the_network() {
         from_sea.call(&fixture.peer(), ECHO, &frame("x"), call_options()).await.expect_err("nobody listens");
     assert_eq!(status::reason_of(&error).as_deref(), Some(reason::UNREACHABLE));
 }
+
+#[tokio::test]
+async fn owned_messages_are_moved_in_both_directions() {
+    let fixture = Fixture::in_process().await;
+    let (sender, mut receiver) =
+        fixture.network.open(&fixture.peer(), CHAT, CallOptions::default()).await.expect("open");
+    let small = Bytes::from(vec![7; 10]);
+    sender.send_owned(frame(small.clone())).await.expect("room");
+    let answer = receiver.next().await.expect("open").expect("an answer");
+    assert_eq!(answer.map.as_ptr(), small.as_ptr());
+}
+
+#[tokio::test]
+async fn owned_message_has_the_size_limit() {
+    let fixture = Fixture::in_process().await;
+    let (sender, mut receiver) =
+        fixture.network.open(&fixture.peer(), CHAT, CallOptions::default()).await.expect("open");
+    sender.send_owned(frame(vec![7; trunkline_types::limits::FRAME_BYTES_MAX])).await.expect("room");
+    assert_eq!(receiver.next().await.expect_err("too large").code(), Code::OutOfRange);
+}

@@ -77,7 +77,7 @@ fn router(events: mpsc::Sender<&'static str>) -> Router {
                 if request.map.is_empty() {
                     return Err(Status::aborted("enough"));
                 }
-                let _ = responses.send(&Answer { map: request.map }).await;
+                let _ = responses.send_owned(Answer { map: request.map }).await;
             }
             responses.send(&Answer { map: "bye".into() }).await.map_err(|_| Status::cancelled("gone"))
         })

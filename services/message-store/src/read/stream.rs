@@ -71,9 +71,13 @@ async fn send_results(
     loop {
         let (mut response, was_idle, mut is_heartbeat_due) =
             (ReadsResponse::default(), from_disk.is_empty(), false);
+        let mut is_from_disk = false;
         tokio::select! {
             biased;
-            Some(result) = from_disk.next() => response.results.push(result),
+            Some(result) = from_disk.next() => {
+                is_from_disk = true;
+                response.results.push(result);
+            }
             ready = rx.next() => {
                 let Some(ready) = ready else { return Ok(()) };
                 for read in ready {
@@ -94,8 +98,11 @@ async fn send_results(
         }
         response.disk_stalled = waiting_since.elapsed() >= rpc.ctx.process.failure_timeout();
         response.disk_slow = rpc.ctx.load.disk().is_slow();
-        if is_heartbeat_due || !response.results.is_empty() {
+        if is_from_disk {
+            // Encoding copies the small batches out of the disk's read buffers, which the reader's cache would keep alive.
             outbound.send(&response).await?;
+        } else if is_heartbeat_due || !response.results.is_empty() {
+            outbound.send_owned(response).await?;
         }
     }
 }

@@ -236,7 +236,7 @@ impl ReadSession {
                         return Err(StreamError::Unresponsive);
                     }
                     ready?;
-                    outbound.send(&self.pending.next_message()).await?;
+                    outbound.send_owned(self.pending.next_message()).await?;
                     must_send = false;
                     if send_at.take().is_some() {
                         schedule.record_flush(Instant::now());

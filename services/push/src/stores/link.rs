@@ -288,7 +288,7 @@ impl LinkTask {
                         self.linger.on_frame(is_tick, now);
                         let batches = self.build_frame(stream);
                         if !batches.is_empty() {
-                            outbound.send(&AppendRequest { hello: None, batches }).await?;
+                            outbound.send_owned(AppendRequest { hello: None, batches }).await?;
                         }
                     } else if !is_lingering {
                         tick.as_mut().reset(self.ctx.batching.slower(LINGER_TICKS).next_tick(now));

@@ -64,7 +64,7 @@ async fn send_all(
             message.responses.push(response);
             next = if bytes < SESSION_BATCH_BYTES_MAX { queue.try_recv().ok() } else { None };
         }
-        outbound.send(&message).await?;
+        outbound.send_owned(message).await?;
     }
     Err(StreamError::Closed)
 }

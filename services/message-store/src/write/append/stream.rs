@@ -36,7 +36,7 @@ pub(crate) async fn serve(
     let rpc = workers.named_by(first.hello);
     rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), ..AppendResponse::default() };
-    send_response(&responses, &hello_response).await?;
+    send_response(&responses, hello_response).await?;
     let (tx, mut rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
     rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
@@ -140,7 +140,7 @@ async fn admit(
         disk_slow: rpc.ctx.load.disk().is_slow(),
         ..AppendResponse::default()
     };
-    send_response(responses, &with_pressure(response, &rpc.ctx.load)).await
+    send_response(responses, with_pressure(response, &rpc.ctx.load)).await
 }
 
 fn not_stored(error: StoreError) -> Status {
@@ -176,7 +176,7 @@ async fn send_results(
         };
         silence.end()?;
         has_pressure = response.pressure_percent > 0;
-        send_response(responses, &AppendResponse { disk_slow: load.disk().is_slow(), ..response }).await?;
+        send_response(responses, AppendResponse { disk_slow: load.disk().is_slow(), ..response }).await?;
     }
 }
 
@@ -191,7 +191,7 @@ fn with_pressure(response: AppendResponse, load: &Load) -> AppendResponse {
 
 async fn send_response(
     responses: &Responder<AppendResponse>,
-    response: &AppendResponse,
+    response: AppendResponse,
 ) -> Result<(), StoreError> {
-    Ok(timeout(failure_timeout(), responses.send(response)).await??)
+    Ok(timeout(failure_timeout(), responses.send_owned(response)).await??)
 }

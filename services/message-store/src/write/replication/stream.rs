@@ -145,7 +145,7 @@ async fn receive_requests(
 }
 
 /// Sends the worker's messages until it closes the stream. An empty message is a heartbeat.
-async fn send_frames<T: Message + Default + ContainsLogIds>(
+async fn send_frames<T: Message + Default + ContainsLogIds + 'static>(
     frames: StreamRx<T>,
     mut outbound: Outbound<T>,
 ) -> Result<(), StreamError> {
