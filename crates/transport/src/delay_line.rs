@@ -1,125 +1,253 @@
 //! Emulates WAN latency below HTTP/2 by delaying each chunk of bytes by half the round trip.
 //!
-//! One task per direction sits between the connection and its socket. It stamps each chunk with its due time
-//! and writes it then. A network cut holds back all chunks, even those that are due, and delivery resumes in
-//! order when it heals. The buffers are bounded, so a slow reader eventually slows the writer down, as in
-//! TCP.
+//! Each direction is a queue of chunks that are stamped with their due time. The connection uses the near ends of both
+//! queues directly, and one task per direction connects the far end to the socket. A network cut holds back all chunks,
+//! even those that are due, and delivery resumes in order when it heals. The queues are bounded, so a slow reader
+//! eventually slows the writer down, as in TCP.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, duplex, split};
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures::stream::{BoxStream, StreamExt as _, unfold};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 use trunkline_rpc::Process;
+use trunkline_types::MutexExt as _;
 
 use crate::wan::WanLink;
 
 /// Maximum bytes that the WAN emulation of `trunkline dev` holds back to add latency, per connection and direction.
 const DELAY_LINE_BYTES_MAX: usize = 64 << 20;
-/// Size of the read buffer.
+/// Maximum size of a chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the buffer between the connection and the delay line.
-const PIPE_BYTES: usize = 256 * 1024;
 
-pub(crate) struct DelayLine;
+/// A socket whose bytes are delayed in both directions.
+pub(crate) struct DelayLine {
+    outbound: Inlet,
+    inbound: BoxStream<'static, Bytes>,
+    /// The rest of the latest inbound chunk.
+    unread: Bytes,
+}
 
 impl DelayLine {
-    /// Puts a delay line in front of the socket halves `reader` and `writer`, and returns its near end.
+    /// Puts a delay line in front of the socket halves `reader` and `writer`.
     pub(crate) fn over<R, W>(
         reader: R,
         writer: W,
         outbound: Arc<WanLink>,
         inbound: Arc<WanLink>,
         process: &Process,
-    ) -> DuplexStream
+    ) -> Self
     where
         R: AsyncRead + Send + Unpin + 'static,
         W: AsyncWrite + Send + Unpin + 'static,
     {
-        let (near, far) = duplex(PIPE_BYTES);
-        let (from_near, to_near) = split(far);
-        process.spawn("wan there", Direction::new(outbound).run(from_near, writer));
-        process.spawn("wan back", Direction::new(inbound).run(reader, to_near));
-        near
+        let (from_near, to_socket) = direction(outbound);
+        let (from_socket, to_near) = direction(inbound);
+        process.spawn("wan there", write_socket(to_socket, writer));
+        process.spawn("wan back", read_socket(reader, from_socket));
+        let chunks = unfold(to_near, |outlet| async move {
+            let chunk = outlet.next().await?;
+            Some((chunk, outlet))
+        });
+        Self { outbound: from_near, inbound: chunks.fuse().boxed(), unread: Bytes::new() }
     }
+}
+
+impl AsyncRead for DelayLine {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            self.unread = ready!(self.inbound.poll_next_unpin(context)).unwrap_or_default();
+        }
+        let count = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..count]);
+        self.unread.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for DelayLine {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    /// Never fails. The reading side reports a broken socket, after the bytes that are still in flight.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.outbound.poll_ready(context));
+        let count = slices.iter().map(|slice| slice.len()).sum::<usize>().min(CHUNK_BYTES);
+        let mut chunk = Vec::with_capacity(count);
+        for slice in slices {
+            chunk.extend_from_slice(&slice[..slice.len().min(count - chunk.len())]);
+        }
+        if count > 0 {
+            self.outbound.push(chunk.into());
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.outbound.push(Bytes::new());
+        Poll::Ready(Ok(()))
+    }
+}
+
+async fn write_socket(outlet: Outlet, mut socket: impl AsyncWrite + Unpin) {
+    while let Some(chunk) = outlet.next().await {
+        if socket.write_all(&chunk).await.is_err() || socket.flush().await.is_err() {
+            return;
+        }
+    }
+    let _ = socket.shutdown().await;
+}
+
+async fn read_socket(mut socket: impl AsyncRead + Unpin, inlet: Inlet) {
+    let mut buffer = BytesMut::new();
+    while poll_fn(|context| inlet.poll_ready(context)).await {
+        // Most chunks are small, and share a buffer.
+        if buffer.capacity() < CHUNK_BYTES / 4 {
+            buffer.reserve(CHUNK_BYTES);
+        }
+        if !socket.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
+            return;
+        }
+        inlet.push(buffer.split().freeze());
+    }
+}
+
+/// Returns both ends of one direction.
+fn direction(link: Arc<WanLink>) -> (Inlet, Outlet) {
+    let queue = Queue {
+        chunks: VecDeque::new(),
+        bytes: 0,
+        last_due: Instant::now(),
+        is_open: true,
+        inlet_waker: None,
+        outlet_waker: None,
+    };
+    let queue = Arc::new(Mutex::new(queue));
+    (Inlet { link: link.clone(), queue: queue.clone() }, Outlet { link, queue })
 }
 
 /// The chunks in flight in one direction. An empty chunk marks the end of the stream.
-struct Direction {
-    link: Arc<WanLink>,
+struct Queue {
     chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     last_due: Instant,
-    ended: bool,
+    /// False after the end of the stream, and if the outlet has been dropped.
+    is_open: bool,
+    /// Set while the inlet waits for room.
+    inlet_waker: Option<Waker>,
+    /// Set only while the queue is empty, because an outlet that waits for its timer has no use for later chunks.
+    outlet_waker: Option<Waker>,
 }
 
-impl Direction {
-    fn new(link: Arc<WanLink>) -> Self {
-        Self { link, chunks: VecDeque::new(), bytes: 0, last_due: Instant::now(), ended: false }
-    }
+/// The sending end of a direction. Dropping it ends the stream.
+struct Inlet {
+    link: Arc<WanLink>,
+    queue: Arc<Mutex<Queue>>,
+}
 
-    async fn run<R, W>(mut self, mut from: R, mut to: W)
-    where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
-    {
-        let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
-        loop {
-            let has_capacity = !self.ended && self.bytes < DELAY_LINE_BYTES_MAX;
-            tokio::select! {
-                biased;
-                () = arrival(&self.link, self.chunks.front().map(|chunk| chunk.0)) => {
-                    if !self.deliver(&mut to).await {
-                        return;
-                    }
-                }
-                read = from.read_buf(&mut buffer), if has_capacity => {
-                    self.enqueue(read.map_or_else(|_| Bytes::new(), |_| buffer.split().freeze()));
-                    // Most chunks are small, and share a buffer.
-                    if buffer.capacity() < CHUNK_BYTES / 4 {
-                        buffer.reserve(CHUNK_BYTES);
-                    }
-                }
-            }
+impl Inlet {
+    /// Waits for room. Returns false if further chunks would be discarded.
+    fn poll_ready(&self, context: &Context<'_>) -> Poll<bool> {
+        let mut queue = self.queue.locked();
+        if queue.is_open && queue.bytes >= DELAY_LINE_BYTES_MAX {
+            queue.inlet_waker = Some(context.waker().clone());
+            return Poll::Pending;
         }
+        Poll::Ready(queue.is_open)
     }
 
-    fn enqueue(&mut self, chunk: Bytes) {
-        self.ended = chunk.is_empty();
-        self.bytes += chunk.len();
-        self.last_due = self.link.due(Instant::now(), self.last_due, chunk.len());
-        self.chunks.push_back((self.last_due, chunk));
-    }
-
-    /// Writes all chunks that are due. Returns false at the end of the stream or if the reader has gone.
-    async fn deliver(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> bool {
-        while let Some((due, _)) = self.chunks.front()
-            && *due <= Instant::now()
-        {
-            let Some((_, chunk)) = self.chunks.pop_front() else { return true };
-            self.bytes -= chunk.len();
-            if chunk.is_empty() {
-                let _ = to.shutdown().await;
-                return false;
-            }
-            self.link.record_bytes(chunk.len());
-            if to.write_all(&chunk).await.is_err() {
-                return false;
-            }
+    fn push(&self, chunk: Bytes) {
+        let mut queue = self.queue.locked();
+        if !queue.is_open {
+            return;
         }
-        to.flush().await.is_ok()
+        let due = self.link.due(Instant::now(), queue.last_due, chunk.len());
+        queue.last_due = due;
+        queue.is_open = !chunk.is_empty();
+        queue.bytes += chunk.len();
+        queue.chunks.push_back((due, chunk));
+        let waker = queue.outlet_waker.take();
+        drop(queue);
+        wake(waker);
     }
 }
 
-/// Resolves at `due`, or later if the link is cut. Never resolves if `due` is `None`.
-async fn arrival(link: &WanLink, due: Option<Instant>) {
-    match due {
-        None => futures::future::pending().await,
-        Some(due) => {
+impl Drop for Inlet {
+    fn drop(&mut self) {
+        self.push(Bytes::new());
+    }
+}
+
+/// The receiving end of a direction.
+struct Outlet {
+    link: Arc<WanLink>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+impl Outlet {
+    /// Returns the next chunk when it is due and the link is not cut, or `None` at the end of the stream.
+    async fn next(&self) -> Option<Bytes> {
+        let (due, chunk) = poll_fn(|context| self.poll_pop(context)).await;
+        if due > Instant::now() {
             sleep_until(due).await;
-            link.wait_until_up().await;
         }
+        self.link.wait_until_up().await;
+        self.link.record_bytes(chunk.len());
+        (!chunk.is_empty()).then_some(chunk)
+    }
+
+    fn poll_pop(&self, context: &Context<'_>) -> Poll<(Instant, Bytes)> {
+        let mut queue = self.queue.locked();
+        let Some((due, chunk)) = queue.chunks.pop_front() else {
+            queue.outlet_waker = Some(context.waker().clone());
+            return Poll::Pending;
+        };
+        queue.bytes -= chunk.len();
+        let waker = queue.inlet_waker.take();
+        drop(queue);
+        wake(waker);
+        Poll::Ready((due, chunk))
+    }
+}
+
+impl Drop for Outlet {
+    fn drop(&mut self) {
+        let mut queue = self.queue.locked();
+        queue.is_open = false;
+        queue.chunks.clear();
+        let waker = queue.inlet_waker.take();
+        drop(queue);
+        wake(waker);
+    }
+}
+
+/// Call it without the queue's lock, because waking a task of a stopped runtime drops that task.
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
@@ -127,6 +255,7 @@ async fn arrival(link: &WanLink, due: Option<Instant>) {
 mod tests {
     use std::time::Duration;
 
+    use tokio::io::{DuplexStream, duplex, split};
     use tokio::time::{advance, timeout};
     use trunkline_cluster::OsProcess;
 
@@ -137,7 +266,7 @@ mod tests {
     }
 
     struct Line {
-        near: DuplexStream,
+        near: DelayLine,
         far: DuplexStream,
         outbound: Arc<WanLink>,
         began: Instant,
@@ -153,7 +282,7 @@ mod tests {
         Line { near, far, outbound, began: Instant::now() }
     }
 
-    async fn read(stream: &mut DuplexStream, bytes: usize) -> Vec<u8> {
+    async fn read(stream: &mut (impl AsyncRead + Unpin), bytes: usize) -> Vec<u8> {
         let mut buffer = vec![0; bytes];
         stream.read_exact(&mut buffer).await.expect("the line is whole");
         buffer
@@ -211,6 +340,34 @@ mod tests {
         line.far.read_to_end(&mut all).await.expect("a clean end");
         assert_eq!(all, b"last");
         assert_eq!(line.began.elapsed(), millis(10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_socket_is_noticed_after_its_bytes() {
+        let mut line = line(1, 10, None);
+        line.far.write_all(b"last").await.expect("room");
+        drop(line.far);
+        for _ in 0..3 {
+            line.near.write_all(b"lost").await.expect("the close has not arrived");
+            sleep_until(Instant::now() + millis(2)).await;
+        }
+        let mut all = Vec::new();
+        line.near.read_to_end(&mut all).await.expect("a clean end");
+        assert_eq!((&all[..], line.began.elapsed()), (&b"last"[..], millis(10)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_line_blocks_its_writer() {
+        let mut line = line(10, 10, None);
+        line.outbound.set_cut(true);
+        let (chunk, mut written) = (vec![7; CHUNK_BYTES], 0);
+        while timeout(millis(100), line.near.write_all(&chunk)).await.is_ok() {
+            written += CHUNK_BYTES;
+        }
+        assert_eq!(written, DELAY_LINE_BYTES_MAX + CHUNK_BYTES, "the outlet holds one chunk");
+        line.outbound.set_cut(false);
+        let (sent, _) = tokio::join!(line.near.write_all(&chunk), read(&mut line.far, CHUNK_BYTES));
+        sent.expect("room");
     }
 
     #[tokio::test(start_paused = true)]
