@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,6 +20,13 @@ const SECOND_INSTANT: Duration = Duration::from_millis(200);
 
 tokio::task_local! {
     static CURRENT: Process;
+}
+
+/// Like `Box::pin`, for a future of several kilobytes. The future is created only after its box, so that the compiler can
+/// build it in place instead of copying it.
+#[inline]
+pub fn box_in_place<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::<F>::new_uninit(), create()))
 }
 
 /// Returns how long a peer may be silent before it counts as failed and its streams are closed.

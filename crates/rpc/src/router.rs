@@ -23,7 +23,7 @@ use crate::caller::Caller;
 use crate::declaration::{Audit, Backpressure, Cost, Declaration, Guard, Limits, Needs};
 use crate::network::{CallOptions, Receiver};
 use crate::pauses::PauseDetector;
-use crate::process::Process;
+use crate::process::{Process, box_in_place};
 use crate::raw_message::RawMessage;
 use crate::responder::{Responder, Sink};
 use crate::trace;
@@ -434,14 +434,12 @@ impl Router {
 
 /// Returns the future of `handler`, with `traceparent` as its trace context.
 ///
-/// A handler's future can have many kilobytes, and each wrapper would copy it. It is therefore boxed first, and created only
-/// after its box, so that the compiler can build it in place.
+/// A handler's future can have many kilobytes, and each wrapper would copy it. It is therefore boxed first.
 fn in_trace<R: Future + Send + 'static>(
     traceparent: Option<String>,
     handler: impl FnOnce() -> R,
 ) -> BoxFuture<'static, R::Output> {
-    let handled = Box::into_pin(Box::write(Box::<R>::new_uninit(), handler()));
-    Box::pin(trace::scope(traceparent, handled))
+    Box::pin(trace::scope(traceparent, box_in_place(handler)))
 }
 
 /// Returns a method that counts each call toward its caller's quota, with the size of its request or of its response,

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_api::v1::{AckLevel, PushRequest, PushResult};
 use trunkline_rpc::Caller;
+use trunkline_rpc::process::box_in_place;
 use trunkline_types::access::Permission;
 use trunkline_types::{Partition, PartitionCount};
 
@@ -118,7 +119,8 @@ async fn push_request<'a>(
     let push = UnaryPush { ctx, caller, target, level, summary, permit, deadline, resend_until };
     let mut runs = Vec::with_capacity(parts.len());
     for part in &mut parts {
-        runs.push(push.run(topic, part.partition, std::mem::take(&mut part.batches)));
+        let (partition, batches) = (part.partition, std::mem::take(&mut part.batches));
+        runs.push(box_in_place(|| push.run(topic, partition, batches)));
     }
     let results = join_all(runs).await;
 

@@ -17,6 +17,7 @@ use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Code, Status, admin_v1, status, upgrade};
 use trunkline_channel::http2::put_message;
 use trunkline_rpc::budget::counted;
+use trunkline_rpc::process::box_in_place;
 use trunkline_rpc::raw_message::MessageWriter;
 use trunkline_rpc::{Authentication, Backpressure, Budget, CallClass, Handler, Limits, Process, Route};
 use trunkline_types::access::Permission;
@@ -313,7 +314,7 @@ fn limits_without_route(path: &str) -> Limits {
 
 /// Boxes the large future of [`call_target`], which each layer and hyper would otherwise copy.
 fn start_target(request: Request<(InFlight, Exchange)>) -> BoxFuture<'static, Result<Response, Status>> {
-    Box::pin(call_target(request))
+    box_in_place(|| call_target(request))
 }
 
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
