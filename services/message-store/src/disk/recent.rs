@@ -122,12 +122,21 @@ impl RecentBatches {
 
     fn find(&self, log: LogNo, seq: Sequence) -> Option<(&VecDeque<CachedBatch>, usize)> {
         let batches = self.logs.get(&log)?;
-        // With many topics, most batches have one record. The guess then saves the cache misses of a search.
-        let guess = usize::try_from(seq.0.checked_sub(batches.front()?.batch.first.0)?).unwrap_or(usize::MAX);
-        if batches.get(guess).is_some_and(|cached| cached.batch.sequences().contains(&seq)) {
-            return Some((batches, guess));
+        // Every batch has a record, which bounds the search from the end. Most lookups are for recent records. With many
+        // topics, most batches have only one record, and the bound is the result.
+        let later_records = batches.back()?.batch.end().0.checked_sub(seq.0)?;
+        let mut at = batches.len().saturating_sub(usize::try_from(later_records).unwrap_or(usize::MAX));
+        if batches.get(at)?.batch.end() <= seq {
+            let mut end = batches.len();
+            while at < end {
+                let middle = at.midpoint(end);
+                if batches[middle].batch.end() <= seq {
+                    at = middle + 1;
+                } else {
+                    end = middle;
+                }
+            }
         }
-        let at = batches.partition_point(|cached| cached.batch.end() <= seq);
         (batches.get(at)?.batch.first <= seq).then_some((batches, at))
     }
 
