@@ -82,10 +82,14 @@ impl WriteQueue {
         if state.bytes + job.bytes > self.bytes_max && !state.waiting.is_empty() {
             return Err(EnqueueError::Overflow);
         }
+        // A notification is a system call, and the writer waits only while the queue is empty.
+        let was_empty = state.waiting.is_empty();
         state.bytes += job.bytes;
         state.waiting.push_back(job);
         drop(state);
-        self.arrived.notify_one();
+        if was_empty {
+            self.arrived.notify_one();
+        }
         Ok(())
     }
 
