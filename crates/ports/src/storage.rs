@@ -17,6 +17,8 @@ pub struct ColumnFamily {
     pub has_payloads: bool,
     /// Whether writing a value turns on the rate limit of [`Storage::replay`].
     pub limits_replays: bool,
+    /// Whether a [`Storage::replay`] yields as soon as work waits for a core, and not only when the node is congested.
+    pub yields_early: bool,
     /// The length in bytes of the key prefix that groups related rows, or 0 for none. A scan within one
     /// prefix skips the files that have no key with that prefix.
     pub prefix: u8,
@@ -46,6 +48,7 @@ impl ColumnFamily {
             name,
             has_payloads: false,
             limits_replays: false,
+            yields_early: false,
             prefix: 0,
             has_filter: false,
             access: AccessPattern::Any,
@@ -64,6 +67,12 @@ impl ColumnFamily {
     #[must_use]
     pub const fn in_background(self) -> Self {
         Self { limits_replays: false, ..self }
+    }
+
+    /// Declares that a replay of this family restores no redundancy, so it can [yield early](Self::yields_early).
+    #[must_use]
+    pub const fn yielding_early(self) -> Self {
+        Self { yields_early: true, ..self }
     }
 
     /// Adds a Bloom filter. It helps only if [`Storage::get`] is called often; scans do not use it.

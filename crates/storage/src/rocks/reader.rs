@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, ReadTier};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 use trunkline_ports::storage::Row;
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, StorageError};
 
@@ -96,15 +97,26 @@ pub(super) async fn replay(
     limit: ScanLimit,
 ) -> Result<Vec<Row>, StorageError> {
     shared.metrics.replays.inc();
+    let limiter = &shared.replay_limiter;
+    // This wait holds no permit, so it does not delay the replays that restore redundancy.
+    let turn_bytes = if family.yields_early { limiter.wait_for_turn().await } else { usize::MAX };
     let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
-    let limit = ScanLimit { bytes: limit.bytes.min(shared.replay_limiter.acquire().await), ..limit };
-    run_blocking(permit, move || {
-        let rows =
-            from_disk(&shared, family, |database| parts(database, family, &ranges, limit, AccessTier::Bulk))?;
-        shared.replay_limiter.charge(rows.iter().map(|(key, value)| key.len() + value.len()).sum());
-        Ok(rows)
-    })
-    .await
+    let limit = ScanLimit { bytes: limit.bytes.min(turn_bytes).min(limiter.acquire().await), ..limit };
+    let (on_pool, queued_at) = (shared.clone(), Instant::now());
+    let read = move || {
+        let started_at = Instant::now();
+        let rows = from_disk(&on_pool, family, |database| {
+            parts(database, family, &ranges, limit, AccessTier::Bulk)
+        })?;
+        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+        on_pool.replay_limiter.charge(bytes);
+        Ok((rows, bytes, started_at.elapsed()))
+    };
+    let (rows, bytes, took) = run_blocking(permit, read).await?;
+    if family.yields_early {
+        limiter.finish_turn(bytes, queued_at.elapsed().saturating_sub(took));
+    }
+    Ok(rows)
 }
 
 pub(super) async fn run_blocking<T: Send + 'static>(

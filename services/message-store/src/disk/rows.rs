@@ -255,7 +255,7 @@ pub(crate) async fn replay(
         parts.push(part(*log, possible_keys(last), 1));
     }
     let read = if is_bulk {
-        storage.replay(keys::RECORDS, parts, limit)
+        storage.replay(keys::RECORDS.yielding_early(), parts, limit)
     } else {
         storage.scan_ranges(keys::RECORDS, parts, limit)
     };
