@@ -1,7 +1,7 @@
 //! A share session: the partitions that one member fetches, and the records that it has acquired.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,13 +61,19 @@ impl Settlement {
     }
 }
 
-/// An acquired record. The dispatcher decides whether the lock is valid.
-#[derive(Debug)]
+/// Acquired records with consecutive offsets. The dispatcher decides whether the lock is valid.
+#[derive(Clone, Debug)]
 struct Lock {
-    /// The record is number `position` of the run that has the [signed part](ack_token) `signed`.
+    /// The records are the `selection` of the run that has the [signed part](ack_token) `signed`.
     signed: Bytes,
-    position: u16,
+    selection: Range<u16>,
     expires_at: Instant,
+}
+
+impl Lock {
+    fn count(&self) -> u16 {
+        self.selection.end - self.selection.start
+    }
 }
 
 #[derive(Debug, Default)]
@@ -75,12 +81,44 @@ struct SessionTopic {
     /// Empty until a record is acquired.
     name: Arc<str>,
     partitions: BTreeSet<i32>,
-    /// By partition and offset.
+    /// By partition and first offset. They do not overlap.
     locks: BTreeMap<(i32, i64), Lock>,
 }
 
 impl SessionTopic {
-    /// Adds the decision about a locked record to `settlements`.
+    /// Returns the first of `offsets` that has no lock.
+    fn first_unlocked(&self, partition: i32, offsets: RangeInclusive<i64>) -> Option<i64> {
+        let mut offset = *offsets.start();
+        while offset <= *offsets.end() {
+            let before = self.locks.range((partition, i64::MIN)..=(partition, offset)).next_back();
+            match before.map(|(&(_, first), lock)| first + i64::from(lock.count())) {
+                Some(end) if end > offset => offset = end,
+                _ => return Some(offset),
+            }
+        }
+        None
+    }
+
+    /// Splits the lock of `offset`, if it starts earlier.
+    fn split_at(&mut self, partition: i32, offset: i64) {
+        let before = self.locks.range_mut((partition, i64::MIN)..(partition, offset)).next_back();
+        let Some((&(_, first), lock)) = before else { return };
+        let Some(kept) = u16::try_from(offset - first).ok().filter(|kept| *kept < lock.count()) else {
+            return;
+        };
+        let rest = Lock { selection: lock.selection.start + kept..lock.selection.end, ..lock.clone() };
+        lock.selection.end = rest.selection.start;
+        self.locks.insert((partition, offset), rest);
+    }
+
+    /// Removes the locks of `offsets`, and returns each with its partition and first offset.
+    fn unlock(&mut self, partition: i32, offsets: Range<i64>) -> Vec<((i32, i64), Lock)> {
+        self.split_at(partition, offsets.start);
+        self.split_at(partition, offsets.end);
+        self.locks.extract_if((partition, offsets.start)..(partition, offsets.end), |_, _| true).collect()
+    }
+
+    /// Adds the decision about the records of `lock` to `settlements`.
     fn settle(
         &self,
         id: Uuid,
@@ -91,9 +129,10 @@ impl SessionTopic {
     ) {
         match settlements.last_mut() {
             Some(last)
-                if (last.kind, last.selection.end, &last.signed) == (kind, lock.position, &lock.signed) =>
+                if (last.kind, last.selection.end, &last.signed)
+                    == (kind, lock.selection.start, &lock.signed) =>
             {
-                last.selection.end += 1;
+                last.selection.end = lock.selection.end;
             }
             _ => settlements.push(Settlement {
                 topic_id: id,
@@ -102,7 +141,7 @@ impl SessionTopic {
                 kind,
                 first_offset: offset,
                 signed: lock.signed.clone(),
-                selection: lock.position..lock.position + 1,
+                selection: lock.selection.clone(),
             }),
         }
     }
@@ -215,10 +254,10 @@ impl Session {
         (own.name, self.lock_duration) = (topic.into(), lock_duration);
         for (partition, first_offset, token) in runs {
             let Some((signed, selection)) = ack_token::split(&token) else { continue };
-            let signed = Bytes::copy_from_slice(signed);
-            for (offset, position) in (first_offset..).zip(selection) {
-                own.locks.insert((partition, offset), Lock { signed: signed.clone(), position, expires_at });
-            }
+            let lock = Lock { signed: Bytes::copy_from_slice(signed), selection, expires_at };
+            // A redelivery replaces the locks that the dispatcher has ended.
+            own.unlock(partition, first_offset..first_offset + i64::from(lock.count()));
+            own.locks.insert((partition, first_offset), lock);
         }
         let (budget, owner) = self.client.memory();
         self.memory = Some(budget.force_reserve(owner, 0, self.counted_bytes()));
@@ -247,22 +286,31 @@ impl Session {
                 return Err(invalid());
             }
             end = last_offset.saturating_add(1);
-            for (offset, code) in (*first_offset..=*last_offset).zip(types.iter().cycle()) {
-                decisions.push((offset, Acknowledgement::of(*code).ok_or_else(invalid)?));
-                if !self.topics.get(&id).is_some_and(|own| own.locks.contains_key(&(partition, offset))) {
+            let mut first = *first_offset;
+            for equal in types.chunk_by(|one, next| one == next) {
+                let kind = Acknowledgement::of(equal[0]).ok_or_else(invalid)?;
+                let further = i64::try_from(equal.len() - 1).map_err(|_| invalid())?;
+                let last = if types.len() == 1 { *last_offset } else { first + further };
+                let own = self.topics.get(&id);
+                if let Some(offset) =
+                    own.map_or(Some(first), |own| own.first_unlocked(partition, first..=last))
+                {
                     let message =
                         format!("the member has not acquired offset {offset}, or its lock has expired");
                     return Err(Failure::new(ErrorCode::INVALID_RECORD_STATE, message));
                 }
+                decisions.push((first..last + 1, kind));
+                first = last + 1;
             }
         }
         let Some(own) = self.topics.get_mut(&id) else { return Ok(()) };
         let expires_at = Instant::now() + self.lock_duration;
-        for (offset, kind) in decisions {
-            let lock = own.locks.remove(&(partition, offset)).expect("it was just found");
-            own.settle(id, (partition, offset), &lock, kind, settlements);
-            if kind == Acknowledgement::Renew {
-                own.locks.insert((partition, offset), Lock { expires_at, ..lock });
+        for (offsets, kind) in decisions {
+            for (place, lock) in own.unlock(partition, offsets) {
+                own.settle(id, place, &lock, kind, settlements);
+                if kind == Acknowledgement::Renew {
+                    own.locks.insert(place, Lock { expires_at, ..lock });
+                }
             }
         }
         Ok(())
@@ -275,11 +323,10 @@ impl Session {
             (self.topics.entry(topic_id).or_default(), Instant::now() + self.lock_duration);
         own.name = topic;
         for (offset, position) in (first_offset..).zip(selection) {
-            own.locks.entry((partition, offset)).or_insert(Lock {
-                signed: signed.clone(),
-                position,
-                expires_at,
-            });
+            if own.first_unlocked(partition, offset..=offset).is_some() {
+                let lock = Lock { signed: signed.clone(), selection: position..position + 1, expires_at };
+                own.locks.insert((partition, offset), lock);
+            }
         }
     }
 
@@ -361,6 +408,21 @@ mod tests {
         let settled = acknowledge(&mut session, &[(10, 10, &[1]), (11, 14, &[1, 2, 3, 0])]);
         assert_eq!(settled, Ok(vec![(Accept, 0..2), (Release, 2..3), (Reject, 3..5)]));
         assert_eq!(acknowledge(&mut session, &[(10, 10, &[1])]), Err(unlocked));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn redelivery_replaces_only_its_part_of_a_lock() {
+        use Acknowledgement::Accept;
+        let mut session = session();
+        let runs = vec![(0, 12, Bytes::from_static(&[ack_token::DELIVERY_FORMAT, 9, 0, 7, 0, 1]))];
+        session.lock(Acquired { topic_id: 1, topic: "t".into(), lock_duration: ACK_DEADLINE_DEFAULT, runs });
+        assert_eq!(session.topics[&1].locks.len(), 3);
+        assert_eq!(acknowledge(&mut session, &[(11, 15, &[1])]), Err(ErrorCode::INVALID_RECORD_STATE));
+        let settled = acknowledge(&mut session, &[(11, 13, &[1])]);
+        assert_eq!(settled, Ok(vec![(Accept, 1..2), (Accept, 7..8), (Accept, 3..4)]));
+        assert_eq!(acknowledge(&mut session, &[(10, 14, &[1])]), Err(ErrorCode::INVALID_RECORD_STATE));
+        let settled = acknowledge(&mut session, &[(10, 10, &[1]), (14, 14, &[1])]);
+        assert_eq!(settled, Ok(vec![(Accept, 0..1), (Accept, 4..5)]));
     }
 
     #[tokio::test(start_paused = true)]
