@@ -1,11 +1,12 @@
 //! Opens the batches that stores return, and shares them among their readers.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use lru::LruCache;
-use trunkline_api::batch::Records;
+use trunkline_api::batch::{RecordBatch, Records};
 use trunkline_api::{Message as _, v1};
 use trunkline_delivery::dispatcher::BatchSize;
 use trunkline_types::limits::RESPONSE_CONTENT_BYTES_MAX;
@@ -22,6 +23,10 @@ const DECOMPRESSED_CACHE_BYTES_MAX: u64 = 32 << 20;
 const BATCH_OVERHEAD_BYTES: usize = 512;
 /// The memory for the position and the size of a record.
 const RECORD_OVERHEAD_BYTES: usize = Records::ENTRY_BYTES + size_of::<u32>();
+/// The largest batch, and the largest mean size of its records, with which [`SharedBatch::part`] is cheap. It verifies the whole
+/// batch, and copies the records of the part.
+const DIVIDED_BATCH_BYTES_MAX: usize = 1 << 20;
+const DIVIDED_RECORD_BYTES_MAX: usize = 1 << 10;
 
 /// A verified and opened batch, with the sizes of its messages.
 #[derive(Debug)]
@@ -44,7 +49,7 @@ pub(super) struct SharedBatch {
 
 impl SharedBatch {
     /// Returns `None` if the batch is corrupt.
-    fn open(stored: StoredBatch) -> Option<Self> {
+    pub(super) fn open(stored: StoredBatch) -> Option<Self> {
         let opened = stored.open().ok()?;
         let is_compacted = TopicId(stored.topic_id).is_compacted_log();
         let kept_ids = if is_compacted { Some(Box::new(stored.kept_ids().ok()?)) } else { None };
@@ -139,6 +144,21 @@ impl SharedBatch {
     /// [`Self::kept_ids`], that entry may have to list their IDs and push times.
     pub(super) fn whole(&self) -> Option<BatchSize> {
         self.whole
+    }
+
+    /// Returns whether one entry can stand for a part of the batch, at less cost than its single messages.
+    pub(super) fn is_divisible(&self) -> bool {
+        let bytes = self.stored.records.len();
+        self.whole.is_some()
+            && self.kept_ids.is_none()
+            && bytes == self.opened.records().uncompressed_bytes()
+            && bytes <= DIVIDED_BATCH_BYTES_MAX.min(self.stored.count as usize * DIVIDED_RECORD_BYTES_MAX)
+    }
+
+    /// Encodes the records at `offsets`, which must exist, as a batch of their own.
+    pub(super) fn part(&self, offsets: Range<u32>) -> Option<Bytes> {
+        let batch = RecordBatch::parse(self.stored.records.clone()).ok()?;
+        Some(batch.select(self.opened.records(), offsets).into_bytes())
     }
 
     /// Returns the approximate memory in bytes that the batch uses.

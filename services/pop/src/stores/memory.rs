@@ -17,6 +17,8 @@ use super::batches::SharedBatch;
 
 /// The memory of a batch that the messages of one read may keep in use, in addition to twice what they count.
 const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
+/// The fewest messages that are worth encoding as a part of their batch.
+const PART_MESSAGES_MIN: u32 = 32;
 
 /// A message that has been read from a store. It refers to its record in a shared batch, so clones are cheap.
 #[derive(Clone, Debug)]
@@ -225,16 +227,36 @@ impl CachedMessage {
     ) -> Option<(v1::ReceivedMessage, usize)> {
         let first = messages.next().filter(|first| first.starts_batch().is_some())?;
         let count = first.batch.opened().records().count();
-        let is_whole = (1..count).all(|offset| {
-            messages.next().is_some_and(|next| {
-                Arc::ptr_eq(&next.batch, &first.batch)
-                    && (next.offset, next.id) == (offset, first.id + u64::from(offset))
-            })
-        });
-        is_whole.then(|| {
+        (first.count_following(messages) == count - 1).then(|| {
             let records = first.batch.encoded().clone();
             (v1::ReceivedMessage { records, ..first.without_content() }, count as usize)
         })
+    }
+
+    /// Like [`Self::whole_batch`], for many small messages that are only a part of their batch. The entry has a new batch.
+    pub(crate) fn part_of_batch<'a>(
+        mut messages: impl Iterator<Item = &'a Self>,
+    ) -> Option<(v1::ReceivedMessage, usize)> {
+        let first = messages.next().filter(|first| first.batch.is_divisible())?;
+        let count = 1 + first.count_following(messages);
+        if count < PART_MESSAGES_MIN {
+            return None;
+        }
+        let records = first.batch.part(first.offset..first.offset + count)?;
+        Some((v1::ReceivedMessage { records, ..first.without_content() }, count as usize))
+    }
+
+    /// Returns how many of `messages` are the next records of this message's batch, and have the next IDs.
+    fn count_following<'a>(&self, messages: impl Iterator<Item = &'a Self>) -> u32 {
+        let mut count = 0_u32;
+        for next in messages {
+            let expected = (self.offset + count + 1, self.id + u64::from(count + 1));
+            if !Arc::ptr_eq(&next.batch, &self.batch) || (next.offset, next.id) != expected {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 }
 
@@ -327,6 +349,10 @@ impl Drop for MemoryReservation {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::batch::RecordBatch;
+    use trunkline_types::TopicId;
+    use trunkline_wire::internal::StoredBatch;
+
     use super::*;
 
     #[test]
@@ -346,6 +372,35 @@ mod tests {
             CachedMessage::detach_if_few(&mut messages);
             assert_eq!(Arc::strong_count(&batch), 1 + references);
             assert_eq!(Vec::from_iter(messages.iter().map(CachedMessage::received)), before);
+        }
+    }
+
+    #[test]
+    fn only_many_small_consecutive_messages_become_a_part() {
+        for (payload_bytes, ids, expected) in
+            [(9, [10..50, 51..60], Some(40)), (9, [10..41, 42..99], None), (2_000, [10..50, 51..60], None)]
+        {
+            let stored = |number: u8| StoredMessage {
+                content: v1::Message {
+                    payload: vec![number; payload_bytes].into(),
+                    ..v1::Message::default()
+                },
+                ..StoredMessage::default()
+            };
+            let all = Vec::from_iter((0..100).map(stored));
+            let encoded = StoredBatch::encode(TopicId(0), &all, v1::Compression::Unspecified);
+            let batch = Arc::new(SharedBatch::open(encoded).unwrap());
+            let message = |offset: u32| {
+                let id = PartitionedId { partition: Partition::FIRST, id: MessageId(offset.into()) };
+                CachedMessage::new(batch.clone(), offset, id)
+            };
+            let messages = Vec::from_iter(ids.into_iter().flatten().map(message));
+            let part = CachedMessage::part_of_batch(messages.iter());
+            assert_eq!(part.as_ref().map(|(_, count)| *count), expected);
+            let Some((entry, _)) = part else { continue };
+            let records = RecordBatch::parse(entry.records).unwrap().open().unwrap();
+            assert_eq!((entry.message_id, records.count()), (10, 40));
+            assert_eq!([0, 39].map(|offset| records.message(offset).payload[0]), [10, 49]);
         }
     }
 

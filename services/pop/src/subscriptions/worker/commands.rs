@@ -277,8 +277,8 @@ impl PendingCalls {
     }
 }
 
-/// Converts a dispatcher's deliveries to protobuf messages. With `accepts_batches`, the first attempts of a whole batch
-/// become one entry. `bind` returns the token that the client receives.
+/// Converts a dispatcher's deliveries to protobuf messages. With `accepts_batches`, the first attempts of a whole batch,
+/// or of a long part of one, become one entry. `bind` returns the token that the client receives.
 fn encode_deliveries(
     deliveries: &[DeliveredMessage<CachedMessage>],
     accepts_batches: bool,
@@ -292,9 +292,11 @@ fn encode_deliveries(
     for mut run in deliveries.chunk_by(|one, next| one.token.has_same_run(&next.token)) {
         bind(run[0].token).with_signed_part(|bytes| bytes.clone_into(&mut signed));
         while let Some(first) = run.first() {
-            let may_be_whole =
-                run.iter().take_while(|one| accepts_batches && (one.attempt, one.nacks) == (1, 0));
-            let whole = CachedMessage::whole_batch(may_be_whole.map(|one| &one.message));
+            let is_new = |one: &&DeliveredMessage<CachedMessage>| {
+                accepts_batches && (one.attempt, one.nacks) == (1, 0)
+            };
+            let new = run.iter().take_while(is_new).map(|one| &one.message);
+            let whole = CachedMessage::whole_batch(new.clone()).or_else(|| CachedMessage::part_of_batch(new));
             let (mut received, count) = whole.unwrap_or_else(|| (first.message.received(), 1));
             // The TTL no longer applies to a transaction that is being delivered, so a client must not drop its messages.
             received.expire_time.take_if(|_| first.message.transaction().is_some());
