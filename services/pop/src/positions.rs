@@ -29,8 +29,8 @@ use trunkline_wire::internal::position_service::{
 use trunkline_wire::internal::{
     self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest,
     FindSubscriptionRequest, PartitionProgress, PartitionSeek, PartitionStart, PopNode, PositionListRequest,
-    RecordRedrivesRequest, Route, SeekSubscriptionRequest, StoredSubscription, SubscriptionChangedRequest,
-    UpdateSubscriptionRequest,
+    PositionListResponse, RecordRedrivesRequest, Route, SeekSubscriptionRequest, StoredSubscription,
+    SubscriptionChangedRequest, UpdateSubscriptionRequest,
 };
 
 use super::ownership::this_node;
@@ -508,36 +508,46 @@ impl PositionClient {
         &self,
         group: GroupId,
         filter: ListFilter<'_>,
-        after: (String, String),
+        mut after: (String, String),
         limit: usize,
         deadline: Instant,
     ) -> Result<Listing, PopError> {
-        let host = self.peers.ctx();
-        let voters = self.peers.voters(group);
-        let (mut after_topic, mut after_consumer) = after;
         let (mut found, mut is_stale) = (Vec::new(), false);
         loop {
-            let request = PositionListRequest {
-                envelope: Some(host.envelope()),
-                group: group.to_u32(),
-                topic_prefix: filter.prefix.to_owned(),
-                topic: filter.topic.to_owned(),
-                consumer: filter.consumer.to_owned(),
-                after_topic,
-                after_consumer,
-                min_index: self.changes.listing_index(group),
-                confirmed: filter.confirmed,
-                with_background_work: filter.with_background_work,
-                limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
-            };
-            let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
+            let mut page = self.list_page(group, filter, after, limit - found.len(), deadline).await?;
             is_stale |= page.stale;
-            found.extend(page.subscriptions);
+            found.append(&mut page.subscriptions);
             if !page.more || found.len() >= limit {
                 return Ok(Listing { subscriptions: found, is_stale });
             }
-            (after_topic, after_consumer) = (page.scanned_topic, page.scanned_consumer);
+            after = (page.scanned_topic, page.scanned_consumer);
         }
+    }
+
+    /// Like [`Self::list`], but makes one call. The voter limits the page in bytes, so it can be short although more follow.
+    pub(crate) async fn list_page(
+        &self,
+        group: GroupId,
+        filter: ListFilter<'_>,
+        (after_topic, after_consumer): (String, String),
+        limit: usize,
+        deadline: Instant,
+    ) -> Result<PositionListResponse, PopError> {
+        let request = PositionListRequest {
+            envelope: Some(self.peers.ctx().envelope()),
+            group: group.to_u32(),
+            topic_prefix: filter.prefix.to_owned(),
+            topic: filter.topic.to_owned(),
+            consumer: filter.consumer.to_owned(),
+            after_topic,
+            after_consumer,
+            min_index: self.changes.listing_index(group),
+            confirmed: filter.confirmed,
+            with_background_work: filter.with_background_work,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+        };
+        let voters = self.peers.voters(group);
+        Ok(self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?)
     }
 
     fn group(&self, key: &SubscriptionKey) -> GroupId {

@@ -46,7 +46,7 @@ use snapshot::{ConsumerGroupLag, ConsumerGroupLags};
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
-/// The subscriptions per call on a busy server. Such a page occupies a thread for a few milliseconds.
+/// The partitions of subscriptions per call on a busy server. Such a page occupies a thread for a few milliseconds.
 const BUSY_PAGE_SIZE: usize = 200;
 /// The subscriptions per second that a periodic scan lists on a busy server, unless that takes longer than
 /// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
@@ -267,22 +267,26 @@ impl LagScanner {
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
         let paced_until = Instant::now() + PACED_TIME_MAX;
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
+        let (filter, mut mean_partitions) = (ListFilter::default(), 1_usize);
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
             let is_paced = self.shared.ctx.batching.has_dense_traffic() && Instant::now() < paced_until;
-            let limit = if is_paced { BUSY_PAGE_SIZE } else { PAGE_SIZE_MAX };
+            let limit = if is_paced { BUSY_PAGE_SIZE.div_ceil(mean_partitions) } else { PAGE_SIZE_MAX };
             let until = paced_until.min(Instant::now()) + LIST_TIMEOUT;
-            let page = self.shared.positions.list(group, ListFilter::default(), after, limit, until).await;
+            let page = self.shared.positions.list_page(group, filter, after, limit, until).await;
             let page =
                 page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
-            is_current &= !page.is_stale;
-            let last = page.subscriptions.last().filter(|_| page.subscriptions.len() >= limit);
-            let next = last.map(|last| (last.topic.clone(), last.consumer.clone()));
+            is_current &= !page.stale;
+            let count = page.subscriptions.len().max(1);
+            let partitions: usize = page.subscriptions.iter().map(|stored| stored.partitions.len()).sum();
+            mean_partitions = (partitions / count).max(1);
             entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
-            let Some(next) = next else { return Some((entries, is_current)) };
-            after = next;
+            if !page.more {
+                return Some((entries, is_current));
+            }
+            after = (page.scanned_topic, page.scanned_consumer);
             if is_paced {
-                self.pacer.admit(limit as u64).await;
+                self.pacer.admit(count as u64).await;
             }
         }
     }
