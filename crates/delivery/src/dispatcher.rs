@@ -262,6 +262,11 @@ impl<M: Payload> Dispatcher<M> {
         diagnosis::diagnose(&self.messages, &self.waiting, &self.activity, now_ms, watermark)
     }
 
+    /// Returns whether [`Dispatcher::diagnose`] could report a stall at `now_ms`. Takes constant time.
+    pub fn may_be_stalled(&self, now_ms: u64) -> bool {
+        self.activity.is_oldest_old(now_ms)
+    }
+
     /// Returns the time at which the caller must next pass [`Event::Time`] to [`Dispatcher::step`], or `None` if no
     /// timer is running. The time is in milliseconds, on the same clock as `now_ms`.
     pub fn wake_at(&self) -> Option<u64> {

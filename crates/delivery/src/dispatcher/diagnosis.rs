@@ -168,8 +168,7 @@ pub(super) fn diagnose<M: Payload>(
         is_held,
         clients: &clients,
     };
-    let is_old = now_ms >= activity.oldest().since_ms + STALL_AFTER_MS;
-    let stall = if id <= watermark && is_old { oldest.stall() } else { None };
+    let stall = if id <= watermark && activity.is_oldest_old(now_ms) { oldest.stall() } else { None };
     let (deliveries, nacks) = (history.reported_attempts(), history.counts().nacks);
     let attempts = (deliveries > 0).then(|| MessageAttempts {
         deliveries,
@@ -400,6 +399,11 @@ pub(crate) struct Activity {
 impl Activity {
     fn clients(&self) -> &ClientTable {
         &self.clients
+    }
+
+    /// Returns whether the oldest unacknowledged message has been the same for [`STALL_AFTER_MS`].
+    pub(super) fn is_oldest_old(&self, now_ms: u64) -> bool {
+        now_ms >= self.oldest.since_ms + STALL_AFTER_MS
     }
 
     fn oldest(&self) -> Oldest {

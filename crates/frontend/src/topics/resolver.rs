@@ -278,7 +278,7 @@ impl TopicResolver {
     pub async fn resolve(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
         match self.cached(name).await {
             Some(id) => Ok(Some(id)),
-            None => self.find(name, deadline).await,
+            None => Box::pin(self.find(name, deadline)).await,
         }
     }
 

@@ -112,7 +112,7 @@ impl ReadHandler {
         let mut topic = self.shared.topics.resolve(name, deadline).await?;
         if topic.is_some_and(|topic| expected > topic.0) {
             // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
-            topic = self.shared.topics.confirm(name, deadline).await?;
+            topic = Box::pin(self.shared.topics.confirm(name, deadline)).await?;
         }
         match topic {
             None => Err(PopError::NoTopic(name.clone())),

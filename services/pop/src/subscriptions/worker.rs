@@ -407,7 +407,11 @@ impl Worker {
     fn step(&mut self, event: Event<CachedMessage>) {
         // Report cancelled Pops first, so that the event delivers nothing to them.
         let pops = self.callers.take_cancelled();
-        let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
+        let (mut first, mut events) = if pops.is_empty() {
+            (Some(event), Vec::new())
+        } else {
+            (Some(Event::Cancelled { pops }), vec![event])
+        };
         self.commit_time_ms = self.subscription.commit_time_ms();
         self.dispatcher.set_commit_time(self.commit_time_ms);
         self.dispatcher.set_ack_grace(if is_short_of_cpu(&self.subscription.context.ctx.load) {
@@ -417,7 +421,7 @@ impl Worker {
         });
         self.dispatcher.set_contact(self.subscription.context.positions.contact(&self.subscription.key));
         self.dispatcher.set_server_busy(commits::is_server_busy(&self.subscription));
-        while let Some(event) = events.pop() {
+        while let Some(event) = first.take().or_else(|| events.pop()) {
             let now_ms = self.subscription.now_ms();
             let mut effects = Vec::new();
             self.dispatcher.limit_dead_letter_bytes(self.dead_letters.bytes_max());
@@ -600,8 +604,13 @@ impl Worker {
             self.reads.check_expiry(&self.subscription, &self.dispatcher);
         }
         if self.stall_warning.is_due(last_call) {
-            let diagnosis = self.dispatcher.diagnose(self.subscription.now_ms(), MessageId(0));
-            let stall = self.webhook.explain(self.wording().stall(&diagnosis));
+            let now_ms = self.subscription.now_ms();
+            let diagnosis = self
+                .dispatcher
+                .may_be_stalled(now_ms)
+                .then(|| self.dispatcher.diagnose(now_ms, MessageId(0)));
+            let stall =
+                self.webhook.explain(diagnosis.and_then(|diagnosis| self.wording().stall(&diagnosis)));
             self.stall_warning.report(&self.subscription.topic, &self.subscription.key.consumer, stall);
         }
         self.reads.evict(self.dispatcher.needs_messages(), || self.eviction.is_memory_full());
