@@ -12,7 +12,9 @@ export TRUNKLINE_BIN := $(BINARY)
 # The optimized simulator takes minutes to compile and runs about three times as fast.
 SIMULATE := cargo run --locked $(if $(filter dev,$(PROFILE)),,--release) -p trunkline-simulation
 EXPERIMENT := $(filter optimized,$(PROFILE))
-BENCH = "$(CARGO_TARGET_DIR)/$(or $(EXPERIMENT),dist)/trunkline-bench" --binary "$(or $(BIN),$(if $(EXPERIMENT),$(BINARY),$(OPTIMIZED)))"
+BENCH_RUNNER = $(CARGO_TARGET_DIR)/$(or $(EXPERIMENT),dist)/trunkline-bench
+BENCHED = $(or $(BIN),$(if $(EXPERIMENT),$(BINARY),$(OPTIMIZED)))
+BENCH = "$(BENCH_RUNNER)" --binary "$(BENCHED)"
 
 PREFIX ?= $(HOME)/.local
 DATA ?= ./data
@@ -106,6 +108,9 @@ fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KE
 bench: build-bench ## Measure for three hours, and update the published figures (CASES=light,kafka; with PROFILE=optimized, BASELINE=commit, BIN=path or ARGS=--help: only print)
 	@scripts/setup venv
 	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(EXPERIMENT)$(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
+
+bench-interfaces: build-bench ## Compare each API, client and copying command with gRPC, in five minutes (ROWS=200kB/push BASELINE=path BIN=path ARGS=--help)
+	TRUNKLINE_BIN="$(BENCHED)" bench/interfaces/run --rust-client "$(BENCH_RUNNER)-client" --rows '$(ROWS)' $(if $(BASELINE),--baseline "$(BASELINE)") $(ARGS)
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
 	@scripts/setup perf flamegraph pgrep python3

@@ -510,12 +510,6 @@ static CASES: &[Case] = &[
     .showing(&[STORED_RATE, CPU_PER_MESSAGE])
     .repeated(),
     Case::new(
-        "google",
-        "`ordered` messages of 1 kB, 15 processes, no WAN delay",
-        Scenario::Script("google_pubsub"),
-        0,
-    ),
-    Case::new(
         "delays",
         "a million delayed messages of 100 B, 15 processes, no WAN delay",
         Scenario::Script("delays"),

@@ -1,4 +1,4 @@
-"""The cluster and the payloads of the soak test, and of the benchmarks in bench/runner/python."""
+"""The cluster and the payloads of the soak test, and of the benchmarks in bench/."""
 
 import argparse
 import contextlib
