@@ -114,6 +114,18 @@ impl StoredBatch {
         batch
     }
 
+    /// Compresses the records of an uncompressed batch, unless they would not become smaller or are malformed. For `level`,
+    /// see `BatchRules.compression_level`.
+    pub fn compress(&mut self, algorithm: v1::Compression, level: Option<i32>) {
+        let Ok(plain) = self.verify() else { return };
+        let Ok(opened) = plain.open() else { return };
+        let compressed = plain.with_compression(&opened, algorithm, level).into_bytes();
+        if compressed.len() < self.records.len() {
+            self.records = compressed;
+            self.checksum = self.compute_checksum();
+        }
+    }
+
     /// Replaces the properties, and updates the checksum.
     pub(super) fn set_properties(&mut self, runs: Vec<PropertyRun>) {
         self.set_batch_properties(&BatchProperties { runs, compacted: None });

@@ -39,12 +39,11 @@ pub(super) fn last_position(
     Ok(MessageId(position))
 }
 
-/// Returns the batches for the compacted log `log`, and the message ID for each tag. A record's tag is its position.
+/// Returns the uncompressed batches for the compacted log `log`, and the message ID for each tag. A record's tag is its position.
 pub(super) fn encode_with_gaps(
     log: TopicId,
     place: v1::GapPosition,
     records: &BTreeMap<MessageId, StoredMessage>,
-    compression: v1::Compression,
     uploaded: Option<(u64, ChunkedPayload)>,
     deadline: Instant,
 ) -> (Vec<TaggedBatch>, BTreeMap<u64, MessageId>) {
@@ -69,7 +68,7 @@ pub(super) fn encode_with_gaps(
         }
         batches.push(TaggedBatch {
             tag,
-            batch: Some(StoredBatch::encode_compacted(log, &ids, &messages, compression)),
+            batch: Some(StoredBatch::encode_compacted(log, &ids, &messages, v1::Compression::Unspecified)),
             level: v1::AckLevel::Ordered.into(),
             timeout_ms: timeout_ms(deadline),
             upload: upload.unwrap_or(0),
@@ -92,8 +91,7 @@ mod tests {
     #[test]
     fn batches_cover_consecutive_ranges_of_ids() {
         let (log, place) = (TopicId(1 << 16).compacted_log(), v1::GapPosition { position: 4, from: 5 });
-        let (batches, tags) =
-            encode_with_gaps(log, place, &records(&[7, 9, FAR]), v1::Compression::Zstd, None, Instant::now());
+        let (batches, tags) = encode_with_gaps(log, place, &records(&[7, 9, FAR]), None, Instant::now());
         let covered = batches.iter().map(|tagged| {
             let ids = tagged.batch.as_ref().unwrap().kept_ids().unwrap();
             (tagged.tag, ids.from.0, ids.kept.len())

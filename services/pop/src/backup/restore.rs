@@ -51,6 +51,7 @@ use crate::stores::sizes::content_bytes;
 const LARGE_REQUEST_BYTES: u64 = 256 << 10;
 /// The bytes per second that restores keep while this server or a store is congested.
 const CONGESTED_RATE: u64 = 4 << 20;
+const GZIP_LEVEL_FASTEST: i32 = 1;
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
@@ -332,12 +333,7 @@ impl Restorer {
         let push = Push {
             peers: &self.shared.peers,
             topic: to.topic,
-            compression: match found.topic.options.as_ref().map(v1::TopicOptions::compression) {
-                // The producers may have compressed the messages. Without compression, they could exceed the disk, or
-                // expire by `retention_bytes`. gzip is the only codec that all of Kafka's clients can read.
-                None | Some(v1::Compression::Unspecified) => v1::Compression::Gzip,
-                Some(compression) => compression,
-            },
+            compression: v1::Compression::Unspecified,
             principal: None,
             copy: &copy,
             large: None,
@@ -352,11 +348,16 @@ impl Restorer {
             Err(error) => drop(rejection.get_or_insert(error)),
         };
         let append = async {
-            let encode = || match to.gap_position {
-                Some(place) => {
-                    encode_with_gaps(to.topic, place, records, push.compression, uploaded, deadline)
+            let encode = || {
+                let (mut batches, tags) = match to.gap_position {
+                    Some(place) => encode_with_gaps(to.topic, place, records, uploaded, deadline),
+                    None => push.encode(&ids, BATCH_MESSAGES_MAX, uploaded),
+                };
+                let (algorithm, level) = compression_for(found.topic.options.as_ref());
+                for batch in batches.iter_mut().filter_map(|tagged| tagged.batch.as_mut()) {
+                    batch.compress(algorithm, level);
                 }
-                None => push.encode(&ids, BATCH_MESSAGES_MAX, uploaded),
+                (batches, tags)
             };
             let bytes = records.values().map(|stored| content_bytes(&stored.content)).sum();
             // A request that times out would be sent again.
@@ -460,6 +461,21 @@ impl RestoredProgress {
             }
         }
         Ok(Self { partitions, acknowledged })
+    }
+}
+
+/// Returns the algorithm and the level with which the restored messages of a topic with these `options` are compressed.
+///
+/// The producers may have compressed the messages. Without compression, they could exceed the disk, or expire by
+/// `retention_bytes`. gzip is the only codec that all of Kafka's clients can read. At its default level, it takes most of a
+/// restore's CPU time, so that level is used only if a larger size could make messages expire.
+fn compression_for(options: Option<&v1::TopicOptions>) -> (v1::Compression, Option<i32>) {
+    let has_size_limit = options.is_some_and(|options| options.retention_bytes > 0);
+    match options.map(v1::TopicOptions::compression) {
+        None | Some(v1::Compression::Unspecified) => {
+            (v1::Compression::Gzip, (!has_size_limit).then_some(GZIP_LEVEL_FASTEST))
+        }
+        Some(compression) => (compression, None),
     }
 }
 
@@ -594,4 +610,20 @@ async fn next_request(
     let request =
         timeout(PAYLOAD_IDLE_MAX, requests.next()).await.map_err(|_| status::deadline_exceeded())?;
     request?.ok_or_else(|| invalid("chunk", "is missing: the stream ended before the last chunk"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gzip_is_fast_unless_the_size_decides_retention() {
+        let of = |compression: v1::Compression, retention_bytes| {
+            let compression = compression.into();
+            compression_for(Some(&v1::TopicOptions { compression, retention_bytes, ..Default::default() }))
+        };
+        assert_eq!(of(v1::Compression::Unspecified, 0), (v1::Compression::Gzip, Some(1)));
+        assert_eq!(of(v1::Compression::Unspecified, 1 << 20), (v1::Compression::Gzip, None));
+        assert_eq!(of(v1::Compression::Zstd, 0), (v1::Compression::Zstd, None));
+    }
 }
