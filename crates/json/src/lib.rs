@@ -1,5 +1,5 @@
 //! The JSON form of the HTTP API, of the command line's `--json`, and of exports. It is derived from the protos, so a new field
-//! needs no change here, unless its default value has a special meaning.
+//! needs no change here, unless its default value has a special meaning, or it belongs to the content of a message.
 //!
 //! It is the [JSON mapping of protobuf](https://protobuf.dev/programming-guides/json/), with these differences:
 //!
@@ -12,6 +12,7 @@
 //!
 //! The REST form of the Google Cloud Pub/Sub API has the unchanged mapping, and shares only the parsing and the errors.
 
+mod content;
 mod error;
 mod fields;
 mod read;
@@ -22,4 +23,4 @@ pub use fields::{CONTENT_FIELDS, STATUS, fields_of, omits_default, written_field
 pub use read::{
     Element, Scalar, decode, from_json, normalize, parse_body, parse_duration, parse_number, shorten,
 };
-pub use write::{dynamic_to_json, json_name, report_to_json, to_json, with_fields};
+pub use write::{encoded_to_json, json_name, report_to_json, to_json, with_fields};

@@ -4,24 +4,39 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use prost_reflect::bytes::Bytes;
+use prost_reflect::prost::DecodeError;
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _, Value as Field};
 use serde::Serialize;
 use serde_json::ser::Formatter;
 use serde_json::{Map, Serializer, Value};
 use trunkline_api::{Name, status};
-use trunkline_wire::reflection::{reflect, short_name};
+use trunkline_wire::reflection::{descriptor, short_name};
 
+use crate::content::{CONTENT, WITH_ENCODED_CONTENT, write_content};
 use crate::error::{describe_error, http_status};
-use crate::fields::{CONTENT_FIELDS, HEADER_VALUE, STATUS, fields_of, is_inlined, omits_default};
+use crate::fields::{HEADER_VALUE, STATUS, fields_of, is_inlined, omits_default};
 use crate::read::{Element, Scalar};
 
 /// Returns the JSON form of a generated message.
 pub fn to_json<T: Name>(message: &T) -> Value {
-    dynamic_to_json(&reflect(message))
+    encoded_to_json(&T::full_name(), message.encode_to_vec().into())
+        .expect("the type is generated from this descriptor")
 }
 
-/// Like [`to_json`], for a message whose type is known only at run time.
-pub fn dynamic_to_json(message: &DynamicMessage) -> Value {
+/// Like [`to_json`], for a message whose type is known only at run time. `full_name` is that of its type.
+///
+/// # Errors
+/// Fails if `encoded` is not a message of that type.
+///
+/// # Panics
+/// If the content of a received message is malformed. Pass only messages that a generated type has encoded.
+pub fn encoded_to_json(full_name: &str, encoded: Bytes) -> Result<Value, DecodeError> {
+    let found = WITH_ENCODED_CONTENT.get_message_by_name(full_name).unwrap_or_else(|| descriptor(full_name));
+    Ok(dynamic_to_json(&DynamicMessage::decode(found, encoded)?))
+}
+
+fn dynamic_to_json(message: &DynamicMessage) -> Value {
     let descriptor = message.descriptor();
     if descriptor.full_name() == STATUS {
         let error = status::from_message(&message.transcode_to::<tonic_types::Status>().unwrap_or_default());
@@ -46,13 +61,10 @@ pub fn with_fields(mut object: Value, fields: Value) -> Value {
 fn write_fields(object: &mut Map<String, Value>, message: &DynamicMessage, omits_all_defaults: bool) {
     let descriptor = message.descriptor();
     for field in fields_of(&descriptor) {
-        if message.has_field(&field) {
+        if field.full_name() == CONTENT {
+            write_content(object, &message.get_field(&field), message.has_field_by_name("large"));
+        } else if message.has_field(&field) {
             match &*message.get_field(&field) {
-                Field::Message(content)
-                    if descriptor.name() == "ReceivedMessage" && field.name() == "message" =>
-                {
-                    write_content(object, content, message.has_field_by_name("large"));
-                }
                 Field::Message(inner) if is_inlined(&field) => {
                     write_fields(object, inner, omits_all_defaults)
                 }
@@ -72,33 +84,6 @@ fn default_is_a_fact(message: &DynamicMessage, field: &FieldDescriptor) -> bool 
         "original_partition" => message.has_field_by_name("original_id"),
         _ => !field.supports_presence() && !omits_default(field),
     }
-}
-
-fn write_content(object: &mut Map<String, Value>, content: &DynamicMessage, is_large: bool) {
-    let descriptor = content.descriptor();
-    // Only an export receives the producer of a message.
-    let is_content = |name: &str| CONTENT_FIELDS.contains(&name) || name.starts_with("producer_");
-    for field in descriptor.fields().filter(|field| is_content(field.name())) {
-        if content.has_field(&field) || matches!(field.name(), "key" | "attributes") {
-            write_field(object, content, &field);
-        }
-    }
-    // RFC 3339 ends with the year 9999.
-    if object.get("timestamp").is_some_and(Value::is_null) {
-        object.remove("timestamp");
-    }
-    if content.has_field_by_name("null_payload") {
-        object.insert("nullPayload".to_owned(), true.into());
-        return;
-    }
-    let payload = content.get_field_by_name("payload").filter(|_| !is_large);
-    let Some(payload) = payload.as_deref().and_then(Field::as_bytes) else { return };
-    // JSON would take six bytes for each of the other control characters.
-    let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || b"\t\n\r".contains(&byte));
-    match str::from_utf8(payload).ok().filter(is_text) {
-        Some(text) => object.insert("payload".to_owned(), text.into()),
-        None => object.insert("payloadBase64".to_owned(), STANDARD.encode(payload).into()),
-    };
 }
 
 fn write_field(object: &mut Map<String, Value>, message: &DynamicMessage, field: &FieldDescriptor) {
@@ -194,6 +179,31 @@ mod tests {
         assert_eq!(field(Default::default(), "oldestPartition"), Value::Null);
         assert_eq!(field(Default::default(), "lagMessages"), "0");
         assert_eq!(field(failed, "lagMessages"), Value::Null);
+    }
+
+    #[test]
+    fn content_takes_the_place_of_its_field() {
+        let of = |message| to_json(&v1::ReceivedMessage { message, ..Default::default() });
+        assert_eq!(of(None), json!({"partition": 0}));
+        let empty = json!({"partition": 0, "key": "", "attributes": {}, "payload": ""});
+        assert_eq!(of(Some(v1::Message::default())), empty);
+
+        let content = v1::Message {
+            payload: vec![0_u8].into(),
+            binary_key: Some(Bytes::new()),
+            attributes: [("a".to_owned(), "b".to_owned())].into(),
+            headers: vec![v1::Header { name: "h".to_owned(), value: None }],
+            timestamp: Some(prost_types::Timestamp { seconds: 60, nanos: 0 }),
+            producer_id: vec![0xff_u8].into(),
+            producer_sequence: 7,
+            ..Default::default()
+        };
+        let expected = json!({
+            "partition": 0, "key": "", "binaryKey": "", "attributes": {"a": "b"}, "payloadBase64": "AA==",
+            "headers": [{"name": "h", "value": null}], "timestamp": "1970-01-01T00:01:00Z",
+            "producerId": "/w==", "producerSequence": "7",
+        });
+        assert_eq!(of(Some(content)), expected);
     }
 
     #[test]

@@ -24,7 +24,9 @@ pub(crate) fn whole(content_type: &'static str, body: Bytes) -> HttpResponse {
 }
 
 pub(crate) fn json(value: &Value) -> HttpResponse {
-    whole(JSON, to_bytes(format!("{value}\n")))
+    let mut text = serde_json::to_string(value).expect("the keys are strings");
+    text.push('\n');
+    whole(JSON, to_bytes(text))
 }
 
 /// Frees the spare capacity of `text`, because the budget for responses counts only its length.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, Value as Field};
+use prost_reflect::{Kind, MessageDescriptor, Value as Field};
 use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::TopicOptions;
-use trunkline_json::{decode, dynamic_to_json, normalize, parse_body};
+use trunkline_json::{decode, encoded_to_json, normalize, parse_body};
 use trunkline_rpc::http_api::{HttpRequestBody, Outcome};
 use trunkline_wire::update_mask::is_policy;
 
@@ -31,8 +31,8 @@ pub(crate) async fn serve(
     };
     let (message, wait) = to_message(route, request, body)?;
     let encoded = native.call_encoded(route.method, message, wait).await?;
-    let message = DynamicMessage::decode(route.descriptor.output(), encoded).map_err(malformed)?;
-    Ok(response::json(&dynamic_to_json(&message)))
+    let message = encoded_to_json(route.descriptor.output().full_name(), encoded).map_err(malformed)?;
+    Ok(response::json(&message))
 }
 
 /// Returns the encoded request of the route's method, and the time for which it may wait for messages.
