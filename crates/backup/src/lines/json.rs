@@ -1,5 +1,6 @@
 //! The lines of an export: a header, and then one `SavedMessage` each, in the form of [`trunkline_json`].
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use base64::Engine as _;
@@ -73,7 +74,9 @@ pub(super) fn write_message(
     // An export also keeps a year above 9999, which starts with a plus sign, as in ISO 8601.
     let timestamp =
         received.message.as_ref().and_then(|message| message.timestamp).map(|time| time.to_string());
-    writeln!(output, "{}", with_fields(to_json(&saved), json!({"kind": "message", "timestamp": timestamp})))
+    let line = with_fields(to_json(&saved), json!({"kind": "message", "timestamp": timestamp}));
+    serde_json::to_writer(&mut *output, &line)?;
+    output.write_all(b"\n")
 }
 
 /// Returns the partition, the message, and its payload if that is large. Rejects unknown fields, because a misspelled field
@@ -81,7 +84,8 @@ pub(super) fn write_message(
 pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, Option<Bytes>), Status> {
     let mut special = take(&mut line, &["kind", "payload", "payload_base64", "timestamp"]);
     let content = [&CONTENT_FIELDS[..], &["null_payload", "producer_id", "producer_sequence"][..]].concat();
-    let mut message: v1::Message = from_json(take(&mut line, &content))?;
+    let attributes = take_attributes(&mut line);
+    let mut message = v1::Message { attributes, ..from_json(take(&mut line, &content))? };
     let saved: v1::SavedMessage = from_json(take(
         &mut line,
         &["commit_time", "lost", "aborted", "no_timestamp", "for_recipient_only"],
@@ -124,4 +128,18 @@ pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, O
 /// Moves the fields with these protobuf names from `line` to a new object.
 fn take(line: &mut Value, names: &[&str]) -> Value {
     names.iter().filter_map(|name| line.as_object_mut()?.remove_entry(&json_name(name))).collect()
+}
+
+/// Removes and returns the attributes, which [`from_json`] would convert far more slowly. Invalid ones stay, so that it reports
+/// the error.
+fn take_attributes(line: &mut Value) -> BTreeMap<String, String> {
+    let Some(Value::Object(entries)) = line.get_mut("attributes") else { return BTreeMap::new() };
+    if !entries.values().all(Value::is_string) {
+        return BTreeMap::new();
+    }
+    let text = |(name, value): (String, Value)| match value {
+        Value::String(text) => Some((name, text)),
+        _ => None,
+    };
+    std::mem::take(entries).into_iter().filter_map(text).collect()
 }
