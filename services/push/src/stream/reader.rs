@@ -136,11 +136,11 @@ impl<'a> Reader<'a> {
         mut request: PushStreamRequest,
         following: &mut Requests,
     ) -> Result<(), PushError> {
-        let has_partitions = self.last_topic.is_some_and(|topic| topic.partitions.get() > 1);
-        let starts = if has_partitions {
-            following.join_waiting(&mut request).await
-        } else {
-            RequestStarts::default()
+        let starts = match self.last_topic.map(|topic| topic.partitions).filter(|count| count.get() > 1) {
+            Some(partitions) => {
+                following.join_waiting(&mut request, partitions, self.intake.submitter().window()).await
+            }
+            None => RequestStarts::default(),
         };
         let has_messages = !request.messages.is_empty() || request.batch.is_some() || request.large.is_some();
         if let Some(chunk) = request.chunk {

@@ -143,6 +143,10 @@ impl<'a> Submitter<'a> {
         PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted }
     }
 
+    pub(super) fn window(&self) -> &'a StreamWindow {
+        self.window
+    }
+
     /// Waits until no message is in flight.
     pub(super) async fn wait_until_idle(&self) {
         drop(self.window.acquire(usize::MAX, 0).await);

@@ -38,6 +38,11 @@ impl StreamWindow {
         }
     }
 
+    /// Returns the number of messages that have permits.
+    pub(super) fn in_flight(&self) -> usize {
+        self.messages_max - self.messages.available_permits()
+    }
+
     /// Returns whether no message is in flight, apart from `unsent` messages that already have permits.
     pub(super) fn is_idle(&self, unsent: usize) -> bool {
         self.messages.available_permits() + unsent >= self.messages_max
