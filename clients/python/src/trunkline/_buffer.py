@@ -67,9 +67,8 @@ class Held:
     # When the extension was sent that has no response yet.
     extended_at: float | None = None
 
-    @property
-    def job(self) -> Job:
-        return self.partition, self.id
+    def __post_init__(self) -> None:
+        self.job: Job = self.partition, self.id
 
     def follows(self, other: "Held") -> bool:
         return (self.order, self.id) > (other.order, other.id)

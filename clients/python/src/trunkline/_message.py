@@ -83,13 +83,20 @@ def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
 
 def content_of(message: Any, payload: bytes | None) -> dict[str, Any]:
     """Converts a Message to the fields that its producer has set."""
+    attributes = _attributes_of(message)
     return {
         "payload": None if message.null_payload else payload,
         "key": message.key or key_bytes_of(message),
-        "attributes": dict(message.attributes),
-        "headers": headers_of(message),
+        "attributes": attributes,
+        "headers": _with_attributes(message.headers, attributes),
         "timestamp": _time(message, "timestamp"),
     }
+
+
+def _attributes_of(message: Any) -> dict[str, str]:
+    # Even an empty protobuf map is slow to iterate.
+    attributes = message.attributes
+    return {name: attributes[name] for name in attributes} if attributes else {}
 
 
 def key_bytes_of(message: Any) -> bytes | None:
@@ -100,9 +107,16 @@ def key_bytes_of(message: Any) -> bytes | None:
 
 def headers_of(message: Any) -> list[Header]:
     """Returns the list with which a Message is stored: its headers, and then the attributes that they do not imply."""
-    headers = [(header.name, header.value if header.HasField("value") else None) for header in message.headers]
-    implied, attributes = dict(headers), sorted((name, text.encode()) for name, text in message.attributes.items())
-    return headers + [(name, value) for name, value in attributes if implied.get(name) != value]
+    return _with_attributes(message.headers, _attributes_of(message))
+
+
+def _with_attributes(own: Any, attributes: dict[str, str]) -> list[Header]:
+    added: list[Header] = [(name, attributes[name].encode()) for name in sorted(attributes)] if attributes else []
+    if not own:
+        return added
+    headers = [(header.name, header.value if header.HasField("value") else None) for header in own]
+    implied = dict(headers)
+    return headers + [(name, value) for name, value in added if implied.get(name) != value]
 
 
 def are_headers_allowed(headers: list[Header]) -> bool:
@@ -113,9 +127,12 @@ def are_headers_allowed(headers: list[Header]) -> bool:
 
 def size_of(message: Any) -> int:
     """Returns the bytes of credit that a Message uses."""
-    texts = (message.key, *message.attributes, *message.attributes.values())
-    headers = sum(len(header.name.encode()) + len(header.value) for header in message.headers)
-    return len(message.payload) + len(message.binary_key) + sum(len(text.encode()) for text in texts) + headers
+    size = len(message.payload) + len(message.binary_key) + len(message.key.encode())
+    if attributes := message.attributes:
+        size += len("".join([name + attributes[name] for name in attributes]).encode())
+    if headers := message.headers:
+        size += sum(len(header.name.encode()) + len(header.value) for header in headers)
+    return size
 
 
 def _time(message: Any, name: str) -> datetime | None:

@@ -78,14 +78,15 @@ class _Push:
             partition=new.partition,
             attributes=new.attributes,
             timestamp=new.timestamp,
-            null_payload=new.payload is None,
+            null_payload=new.payload is None or None,
             ttl=new.ttl,
             delay=new.delay,
             deliver_at=new.deliver_at,
             producer_id=None if new.producer_id in (None, "", b"") else _producer_id(new.producer_id),
         )
         set_field(self.message, "binary_key" if isinstance(new.key, bytes) else "key", new.key, "key")
-        _add_headers(self.message, new.headers or ())
+        if new.headers:
+            _add_headers(self.message, new.headers)
         set_field(self.message, "producer_sequence", new.sequence or None, "sequence")
         if trace_context and not _has_trace_context(self.message):
             _add_if_room(self.message, trace_context)

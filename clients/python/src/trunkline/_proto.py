@@ -83,7 +83,8 @@ def encode(kind: str, /, **fields: Any) -> Any:
     """Returns the message of type `kind` with these fields. Raises a TypeError or ValueError that names a bad field."""
     message = message_class(kind)()
     for name, value in fields.items():
-        set_field(message, name, value, name)
+        if value is not None:
+            set_field(message, name, value, name)
     return message
 
 

@@ -76,12 +76,18 @@ class Span:
                     self._span.add_link(push)
 
 
-@contextlib.contextmanager
-def span(operation: str, topic: str, consumer: str = "", push: Mapping[str, str] | None = None) -> Iterator[Span]:
+_NOT_RECORDED = contextlib.nullcontext(Span())
+
+
+def span(
+    operation: str, topic: str, consumer: str = "", push: Mapping[str, str] | None = None
+) -> contextlib.AbstractContextManager[Span]:
     """Runs a block in a new span. With the attributes `push` and no current span, it continues that push's trace."""
-    if not _is_enabled():
-        yield Span()
-        return
+    return _start_span(operation, topic, consumer, push) if _is_enabled() else _NOT_RECORDED
+
+
+@contextlib.contextmanager
+def _start_span(operation: str, topic: str, consumer: str, push: Mapping[str, str] | None) -> Iterator[Span]:
     kind, span_kind = _OPERATIONS[operation]
     attributes = {
         "messaging.system": "trunkline",
