@@ -94,7 +94,10 @@ impl<'a> Transfer<'a> {
         let (Some(rate), now) = (&self.rate, Instant::now()) else { return };
         rate.borrow_mut().charge(bytes, now);
         let wait = rate.borrow().wait(now);
-        tokio::time::sleep(wait).await;
+        // Even a sleep of zero lasts until the timer's next millisecond, and a reader calls this for every message.
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
     }
 
     /// Waits until a payload of `bytes` fits in memory. Dropping the result releases the room.
@@ -112,4 +115,18 @@ pub(crate) async fn pause(since: Instant, topic: &v1::TopicReference, message_id
     }
     tokio::time::sleep(STALL_PAUSE).await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn transfer_waits_only_above_its_rate() {
+        let transfer = Transfer::start(Stage::Copy, 0, Some(ByteSize(10)), &|_| {});
+        assert!(transfer.done(1, 0).now_or_never().is_some());
+        assert!(transfer.done(1, 1_000_000).now_or_never().is_none());
+    }
 }
