@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -98,8 +99,9 @@ def prepare(cluster: Any, shape: Shape) -> float:
     messages = shape.messages(per_call)
     client.push(*messages)
     push, request = client.method("Push")[0], client.request("Push", messages=messages)
-    for _ in range(shape.backlog // per_call - 1):
-        assert not any(result.HasField("error") for result in push(request).results)
+    with ThreadPoolExecutor(16) as pool:
+        for response in pool.map(push, [request] * (shape.backlog // per_call - 1)):
+            assert not any(result.HasField("error") for result in response.results)
     client.read(1, first=shape.backlog)
     time.sleep(0.5)
     before = cluster.cpu_seconds("dev")
