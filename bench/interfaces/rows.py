@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -111,6 +111,10 @@ def prepare(cluster: Any, shape: Shape) -> float:
 
 def measure(row: Row, load: Load) -> Sample:
     """Repeats a driver that reaches the end of the backlog early, so that every row has at least half of the duration."""
+    driver = DRIVERS[row.operation, row.interface]
+    if row.interface == NATIVE:
+        # A warm-up. The native row comes first, and would otherwise pay for the first use of the memory.
+        asyncio.run(driver(replace(load, sample=Sample())))
     while load.sample.seconds < load.duration / 2:
-        asyncio.run(DRIVERS[row.operation, row.interface](load))
+        asyncio.run(driver(load))
     return load.sample
