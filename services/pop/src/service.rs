@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_api::convert::duration;
 use trunkline_api::{Message, v1};
 use trunkline_delivery::dispatcher::{ClientReport, Nack, NackKind};
 use trunkline_delivery::token::Token;
@@ -129,8 +130,12 @@ impl PopServer {
         Ok(response)
     }
 
-    /// Returns when the rejection of a Pop may be sent. That can take a while if there are many.
+    /// Returns when the rejection of a Pop may be sent. That can take a while if there are many, but a long poll still
+    /// returns within its wait.
     async fn hold_back(&self, caller: &Caller, request: &v1::PopRequest, deadline: Instant) {
+        let (now, wait) = (Instant::now(), request.wait.and_then(duration::to_std).unwrap_or_default());
+        let deadline =
+            if wait.is_zero() { deadline } else { now + wait.min(deadline.saturating_duration_since(now)) };
         let identity = (&request.topic, &request.consumer, &request.client_id);
         let fingerprint = Fingerprint::new(identity, request.encoded_len());
         tokio::select! {

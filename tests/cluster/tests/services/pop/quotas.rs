@@ -59,6 +59,17 @@ async fn pops_that_retry_at_once_are_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rejected_long_polls_return_within_their_wait() {
+    let cluster = &with_quota(ten_per_second()).await;
+    cluster.topics.push("t", 100).await;
+    while !is_exceeded(&read(cluster, 0, 0).await) {}
+    let started = Instant::now();
+    let polls = join_all((0..500).map(|_| cluster.pop("nyc", "a", Vec::new(), 10, 200))).await;
+    assert!(polls.iter().all(is_exceeded));
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_anonymous_pop_acknowledges_the_previous_one() {
     let cluster = shared_subscription(v1::AckMode::OnNextPop).await;
     let mut policy = policy(&[("alice", Consume, "t")]);
