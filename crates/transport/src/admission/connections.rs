@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use futures::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_api::{Status, status};
@@ -58,6 +59,8 @@ pub struct Connection {
     calls_in_flight: AtomicUsize,
     cancellations: Arc<Cancellations>,
     close: watch::Sender<bool>,
+    /// Becomes true when a graceful shutdown begins.
+    draining: watch::Sender<bool>,
 }
 
 /// Keeps a connection registered. The task that owns the socket drops it after the socket.
@@ -99,6 +102,7 @@ impl Connections {
             owner: AtomicU64::new(if self.is_secured { ANONYMOUS } else { id }),
             process_max: capped(process_max),
             anonymous_calls: Budget::new(ANONYMOUS_CALLS_MAX),
+            draining: watch::Sender::new(false),
             calls_started: AtomicU64::new(0),
             calls_in_flight: AtomicUsize::new(0),
             cancellations: Arc::default(),
@@ -204,8 +208,18 @@ impl Connection {
     /// Returns when a call may fail with `error`. That can take a while if the [`ClientLimits`] reject many calls.
     pub(crate) async fn hold_back(&self, error: &Status, deadline: Instant) {
         if let Some(limits) = self.limits().filter(|_| ClientLimits::is_rejection(error)) {
-            limits.held_rejections.hold_unread(self.id, self.owner(), deadline).await;
+            let mut draining = self.draining.subscribe();
+            tokio::select! {
+                biased;
+                () = limits.held_rejections.hold_unread(self.id, self.owner(), deadline) => {}
+                () = draining.wait_for(|draining| *draining).map(drop) => {}
+            }
         }
+    }
+
+    /// Ends the waits of [`Self::hold_back`], which would delay a graceful shutdown.
+    pub(crate) fn begin_draining(&self) {
+        self.draining.send_replace(true);
     }
 
     pub(super) fn request_budget(&self, class: CallClass) -> &Budget {

@@ -64,6 +64,7 @@ pub(super) async fn serve(
     let outcome = tokio::select! {
         biased;
         _ = closing => {
+            accepted.begin_draining();
             // GOAWAY makes the peer connect again, with its current certificate.
             connection.as_mut().graceful_shutdown();
             coalescer.run(connection).await

@@ -217,6 +217,26 @@ async fn client_that_retries_at_once_is_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn drain_ends_the_hold_of_a_rejection() {
+    let server = Server::new(ClientOptions { polls_max: 1, ..Default::default() });
+    let mut client = server.connect().await;
+    let (_, _poll) = client.open(POP, empty());
+    settle().await;
+    // The rejections beyond 200 are held for 10 ms more each.
+    let responses: Vec<_> = (0..215).map(|_| client.open(POP, empty()).1).collect();
+    settle().await;
+    let started = Instant::now();
+    let rejected = async {
+        for response in responses {
+            assert_overloaded(outcome(response.await).await, "clients.polls-max");
+        }
+        started.elapsed()
+    };
+    let (elapsed, ()) = tokio::join!(rejected, server._listener.drain(started + Duration::from_secs(1)));
+    assert!(elapsed < Duration::from_millis(50), "{elapsed:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn incomplete_requests_are_counted() {
     let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
     let (mut stalled, mut other) = (server.connect().await, server.connect().await);
