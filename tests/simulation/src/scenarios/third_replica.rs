@@ -35,17 +35,24 @@ pub(super) async fn run(setup: Setup) -> Vec<String> {
 
     let side = |node: &Node| Side::Node(node.name.clone());
     let replicas = replicas_in(&map, Bucket(0), &home);
-    let pair = &replicas[..2];
+    let (pair, third) = (&replicas[..2], side(replicas[2]));
     for store in pair {
         network.cut(&side(&second_server), &side(store));
-        let others =
-            map.nodes_of(Role::MessageStore).filter(|other| pair.iter().all(|one| one.id != other.id));
+        let others = map.nodes_of(Role::MessageStore).filter(|other| other.datacenter != home);
         others.for_each(|other| network.slow_one_way(&side(store), &side(other), DELAY));
     }
     sleep(SETTLING).await;
     for (payload, client) in PAYLOADS.into_iter().zip([first, &second].into_iter().cycle()) {
+        // Only the records are late: the third replica's questions get their answers at once.
+        let is_first = std::ptr::eq(client, first);
+        for store in pair.iter().filter(|_| is_first) {
+            network.slow_one_way(&side(store), &third, DELAY);
+        }
         let message = Message { payload: payload.into(), ..Message::default() };
         push_all(client, TOPIC, AckLevel::Local, vec![message]).await.expect("two replicas are reachable");
+        for store in pair {
+            network.heal(&side(store), &third);
+        }
     }
     let all = async || first.read(TOPIC, 1).await.ok().filter(|page| page.messages.len() == PAYLOADS.len());
     let found: Vec<String> =
