@@ -11,6 +11,9 @@ use super::prefetch::ReadScheduler;
 /// How long before the end of a Pop's wait a store is asked to confirm that there is no message, so that the
 /// empty response is on time.
 const CHECK_LEAD_MS: u64 = 50;
+/// The least time that such a check has before the Pop's deadline, if the Pop arrives early enough. A Pop whose wait lasts until
+/// its deadline would otherwise fail whenever a store is a little late.
+const CHECK_TIME_MIN_MS: u64 = 1_000;
 
 /// The reason why a Pop cannot receive a message now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +78,8 @@ impl WaitingPops {
 
     /// Adds a Pop. `has_redeliveries` is whether its client holds messages that must be redelivered first.
     pub(super) fn push(&mut self, now_ms: u64, reads: &ReadScheduler, pop: Pop, has_redeliveries: bool) {
-        let check_at_ms = pop.wait_until_ms.saturating_sub(CHECK_LEAD_MS).max(now_ms);
+        let latest_ms = pop.deadline_ms.saturating_sub(CHECK_TIME_MIN_MS);
+        let check_at_ms = pop.wait_until_ms.saturating_sub(CHECK_LEAD_MS).min(latest_ms).max(now_ms);
         let (reads_started, blocked) = (reads.started(), Blocked::NoMessages);
         self.pops.push_back(WaitingPop {
             pop,

@@ -48,6 +48,15 @@ fn pop_fails_without_readable_store() {
 }
 
 #[test]
+fn pop_that_waits_until_its_deadline_leaves_the_store_time_to_confirm() {
+    for (deadline_ms, check_at_ms) in [(9_900, 8_900), (10_500, 9_500), (20_000, 9_850)] {
+        let mut harness = Harness::new(1, &[], 0);
+        harness.step(Event::Pop(Pop { deadline_ms, ..plain_pop(1, named("a"), 10, 9_900) }));
+        assert_eq!(harness.dispatcher.wake_at(), Some(check_at_ms), "{deadline_ms}");
+    }
+}
+
+#[test]
 fn evicted_messages_are_refetched_first() {
     let mut harness = Harness::new(1, &[], 5);
     harness.pop(named("a"), &[], 2);
