@@ -109,7 +109,7 @@ bench: build-bench ## Measure for three hours, and update the published figures 
 	@scripts/setup venv
 	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(EXPERIMENT)$(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
 
-bench-interfaces: build-bench ## Compare each API, client and copying command with gRPC, in five minutes (ROWS=200kB/push BASELINE=path BIN=path ARGS=--help)
+bench-interfaces: build-bench ## Compare each API, client and copying command with gRPC (ROWS=200kB/push BASELINE=path BIN=path ARGS=--help)
 	TRUNKLINE_BIN="$(BENCHED)" bench/interfaces/run --rust-client "$(BENCH_RUNNER)-client" --rows '$(ROWS)' $(if $(BASELINE),--baseline "$(BASELINE)") $(ARGS)
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
