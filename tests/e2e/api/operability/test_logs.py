@@ -1,4 +1,4 @@
-"""The log lines of docs/operations/logs.md, and the metrics that go with them."""
+"""The log lines of docs/operations/troubleshooting.md, and the metrics that go with them."""
 
 import json
 import re
