@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
+from operator import attrgetter
 from typing import Any, Literal
 from uuid import UUID
 
@@ -37,6 +38,8 @@ Payload = bytes | bytearray | memoryview | str
 Headers = Sequence[tuple[str, Payload | None]]
 
 INLINE_BYTES_MAX = 1 << 20
+# The tag and the length of an encoded payload take at most this much.
+PAYLOAD_OVERHEAD_BYTES = 4
 BATCH_MESSAGES_MAX = 1_000
 # Below the server's 4 MiB, to leave room for the encoding and the producer IDs.
 BATCH_BYTES_MAX = 3 << 20
@@ -49,6 +52,11 @@ SEQUENCES_MAX = 1 << 16
 ROUNDS_MAX = 4
 # The messages without a key go to one partition for this long, so that the server can store them together.
 KEYLESS_PERIOD_NS = 16_000_000
+# The fields that NewMessage and Message have under the same name, and that `set_field` converts.
+_PLAIN_FIELDS = ("partition", "attributes", "timestamp", "ttl", "delay", "deliver_at")
+_NO_PLAIN_VALUES = (None,) * len(_PLAIN_FIELDS)
+_plain_values = attrgetter(*_PLAIN_FIELDS)
+_Message = message_class("Message")
 
 
 @dataclass(frozen=True)
@@ -73,27 +81,31 @@ class _Push:
     """One message, and the outcome of its attempts."""
 
     def __init__(self, new: NewMessage, trace_context: dict[str, str]) -> None:
-        self.message = encode(
-            "Message",
-            partition=new.partition,
-            attributes=new.attributes,
-            timestamp=new.timestamp,
-            null_payload=new.payload is None or None,
-            ttl=new.ttl,
-            delay=new.delay,
-            deliver_at=new.deliver_at,
-            producer_id=None if new.producer_id in (None, "", b"") else _producer_id(new.producer_id),
-        )
-        set_field(self.message, "binary_key" if isinstance(new.key, bytes) else "key", new.key, "key")
-        if new.headers:
-            _add_headers(self.message, new.headers)
-        set_field(self.message, "producer_sequence", new.sequence or None, "sequence")
-        if trace_context and not _has_trace_context(self.message):
-            _add_if_room(self.message, trace_context)
         payload = b"" if new.payload is None else _bytes("payload", new.payload)
         self.large_payload = payload if len(payload) > INLINE_BYTES_MAX else b""
-        self.message.payload = b"" if self.large_payload else payload
-        self.size = self.message.ByteSize() + len(self.large_payload)
+        self.message = message = _Message()
+        # Most messages have none of these fields, and even a call that skips one is slow.
+        if (values := _plain_values(new)) != _NO_PLAIN_VALUES:
+            for name, value in zip(_PLAIN_FIELDS, values, strict=True):
+                if value is not None:
+                    set_field(message, name, value, name)
+        if new.payload is None:
+            message.null_payload = True
+        if new.producer_id not in (None, "", b""):
+            message.producer_id = _producer_id(new.producer_id)
+        if new.key is not None:
+            set_field(message, "binary_key" if isinstance(new.key, bytes) else "key", new.key, "key")
+        if new.headers:
+            _add_headers(message, new.headers)
+        if new.sequence:
+            set_field(message, "producer_sequence", new.sequence, "sequence")
+        if trace_context and not _has_trace_context(message):
+            _add_if_room(message, trace_context)
+        # `ByteSize` encodes the message, so it would copy the payload.
+        self.size: int = message.ByteSize() + len(payload) + PAYLOAD_OVERHEAD_BYTES
+        if not self.large_payload:
+            message.payload = payload
+        self.has_key = new.key not in (None, "")
         self.result: PushResult | None = None
         self.error: TrunklineError | None = None
         self.is_maybe_stored = False
@@ -366,7 +378,10 @@ class Producer:
             for push in pushes:
                 push.fail(error)
             raise
-        singles = [(result, offset) for result in results for offset in range(result.count or 1)]
+        if len(results) == len(pushes):
+            singles = [(result, 0) for result in results]
+        else:
+            singles = [(result, offset) for result in results for offset in range(result.count or 1)]
         without_ids, now = [], time.monotonic()
         for index, (push, (result, offset)) in enumerate(zip(pushes, singles, strict=True)):
             if result.HasField("error"):
@@ -376,8 +391,8 @@ class Producer:
             if is_pending(result):
                 without_ids.append(((request, index), push.to_copy(push.result, now)))
         self._resender.keep(header.topic, attempt.endpoint.index, without_ids)
-        if stored := [result for result in results if not result.HasField("error")]:
-            self._learn(header.topic, stored[0].partitions or 1, pushes[0].chosen_among)
+        if stored := next((result for result in results if not result.HasField("error")), None):
+            self._learn(header.topic, stored.partitions or 1, pushes[0].chosen_among)
         if errors := [push.error for push in pushes if push.error and not push.result]:
             # An error that no retry can fix ends the call.
             raise min(errors, key=lambda error: error.retryable)
@@ -385,16 +400,17 @@ class Producer:
 
 def _result(result: Any, offset: int) -> PushResult:
     """Returns the result of the message at `offset` among those for which the server's PushResult stands."""
-    receipt = f"{result.receipt}.{offset}" if result.receipt and offset else result.receipt
-    message_id = result.message_id + offset if result.message_id else None
-    return PushResult(message_id, receipt, result.duplicate, result.partition)
+    receipt, first_id = result.receipt, result.message_id
+    if receipt and offset:
+        receipt += f".{offset}"
+    return PushResult(first_id + offset if first_id else None, receipt, result.duplicate, result.partition)
 
 
 async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push], compressor: Compressor | None) -> Any:
     """Returns the server's results. Each stands for one message, unless it has a `count`."""
     fields = {"topic": header.topic, "ack_level": header.ack_level, "require_topic": header.require_topic}
     if not any(push.is_maybe_stored for push in pushes):
-        keyed = (push for push in pushes if push.chosen_among and key_bytes_of(push.message) is not None)
+        keyed = (push for push in pushes if push.chosen_among and push.has_key)
         fields["assumed_partitions"] = next((push.chosen_among for push in keyed), 0)
     if not (payload := pushes[0].large_payload):
         messages = [push.message for push in pushes]
