@@ -13,12 +13,11 @@ This module has no I/O, locks or clocks. Times are monotonic seconds.
 """
 
 import math
-import weakref
 from collections import OrderedDict, deque
 from dataclasses import dataclass
 from typing import Any
 
-from ._message import key_bytes_of, size_of
+from ._message import headers_size_of
 from ._proto import get_field, message_class
 
 # The part of the ack deadline, and of the processing time, that a message may spend in the buffer.
@@ -26,6 +25,8 @@ DEADLINE_SHARE = 2 / 3
 PROCESSING_SHARE = 1 / 10
 # The number of acknowledged messages whose redelivery is recognized while their acks are not committed.
 FINISHED_MAX = 10_000
+# While the application waits, acks and credit are urgent if they amount to this part of the held messages.
+URGENT_SHARE = 1 / 16
 
 # The partition and the ID of a message.
 Job = tuple[int, int]
@@ -37,13 +38,12 @@ def ttl_left(received: Any, terms: Any) -> float:
     return (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Held:
     """A delivery that the consumer has received."""
 
     delivery: Any
-    partition: int
-    id: int
+    job: Job
     # `Delivery.order`, which comes before the ID in the order of processing.
     order: int
     token: bytes
@@ -67,8 +67,9 @@ class Held:
     # When the extension was sent that has no response yet.
     extended_at: float | None = None
 
-    def __post_init__(self) -> None:
-        self.job: Job = self.partition, self.id
+    @property
+    def id(self) -> int:
+        return self.job[1]
 
     def follows(self, other: "Held") -> bool:
         return (self.order, self.id) > (other.order, other.id)
@@ -93,7 +94,7 @@ class Buffer:
         self._waiting: OrderedDict[Job, Held] = OrderedDict()
         self._busy_keys: dict[bytes, Held] = {}
         # The messages that the application is processing, even if their deliveries have ended.
-        self._processing: weakref.WeakValueDictionary[Job, Held] = weakref.WeakValueDictionary()
+        self._processing: dict[Job, Held] = {}
         # The generation and the job of each message whose ack is not committed, even if it was rejected.
         self._finished: OrderedDict[tuple[int, Job], None] = OrderedDict()
         # The unconfirmed acks that were sent during an extension. An error for such a token can belong to either.
@@ -102,11 +103,21 @@ class Buffer:
         # wait. Otherwise a slow worker would receive and release the same messages again and again.
         self._prefetch = max_messages
         self._may_grow = False
+        # Whether the last call of `take` has found no message.
+        self._is_starved = False
 
     def room(self) -> tuple[int, int]:
         """Returns the number of messages and bytes that the consumer can receive."""
         messages = min(self._max_messages - len(self._held), self._prefetch - len(self._waiting))
         return messages, self._max_bytes - self._bytes
+
+    def is_urgent(self, unused_credit: int) -> bool:
+        """Returns whether the unsent acks and credit should be sent now, instead of waiting for more.
+
+        They wait only while the application has enough other messages to work on.
+        """
+        least = len(self._held) * URGENT_SHARE if self._is_starved else len(self._held)
+        return len(self.acks) >= least or self.room()[0] - unused_credit >= least
 
     def receive(self, response: Any, now: float) -> int:
         """Buffers the deliveries of a ConsumeResponse, and returns the bytes of credit that they have used."""
@@ -118,42 +129,53 @@ class Buffer:
         self._terms.CopyFrom(terms)
         self.ack_deadline, self._may_grow = get_field(response, "ack_deadline") or self.ack_deadline, True
         stale_at = now + (get_field(terms, "processing_time_max") or math.inf) * PROCESSING_SHARE
+        unconfirmed_at = now + self.ack_deadline * DEADLINE_SHARE
+        # Each access to a protobuf field is slow, and so are keyword arguments.
+        generation, keys_ordered, is_acknowledged = terms.generation_id, terms.keys_ordered, terms.acknowledged
+        if is_acknowledged:
+            unconfirmed_at = stale_at = math.inf
         used = 0
         for delivery in response.deliveries:
             received = delivery.message
             message = received.message
+            key = message.binary_key or message.key.encode()
+            size = len(message.payload) + len(key) + headers_size_of(message)
             held = Held(
                 delivery,
-                received.partition,
-                received.message_id,
+                (received.partition, received.message_id),
                 delivery.order,
                 delivery.token,
-                terms.generation_id,
-                key=(key_bytes_of(message) or b"") if terms.keys_ordered else b"",
-                is_acknowledged=terms.acknowledged,
-                size=size_of(message),
-                unconfirmed_at=math.inf if terms.acknowledged else now + self.ack_deadline * DEADLINE_SHARE,
-                stale_at=math.inf if terms.acknowledged else stale_at,
-                expires_at=now + ttl_left(received, terms),
-                received_at=now,
+                generation,
+                key if keys_ordered else b"",
+                is_acknowledged,
+                size,
+                unconfirmed_at,
+                stale_at,
+                now + ttl_left(received, terms),
+                now,
             )
-            used += held.size
+            used += size
             self._add(held)
         return used
 
     def take(self, now: float) -> Held | None:
         """Returns the next message for the application, if one may be handed out."""
-        while held := next((one for one in self._waiting.values() if one.key not in self._busy_keys), None):
-            if now >= min(held.unconfirmed_at, held.stale_at, held.expires_at):
-                self.sweep(now)
+        for held in self._waiting.values():
+            if held.key in self._busy_keys:
                 continue
-            self._remove(held)
-            held.is_taken = True
-            if not held.is_acknowledged:
-                self._insert(held)
+            if now >= held.unconfirmed_at or now >= held.stale_at or now >= held.expires_at:
+                self.sweep(now)
+                return self.take(now)
+            held.is_taken, self._is_starved = True, False
+            if held.is_acknowledged:
+                self._remove(held)
+            else:
+                del self._waiting[held.job]
+                self._start_processing(held)
             return held
         if self._may_grow or not self._prefetch:
             self._prefetch, self._may_grow = min(2 * self._prefetch + 1, self._max_messages), False
+        self._is_starved = True
         return None
 
     def is_still_valid(self, held: Held, now: float) -> bool:
@@ -162,10 +184,12 @@ class Buffer:
         return is_held and now < held.expires_at
 
     def sweep(self, now: float) -> None:
-        """Releases the buffered messages that can no longer be handed out."""
+        """Releases the buffered messages that can no longer be handed out, and forgets abandoned ones."""
         if any(now >= min(held.unconfirmed_at, held.stale_at) for held in self._waiting.values()):
             self._prefetch = 0
             self.release_waiting()
+        for held in [one for one in self._processing.values() if self._is_abandoned(one)]:
+            self._settle(held)
         # The later messages of a key go too, because the server may not regard the TTL as over yet.
         keys: set[bytes] = set()
         for held in list(self._waiting.values()):
@@ -259,7 +283,7 @@ class Buffer:
         if earlier := self._waiting.get(held.job):
             # That delivery has ended. The later messages of its key must not overtake the new one.
             self.give_back(earlier)
-        if running := self._processing.get(held.job):
+        if (running := self._processing.get(held.job)) and not self._is_abandoned(running):
             self._remove(running)
             # After a failover, the running job takes over the new delivery. Otherwise it has used up its time.
             if running.is_orphaned and running.generation == held.generation:
@@ -268,12 +292,19 @@ class Buffer:
                 held = running
         self._insert(held)
 
+    def _is_abandoned(self, held: Held) -> bool:
+        """Returns whether the application has dropped a message whose delivery has ended."""
+        return held.is_dropped and self._held.get(held.token) is not held
+
     def _insert(self, held: Held) -> None:
         self._held[held.token] = held
         self._bytes += held.size
-        if not held.is_taken:
+        if held.is_taken:
+            self._start_processing(held)
+        else:
             self._waiting[held.job] = held
-            return
+
+    def _start_processing(self, held: Held) -> None:
         self._processing[held.job] = held
         if held.key and self.one_per_key:
             self._busy_keys[held.key] = held

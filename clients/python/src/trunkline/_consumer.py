@@ -20,7 +20,7 @@ from . import _tracing
 from ._buffer import Buffer, Held
 from ._connection import Attempt, log
 from ._errors import TrunklineError, from_rpc, from_status
-from ._message import AsyncMessage, M, Message, OnExpired, fields_of, ids_of, report_expired
+from ._message import AsyncMessage, M, Message, OnExpired, ids_of, report_expired
 from ._partitions import id_text
 from ._popping import Delivery, Subscriber
 from ._process import current_process
@@ -32,6 +32,11 @@ TOKENS_MAX = 1_000
 RENEWALS_PER_DEADLINE = 3
 # Seconds between the checks of the buffer.
 TICK = 0.1
+# Seconds after a request during which acks and credit wait for more, unless they are urgent. A request costs as much
+# as dozens of messages, and a small credit also makes the response small.
+LINGER = 0.01
+# Seconds for which an asyncio loop over buffered messages may keep other tasks from running.
+YIELD_INTERVAL = 0.001
 # Seconds between the extensions of one buffered message. A rejected one reveals a seek or a failover.
 PROBE_INTERVAL = 0.5
 # If a tick is this many seconds late, or half of the ack deadline, the process was paused. Deliveries may then have
@@ -53,6 +58,7 @@ class _Stream:
     credit_messages: int = 0
     credit_bytes: int = 0
     acks_paused_until: float = 0
+    lingers_until: float = 0
     distrust_until: float = 0
     renewed_at: float = 0
     probed_at: float = 0
@@ -97,16 +103,30 @@ class Receiver(Generic[M]):
         # Whether the garbage collector has freed the consumer. The stream then ends when its messages are settled.
         self.is_dropped = False
         self._has_warned_of_key = False
+        # Whether tracing was set up at the last response. The check is too slow for each message.
+        self._is_traced = False
         atexit.register(self._close_at_exit)
         in_background("consumer", lambda: block(self._run()))
 
-    async def next(self) -> M | None:
-        """Returns the next message, or None after `stop`."""
+    def take(self) -> Any:
+        """Returns the next message if it is ready. Any other result must be passed to `finish`.
+
+        This is not a coroutine, because running one would be a large part of the cost of a message.
+        """
         if self._process != current_process():
             raise RuntimeError("a consumer cannot be used after a fork; call consume() in the child process")
-        await let_others_run()
+        item = self._take()
+        if isinstance(item, Held) and not self._is_traced:
+            delivery = item.delivery
+            received = delivery.message
+            if not received.HasField("large"):
+                return self._message_type._of(delivery, _StreamedDelivery(self, item))
+        return item
+
+    async def finish(self, item: Any) -> M | None:
+        """Goes on from a result of `take` that is not a message. Returns the next message, or None after `stop`."""
         while True:
-            item = await self._readable.wait_for(self._take, KEY_WARNING_AFTER)
+            item = item or await self._readable.wait_for(self._take, KEY_WARNING_AFTER)
             if isinstance(item, Exception):
                 raise item
             if item is True:
@@ -120,6 +140,7 @@ class Receiver(Generic[M]):
                 self._writable.notify()
             elif message := await self._hand_out(item):
                 return message
+            item = None
 
     def _warn_of_busy_key(self) -> None:
         with self._lock:
@@ -180,7 +201,8 @@ class Receiver(Generic[M]):
             else:
                 self._buffer.releases.append(held.token)
                 self._buffer.give_back(held)
-        self._writable.notify()
+            if outcome != "Ack" or self._is_request_due(time.monotonic()):
+                self._writable.notify()
         if held.key:
             self._readable.notify()
         return True
@@ -196,10 +218,18 @@ class Receiver(Generic[M]):
                 return self._error or True
             if self._expired:
                 return self._expired.popleft()
-            held = self._buffer.take(time.monotonic())
-            if self._buffer.room()[0] > self._stream.credit_messages:
-                self._writable.notify()
+            now = time.monotonic()
+            held = self._buffer.take(now)
+            # Other messages make room only when they are settled.
+            if held is None or held.is_acknowledged:
+                has_news = self._buffer.acks or self._buffer.room()[0] > self._stream.credit_messages
+                if has_news and self._is_request_due(now):
+                    self._writable.notify()
             return held
+
+    def _is_request_due(self, now: float) -> bool:
+        """Returns whether to send acks and credit now. Otherwise the generator of requests wakes up by itself."""
+        return now >= self._stream.lingers_until or self._buffer.is_urgent(self._stream.credit_messages)
 
     async def _hand_out(self, held: Held) -> M | None:
         subscriber, received = self.subscriber, held.delivery.message
@@ -222,8 +252,7 @@ class Receiver(Generic[M]):
                 subscriber.keep(held.delivery, payload)
                 self.settle(held, "Release")
                 return None
-        delivery = _StreamedDelivery(self, held)
-        return self._message_type(**fields_of(received, payload), attempt=held.delivery.attempt, _delivery=delivery)
+        return self._message_type._of(held.delivery, _StreamedDelivery(self, held), payload)
 
     def _is_finished(self) -> bool:
         return self._is_closed and not self._buffer.unconfirmed
@@ -274,7 +303,7 @@ class Receiver(Generic[M]):
 
     def _receive(self, stream: _Stream, response: Any) -> None:
         now, buffer = time.monotonic(), self._buffer
-        ack_deadline = buffer.ack_deadline
+        ack_deadline, self._is_traced = buffer.ack_deadline, _tracing.is_enabled()
         stream.credit_messages -= len(response.deliveries)
         stream.credit_bytes -= buffer.receive(response, now)
         if buffer.ack_deadline > ack_deadline:
@@ -312,9 +341,16 @@ class Receiver(Generic[M]):
                 if stream.has_ended:
                     return True
                 request = self._next_request(stream, start)
-                return request if request.ListFields() else self._is_finished()
+                if not request.ListFields():
+                    return self._is_finished()
+                stream.lingers_until = time.monotonic() + LINGER
+                return request
 
-        while (request := block(self._writable.wait_for(poll, TICK))) is not True:
+        while True:
+            linger = stream.lingers_until - time.monotonic()
+            request = block(self._writable.wait_for(poll, min(linger, TICK) if linger > 0 else TICK))
+            if request is True:
+                break
             if request:
                 start = None
                 yield request
@@ -326,6 +362,9 @@ class Receiver(Generic[M]):
         now, buffer = time.monotonic(), self._buffer
         if now >= stream.ticked_at + TICK:
             self._tick(stream, now)
+        has_others = self._is_stopped or self._nacks or buffer.releases or stream.unsent_extensions
+        if not has_others and not self._is_request_due(now):
+            return message_class("ConsumeRequest")()
         # An extension states its deadline, because the subscription's may have been shortened since the last delivery.
         extended = filter(buffer.holds, _take(stream.unsent_extensions))
         request = message_class("ConsumeRequest")(
@@ -381,6 +420,16 @@ class _StreamedDelivery(Delivery):
     def __del__(self) -> None:
         self._held.is_dropped = True
 
+    def queue_ack(self) -> bool:
+        if not self._settled.acquire(False):
+            return True
+        try:
+            self.has_ended = self._receiver.settle(self._held, "Ack")
+            return self.has_ended
+        finally:
+            if not self.has_ended:
+                self._settled.release()
+
     async def send(self, method: str, **fields: Any) -> None:
         if method == "ExtendDeadline" or not self._receiver.settle(self._held, method, **fields):
             # The token changes if the message is delivered again while it is being processed.
@@ -405,6 +454,8 @@ class AsyncConsumer(_Consumer[AsyncMessage]):
     A task that is cancelled while it waits for a message loses none.
     """
 
+    _yield_at = 0.0
+
     async def __aenter__(self) -> "AsyncConsumer":
         return self
 
@@ -415,7 +466,11 @@ class AsyncConsumer(_Consumer[AsyncMessage]):
         return self
 
     async def __anext__(self) -> AsyncMessage:
-        if message := await self._receiver.next():
+        if time.monotonic() >= self._yield_at:
+            await let_others_run()
+            self._yield_at = time.monotonic() + YIELD_INTERVAL
+        item = self._receiver.take()
+        if message := item if isinstance(item, AsyncMessage) else await self._receiver.finish(item):
             return message
         raise StopAsyncIteration
 
@@ -446,7 +501,8 @@ class Consumer(_Consumer[Message]):
         return self
 
     def __next__(self) -> Message:
-        if message := block(self._receiver.next()):
+        item = self._receiver.take()
+        if message := item if isinstance(item, Message) else block(self._receiver.finish(item)):
             return message
         raise StopIteration
 

@@ -6,14 +6,14 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from . import _tracing
 from ._connection import log
 from ._errors import TrunklineError
 from ._partitions import id_text
 from ._proto import Seconds, to_seconds
-from ._waiting import blocking
+from ._waiting import block, blocking
 
 NACK_DELAY_MAX = 3_600
 NACK_ERROR_BYTES_MAX = 1_024
@@ -34,6 +34,8 @@ class _Delivery(Protocol):
 
     topic: str
     consumer: str
+
+    def queue_ack(self) -> bool: ...
 
     async def settle(self, outcome: str, **fields: Any) -> None: ...
 
@@ -67,17 +69,24 @@ class StoredMessage:
     original_partition: int | None = field(repr=False)
 
 
+# The fields of `StoredMessage` that a ReceivedMessage has outside of its Message, except for its ID.
+_HISTORY: dict[str, Callable[[Any], Any]] = {
+    "original_id": lambda received: received.provenance.original_id or None,
+    "original_partition": lambda received: received.provenance.partition if received.provenance.original_id else None,
+    "push_time": lambda received: _time(received, "push_time"),
+    "expire_time": lambda received: _time(received, "expire_time"),
+    "due_time": lambda received: _time(received, "due_time"),
+}
+
+
 def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
     """Converts a ReceivedMessage to the fields of `StoredMessage`."""
+    history = {name: convert(received) for name, convert in _HISTORY.items()}
     return {
         "id": received.message_id,
         "partition": received.partition,
         **content_of(received.message, payload),
-        "original_id": received.provenance.original_id or None,
-        "original_partition": received.provenance.partition if received.provenance.original_id else None,
-        "push_time": _time(received, "push_time"),
-        "expire_time": _time(received, "expire_time"),
-        "due_time": _time(received, "due_time"),
+        **history,
     }
 
 
@@ -86,11 +95,15 @@ def content_of(message: Any, payload: bytes | None) -> dict[str, Any]:
     attributes = _attributes_of(message)
     return {
         "payload": None if message.null_payload else payload,
-        "key": message.key or key_bytes_of(message),
+        "key": _key_of(message),
         "attributes": attributes,
         "headers": _with_attributes(message.headers, attributes),
         "timestamp": _time(message, "timestamp"),
     }
+
+
+def _key_of(message: Any) -> str | bytes | None:
+    return message.key or key_bytes_of(message)
 
 
 def _attributes_of(message: Any) -> dict[str, str]:
@@ -125,9 +138,9 @@ def are_headers_allowed(headers: list[Header]) -> bool:
     return len(headers) <= ATTRIBUTES_MAX and size <= ATTRIBUTES_BYTES_MAX
 
 
-def size_of(message: Any) -> int:
-    """Returns the bytes of credit that a Message uses."""
-    size = len(message.payload) + len(message.binary_key) + len(message.key.encode())
+def headers_size_of(message: Any) -> int:
+    """Returns the bytes of credit that the attributes and headers of a Message use."""
+    size = 0
     if attributes := message.attributes:
         size += len("".join([name + attributes[name] for name in attributes]).encode())
     if headers := message.headers:
@@ -163,6 +176,16 @@ def report_expired(topic: str, partition: int, ids: range, on_expired: OnExpired
     on_expired(ids, **({"partition": partition} if takes_partition else {}))
 
 
+# The fields that a delivered message converts on first use, because applications read few of them.
+_LAZY_FIELDS: dict[str, Callable[[Any], Any]] = {
+    "key": lambda received: _key_of(received.message),
+    "attributes": lambda received: _attributes_of(received.message),
+    "headers": lambda received: headers_of(received.message),
+    "timestamp": lambda received: _time(received.message, "timestamp"),
+    **_HISTORY,
+}
+
+
 @dataclass(frozen=True, eq=False)
 class Delivered(StoredMessage):
     """The fields of `Message` and `AsyncMessage`."""
@@ -170,11 +193,31 @@ class Delivered(StoredMessage):
     attempt: int
     _delivery: _Delivery = field(repr=False)
     # Holds the span of a `with` block.
-    _block: ExitStack = field(repr=False, default_factory=ExitStack)
+    _block: ExitStack | None = field(repr=False, default=None)
+
+    @classmethod
+    def _of(cls: type[M], delivery: Any, settler: _Delivery, downloaded: bytes | None = None) -> M:
+        """Converts a Delivery, except for `_LAZY_FIELDS`. `downloaded` replaces its payload."""
+        message, received = object.__new__(cls), delivery.message
+        content, fields = received.message, message.__dict__
+        fields["id"], fields["partition"] = received.message_id, received.partition
+        fields["payload"] = downloaded or content.payload or (None if content.null_payload else b"")
+        fields["attempt"], fields["_delivery"], fields["_received"] = delivery.attempt, settler, received
+        return message
+
+    # A type checker that saw this method would accept any attribute name.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in _LAZY_FIELDS:
+                return object.__getattribute__(self, name)
+            return vars(self).setdefault(name, _LAZY_FIELDS[name](self._received))
 
     def _begin(self) -> None:
-        span = _tracing.span("process", self._delivery.topic, self._delivery.consumer, self.attributes)
-        self._block.enter_context(span).set_message_id(self.partition, self.id)
+        if _tracing.is_enabled():
+            stack = vars(self)["_block"] = self._block or ExitStack()
+            span = _tracing.span("process", self._delivery.topic, self._delivery.consumer, self.attributes)
+            stack.enter_context(span).set_message_id(self.partition, self.id)
 
 
 class AsyncMessage(Delivered):
@@ -186,7 +229,8 @@ class AsyncMessage(Delivered):
         For a message from `pop`, this waits for the commit. It raises `TrunklineError` with the reason
         "DELIVERY_EXPIRED" if the message has gone to another client. A consumer sends the ack in the background.
         """
-        await self._delivery.settle("Ack")
+        if not self._delivery.queue_ack():
+            await self._delivery.settle("Ack")
 
     async def nack(self, delay: Seconds | None = None, *, error: str | BaseException = "") -> None:
         """Reports that processing has failed. The message is delivered again, or becomes a dead letter.
@@ -213,7 +257,8 @@ class AsyncMessage(Delivered):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._block.__exit__(kind, error, traceback)
+        if self._block:
+            self._block.__exit__(kind, error, traceback)
         if error is None:
             await AsyncMessage.ack(self)
             return
@@ -238,7 +283,11 @@ class Message(Delivered):
     it is released.
     """
 
-    ack = blocking(AsyncMessage.ack)
+    def ack(self) -> None:
+        if not self._delivery.queue_ack():
+            block(self._delivery.settle("Ack"))
+
+    ack.__doc__ = AsyncMessage.ack.__doc__
     nack = blocking(AsyncMessage.nack)
     release = blocking(AsyncMessage.release)
     extend = blocking(AsyncMessage.extend)

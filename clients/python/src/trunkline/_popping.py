@@ -18,7 +18,7 @@ from ._buffer import ttl_left
 from ._connection import Connection
 from ._download import Downloader
 from ._errors import TrunklineError
-from ._message import M, OnExpired, fields_of, ids_of, report_expired
+from ._message import M, OnExpired, ids_of, report_expired
 from ._proto import encode, get_field
 from ._waiting import block, in_background, is_blocking
 
@@ -58,6 +58,10 @@ class Delivery:
         # Held from the first ack, nack or release on, unless that fails.
         self._settled = threading.Lock()
         self.has_ended = False
+
+    def queue_ack(self) -> bool:
+        """Acknowledges the delivery if that needs no waiting. Returns False if `settle` must be called instead."""
+        return False
 
     async def settle(self, outcome: str, **fields: Any) -> None:
         """Sends an "Ack", a "Nack" or a "Release", unless one has been sent."""
@@ -138,8 +142,7 @@ class Popper:
                     if (payload := await _valid_payload(subscriber, response, settler)) is not None:
                         if ack:
                             await settler.settle("Ack")
-                        fields = fields_of(delivery.message, payload)
-                        return message_class(**fields, attempt=delivery.attempt, _delivery=settler)
+                        return message_class._of(delivery, settler, payload)
                 if not (response.deliveries or response.expired) and time.monotonic() >= deadline:
                     return None
                 reservation.close()

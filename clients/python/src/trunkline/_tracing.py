@@ -34,7 +34,7 @@ _OPERATIONS = {
 _LINKS_MAX = 128
 
 
-def _is_enabled() -> bool:
+def is_enabled() -> bool:
     """Returns whether the application has set up tracing. Even a span that is not recorded is slow."""
     return _IS_INSTALLED and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
@@ -83,7 +83,7 @@ def span(
     operation: str, topic: str, consumer: str = "", push: Mapping[str, str] | None = None
 ) -> contextlib.AbstractContextManager[Span]:
     """Runs a block in a new span. With the attributes `push` and no current span, it continues that push's trace."""
-    return _start_span(operation, topic, consumer, push) if _is_enabled() else _NOT_RECORDED
+    return _start_span(operation, topic, consumer, push) if is_enabled() else _NOT_RECORDED
 
 
 @contextlib.contextmanager

@@ -139,6 +139,36 @@ def test_failover_repeats_neither_a_running_nor_a_finished_job(buffer):
     assert (list(buffer.unconfirmed), buffer.room()[0]) == ([b"2b", b"1b"], 100)
 
 
+def test_dropped_job_is_repeated_after_its_delivery_has_ended(buffer):
+    receive(buffer, (1, ""))
+    buffer.take(0).is_dropped = True
+    buffer.record_rejection(b"1a")
+    receive(buffer, (1, ""), round_="b", dispatcher_id=2)
+    assert ids(take_all(buffer)) == [1]
+
+
+def acks_until_urgent(buffer, messages):
+    unused_credit = buffer.room()[0]
+    for held in messages:
+        buffer.ack(held)
+        if buffer.is_urgent(unused_credit):
+            return len(buffer.acks)
+
+
+@pytest.mark.parametrize("count, in_loop, in_pool", [(1, 1, 1), (10, 5, 1), (100, 50, 6)])
+def test_acks_wait_for_more_only_while_there_is_other_work(count, in_loop, in_pool):
+    loop, pool = (Buffer(100, 1 << 20, one_per_key=True) for _ in range(2))
+    for buffer in (loop, pool):
+        receive(buffer, *[(id_, "") for id_ in range(count)])
+    assert acks_until_urgent(loop, iter(lambda: loop.take(0), None)) == in_loop
+    assert acks_until_urgent(pool, take_all(pool)) == in_pool
+
+
+def test_credit_for_immediate_messages_is_urgent_when_half_are_taken(buffer):
+    receive(buffer, *[(id_, "") for id_ in range(100)], acknowledged=True)
+    assert [buffer.take(0) and buffer.is_urgent(0) for _ in range(50)] == [False] * 49 + [True]
+
+
 def test_seek_repeats_running_and_finished_jobs(buffer):
     receive(buffer, (1, "k"), (2, ""))
     running, finished = take_all(buffer)

@@ -39,6 +39,11 @@ def test_fields_arrive_and_can_be_pushed_again(package, nyc, topic, compression)
     for message in package.read(topic).messages:
         package.push(topic, **dict(zip(FIELDS, fields(message))), ack_level="everywhere", compression=compression)
     assert [fields(message) for message in package.read(topic).messages] == [expected for _, expected in MESSAGES] * 2
+    package.subscribe(topic, "c", start="earliest")
+    with package.consume(topic, "c") as messages:
+        for read in package.read(topic).messages:
+            with next(messages) as consumed:
+                assert {name: getattr(consumed, name) for name in vars(read)} == vars(read)
     stored = nyc.Read(from_=1, max_messages=1000, accept_batches=True).messages[0].records
     assert decode(stored)[0] == {None: 0, "lz4": LZ4, "zstd": ZSTD}[compression]
 

@@ -13,7 +13,7 @@ def spans(monkeypatch):
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr("trunkline._tracing._TRACER", provider.get_tracer("trunkline"))
-    monkeypatch.setattr("trunkline._tracing._is_enabled", lambda: True)
+    monkeypatch.setattr("trunkline._tracing.is_enabled", lambda: True)
     return lambda: {span.attributes["messaging.operation.name"]: span for span in exporter.get_finished_spans()}
 
 
