@@ -55,7 +55,7 @@
 //! | `ledger` | Which messages are acknowledged, outstanding or expired, and when they are redelivered. |
 //! | `merge` | Translates between packed IDs and the merged IDs that the modules above it use. |
 //! | `locality` | Decides when the dispatcher should move to another datacenter. |
-//! | `effect`, `policy`, `payload`, `client`, `packed` | The inputs and outputs. |
+//! | `effect`, `policy`, `payload`, `client`, `packed`, `per_partition` | The inputs and outputs. |
 
 mod client;
 mod dead_letters;
@@ -68,6 +68,7 @@ mod merge;
 mod messages;
 mod packed;
 mod payload;
+mod per_partition;
 mod policy;
 mod prefetch;
 mod reserving;
@@ -98,6 +99,7 @@ pub use effect::{
 pub use locality::Locality;
 pub use packed::{pack, unpack};
 pub use payload::{BatchSize, Payload, Redrive, with_ids};
+pub use per_partition::PerPartition;
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
 use diagnosis::Activity;
@@ -136,6 +138,7 @@ pub struct Dispatcher<M> {
     activity: Activity,
     phase: Phase,
     contact: Contact,
+    is_rarely_called: bool,
     /// Set from the first [`Event::PrepareSeek`] until its time is over.
     seek: Option<Box<PreparedSeek>>,
 }
@@ -160,6 +163,7 @@ impl<M: Payload> Dispatcher<M> {
             activity: Activity::default(),
             phase: Phase::Serving,
             contact: Contact::default(),
+            is_rarely_called: false,
             seek: None,
         }
     }
@@ -206,8 +210,8 @@ impl<M: Payload> Dispatcher<M> {
     pub fn add_partition(&mut self, rules: SkipRules) {
         let merge = self.messages.ledger.merge_mut();
         assert!(!merge.is_identity(), "a dispatcher of one partition has no merged IDs");
-        merge.add_partition(MessageId::FIRST, &IntervalSet::new());
-        self.messages.skips.add_partition(rules);
+        let partition = merge.add_partition(MessageId::FIRST, &IntervalSet::new());
+        self.messages.skips.add_partition(partition, rules);
     }
 
     /// Returns the first ID within `partition` that is new to the dispatcher. Returns `None` if the dispatcher does not know
@@ -239,6 +243,12 @@ impl<M: Payload> Dispatcher<M> {
     /// second, instead of every 200 ms.
     pub fn set_server_busy(&mut self, is_busy: bool) {
         self.messages.ledger.acks_mut().set_server_busy(is_busy);
+    }
+
+    /// Sets whether the next call is probably many seconds away. A background commit then has no further acknowledgements to wait
+    /// for. It starts with the response and lingers in the pop server, which saves the dispatcher a timer.
+    pub fn set_rarely_called(&mut self, is_rarely_called: bool) {
+        self.is_rarely_called = is_rarely_called;
     }
 
     /// Sets the pop server's contact with the position group. If it has changed, the next delivery waits for a commit.
@@ -632,6 +642,7 @@ impl<M: Payload> Dispatcher<M> {
 
         let ledger = &mut self.messages.ledger;
         ledger.acks_mut().time_out_acks(now_ms, effects);
+        ledger.acks_mut().set_may_start_early(self.is_rarely_called && self.waiting.is_empty());
         ledger.commit_if_due(now_ms, is_releasing, effects);
         if is_releasing {
             self.end_if_released(now_ms, effects);

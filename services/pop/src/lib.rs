@@ -28,12 +28,14 @@
 //! | `calls` | Validates requests, checks permissions and quotas, and slows down polls. Payloads leave through its `egress`. |
 //! | `positions`, `stores` | The clients of the position groups and of the message stores. |
 //! | `ownership` | Runs a call at the one pop server that owns its subscription or consumer group. |
+//! | `linger` | The queue to a task that sends reads or commits in batches. |
 
 mod backup;
 mod calls;
 mod consumer_groups;
 mod error;
 mod limits;
+mod linger;
 mod log;
 mod metrics;
 mod options;

@@ -37,6 +37,8 @@ use super::ownership::this_node;
 use crate::error::PopError;
 use commits::CommitBatcher;
 
+pub(crate) use commits::Urgency;
+
 /// How long [`PositionClient::find_latest`] waits for a linearizable read before it falls back to the nearest
 /// voter.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -183,9 +185,8 @@ impl PositionClient {
         self.changes.fresh(self.group(key)).await;
     }
 
-    /// Returns this server's contact with the position group of `key`. Makes no network call.
-    pub(crate) fn contact(&self, key: &SubscriptionKey) -> Contact {
-        let group = self.group(key);
+    /// Returns this server's contact with the position group `group`. Makes no network call.
+    pub(crate) fn contact(&self, group: GroupId) -> Contact {
         Contact {
             interruptions: self.changes.interruptions(group),
             is_cut_off: self.changes.is_cut_off(group),
@@ -458,13 +459,13 @@ impl PositionClient {
     }
 
     /// Commits `progress` under `epoch`. Has no deadline of its own: it waits for its batch to be sent and to
-    /// complete or time out. `is_urgent` is `false` for a background commit, which no client waits for.
+    /// complete or time out.
     pub(crate) async fn commit(
         &self,
         key: &SubscriptionKey,
         epoch: OwnerEpoch,
         progress: &CommitData,
-        is_urgent: bool,
+        urgency: Urgency,
     ) -> CommitResult {
         let count =
             |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| internal::DeliveryCount {
@@ -495,7 +496,7 @@ impl PositionClient {
                 Default::default()
             },
         };
-        match self.commits.commit(self.group(key), commit, is_urgent).await {
+        match self.commits.commit(self.group(key), commit, urgency).await {
             Ok(response) if response.committed => CommitResult::Committed { revision: response.revision },
             Ok(response) => CommitResult::Rejected(response.subscription.map(Box::new)),
             Err(error) if error.code() == Code::NotFound => CommitResult::Rejected(None),
@@ -550,7 +551,8 @@ impl PositionClient {
         Ok(self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?)
     }
 
-    fn group(&self, key: &SubscriptionKey) -> GroupId {
+    /// Returns the position group of `key`.
+    pub(crate) fn group(&self, key: &SubscriptionKey) -> GroupId {
         self.peers.ctx().map().position_group(key.topic, key.consumer.as_str())
     }
 

@@ -287,9 +287,8 @@ impl PopService for PopServer {
             .call(|allowance| self.paced_pop(&context, &subscriber, &mut request, allowance, deadline))
             .await;
         if matches!(result, Err(PopError::Access(AccessError::QuotaExceeded(_)))) {
-            self.deliveries
-                .run_throttled_pop(&subscriber, &request, self.client_report(caller), deadline)
-                .await;
+            let report = self.client_report(caller);
+            Box::pin(self.deliveries.run_throttled_pop(&subscriber, &request, report, deadline)).await;
             drop(anonymous);
             self.hold_back(caller, &request, deadline).await;
             return result;

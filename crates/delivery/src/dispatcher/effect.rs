@@ -499,6 +499,9 @@ pub enum Effect<M> {
         released: IntervalSet,
         /// `false` for a background commit, which no client waits for.
         is_urgent: bool,
+        /// If set, the commit should wait until this time, so that it shares a call with those of other subscriptions. A later
+        /// commit ends that wait.
+        linger_until_ms: Option<u64>,
     },
     /// Push a message to the dead-letter topic exactly once, and then report it in an
     /// [`Event::DeadLettersPushed`].

@@ -25,6 +25,7 @@ use trunkline_types::{IntervalSet, MessageId, Partition, PartitionCount, Partiti
 
 use super::effect::Ownership;
 use super::packed::{pack, unpack};
+use super::per_partition::PerPartition;
 
 /// The merged ID that stands for each [`Place::Finished`] message. It is below the start of the log, and so acknowledged.
 const FINISHED: MessageId = MessageId(0);
@@ -51,7 +52,7 @@ pub(crate) enum Place {
 }
 
 /// The state of one partition, in packed IDs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Source {
     /// The IDs from the first one that was unacknowledged at the acquisition up to the cursor.
     ids: Range<MessageId>,
@@ -70,7 +71,10 @@ impl Source {
 /// Translates between packed and merged IDs. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct Merge {
-    /// By partition.
+    partition_count: usize,
+    /// Each partition's first own ID that was unacknowledged at the acquisition.
+    starts: PerPartition<MessageId>,
+    /// The partitions whose state does not follow from `starts`, in ascending order. One without messages has no entry.
     sources: Vec<Source>,
     by_merged: Segments,
     by_packed: Segments,
@@ -87,7 +91,9 @@ impl Merge {
     /// last one with attempt counts. They count toward the delivery window, which so bounds the position group's state.
     pub(super) fn new(ownership: &Ownership) -> Self {
         let mut merge = Self {
-            sources: Vec::with_capacity(1 + ownership.further_partitions.len()),
+            partition_count: 0,
+            starts: PerPartition::new(MessageId::FIRST),
+            sources: Vec::new(),
             by_merged: Segments::new(),
             by_packed: Segments::new(),
             end: MessageId::FIRST,
@@ -95,8 +101,8 @@ impl Merge {
             sweep_at: 2 * SEGMENTS_KEPT as u64,
         };
         if ownership.further_partitions.is_empty() {
-            merge.sources.push(Source::new(Partition::FIRST, MessageId::FIRST..MessageId::MAX));
-            merge.end = MessageId::MAX;
+            merge.sources = vec![Source::new(Partition::FIRST, MessageId::FIRST..MessageId::MAX)];
+            (merge.partition_count, merge.end) = (1, MessageId::MAX);
             return merge;
         }
         merge.add_partition(ownership.start_id, &ownership.acknowledged);
@@ -107,15 +113,21 @@ impl Merge {
         merge
     }
 
-    /// Adds the next partition, and merges its unacknowledged IDs from `start_id` up to the last acknowledged one.
-    pub(super) fn add_partition(&mut self, start_id: MessageId, acknowledged: &IntervalSet) {
-        let partition = PartitionCount::MAX.partitions().nth(self.sources.len()).expect("within the limit");
+    /// Adds the next partition, and merges its unacknowledged IDs from `start_id` up to the last acknowledged one. Returns
+    /// that partition.
+    pub(super) fn add_partition(&mut self, start_id: MessageId, acknowledged: &IntervalSet) -> Partition {
+        let partition = PartitionCount::MAX.partitions().nth(self.partition_count).expect("within the limit");
         let packed =
             |ids: Range<u64>| MessageId::range(PartitionedId::pack_range(partition, MessageId::range(ids)));
         let first = acknowledged.first_missing(start_id.0.max(1));
         let cursor = acknowledged.last().map_or(first, |last| first.max(last + 1));
         acknowledged.gaps(first..cursor).for_each(|gap| self.append(packed(gap)));
-        self.sources.push(Source::new(partition, packed(first..cursor)));
+        self.partition_count += 1;
+        self.starts.set_from(partition, MessageId(first));
+        if first < cursor {
+            self.sources.push(Source::new(partition, packed(first..cursor)));
+        }
+        partition
     }
 
     /// Returns whether there is one partition, so that merged IDs and packed IDs are the same.
@@ -124,7 +136,7 @@ impl Merge {
     }
 
     pub(crate) fn partition_count(&self) -> usize {
-        self.sources.len()
+        self.partition_count
     }
 
     /// Returns the ID after the last merged one.
@@ -292,14 +304,15 @@ impl Merge {
 
     /// Returns each partition's position and summary in its own IDs, given the result of [`Self::acknowledged`].
     pub(crate) fn progress(&self, acknowledged: &IntervalSet) -> Vec<(MessageId, AckSummary)> {
-        let progress = |Source { ids, .. }: &Source| {
-            let mut gaps = acknowledged.missing(MessageId::raw_range(ids));
+        let progress = |partition| {
+            let ids = self.source(partition).ids;
+            let mut gaps = acknowledged.missing(MessageId::raw_range(&ids));
             let first_missing = gaps.first().map_or(ids.end, |gap| MessageId(gap.start));
             let end = gaps.pop_if(|gap| gap.end == ids.end.0).map_or(ids.end, |gap| MessageId(gap.start));
             let unacknowledged = gaps.iter().map(|gap| gap.end - gap.start).sum();
             (unpack(first_missing).id - 1, AckSummary { end: unpack(end).id, unacknowledged })
         };
-        self.sources.iter().map(progress).collect()
+        PartitionCount::MAX.partitions().take(self.partition_count).map(progress).collect()
     }
 
     /// Returns whether enough segments have been added for [`Self::sweep`].
@@ -321,17 +334,42 @@ impl Merge {
         self.sweep_at = (2 * self.by_merged.len().max(SEGMENTS_KEPT) as u64).min(SEGMENTS_MAX);
     }
 
-    fn index_of(&self, packed: MessageId) -> Option<usize> {
-        if self.is_identity() { Some(0) } else { Some(PartitionedId::unpack(packed.0)?.partition.index()) }
+    /// Returns the partition of `packed`, unless it is unknown.
+    fn partition_of(&self, packed: MessageId) -> Option<Partition> {
+        if self.is_identity() {
+            return Some(Partition::FIRST);
+        }
+        let partition = PartitionedId::unpack(packed.0)?.partition;
+        (partition.index() < self.partition_count).then_some(partition)
     }
 
-    fn source_of(&self, packed: MessageId) -> Option<&Source> {
-        self.sources.get(self.index_of(packed)?)
+    /// Returns the index of `partition` in `sources`, or else the index at which it belongs.
+    fn find(&self, partition: Partition) -> Result<usize, usize> {
+        if self.is_identity() {
+            return Ok(0);
+        }
+        self.sources.binary_search_by_key(&partition, |source| unpack(source.earliest).partition)
+    }
+
+    fn source(&self, partition: Partition) -> Source {
+        if let Ok(index) = self.find(partition) {
+            return self.sources[index].clone();
+        }
+        let start = pack(partition, *self.starts.get(partition));
+        Source::new(partition, start..start)
+    }
+
+    fn source_of(&self, packed: MessageId) -> Option<Source> {
+        self.partition_of(packed).map(|partition| self.source(partition))
     }
 
     fn source_of_mut(&mut self, packed: MessageId) -> Option<&mut Source> {
-        let index = self.index_of(packed)?;
-        self.sources.get_mut(index)
+        let partition = self.partition_of(packed)?;
+        let index = self.find(partition).unwrap_or_else(|index| {
+            self.sources.insert(index, self.source(partition));
+            index
+        });
+        Some(&mut self.sources[index])
     }
 }
 

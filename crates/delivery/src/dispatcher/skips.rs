@@ -22,13 +22,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use trunkline_position::Filters;
 use trunkline_types::transactions::TransactionNumber;
-use trunkline_types::{MessageId, PartitionedId};
+use trunkline_types::{IntervalSet, MessageId, Partition, PartitionCount, PartitionedId};
 
 use super::effect::{SkipCounts, SkipRules};
 use super::ledger::Ledger;
 use super::packed::pack;
 use super::payload::{Payload, Redrive};
+use super::per_partition::PerPartition;
 
 /// The minimum interval between two checks of the TTLs of all pending messages.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
@@ -66,10 +68,13 @@ impl Ttl {
 }
 
 /// The TTLs of a subscription's messages, and the counts of the skipped ones.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Skips {
-    /// By partition. Neighbors share equal rules.
-    rules: Vec<Arc<SkipRules>>,
+    /// This and the next three fields are those of [`SkipRules`].
+    consumer: String,
+    filters: PerPartition<Arc<Filters>>,
+    replayed: PerPartition<Range<MessageId>>,
+    finished: PerPartition<IntervalSet>,
     /// The messages that the current step has skipped.
     counts: SkipCounts,
     /// The estimated commit time, in Unix milliseconds.
@@ -89,18 +94,32 @@ pub(super) struct Skips {
 }
 
 impl Skips {
+    /// `rules` has an entry for each partition.
     pub(super) fn new(rules: Vec<SkipRules>, dead_lettering: BTreeSet<MessageId>) -> Self {
-        let mut skips = Self { rules: Vec::with_capacity(rules.len()), dead_lettering, ..Self::default() };
-        rules.into_iter().for_each(|rules| skips.add_partition(rules));
+        let mut skips = Self {
+            consumer: rules[0].consumer.clone(),
+            filters: PerPartition::new(rules[0].filters.clone()),
+            replayed: PerPartition::new(Range::default()),
+            finished: PerPartition::new(IntervalSet::new()),
+            counts: SkipCounts::default(),
+            commit_time_ms: None,
+            dead_lettering,
+            ttls: BTreeMap::new(),
+            sweep_at_ms: 0,
+            read_end: MessageId(0),
+            past_ttl_end: MessageId(0),
+        };
+        for (partition, rules) in PartitionCount::MAX.partitions().zip(rules) {
+            skips.add_partition(partition, rules);
+        }
         skips
     }
 
-    pub(super) fn add_partition(&mut self, mut rules: SkipRules) {
-        if rules.replayed.is_empty() {
-            rules.replayed = Range::default();
-        }
-        let equal = self.rules.last().filter(|last| last.as_ref() == &rules).cloned();
-        self.rules.push(equal.unwrap_or_else(|| Arc::new(rules)));
+    pub(super) fn add_partition(&mut self, partition: Partition, rules: SkipRules) {
+        let SkipRules { filters, replayed, finished, .. } = rules;
+        self.filters.set_from(partition, filters);
+        self.replayed.set_from(partition, if replayed.is_empty() { Range::default() } else { replayed });
+        self.finished.set_from(partition, finished);
     }
 
     pub(super) fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
@@ -130,7 +149,7 @@ impl Skips {
     ) -> bool {
         self.read_end = self.read_end.max(id + 1);
         let count = match (message.redrive(), Ttl::of(message)) {
-            (Some(copy), _) if copy.consumer != self.rules[0].consumer => &mut self.counts.redriven,
+            (Some(copy), _) if copy.consumer != self.consumer => &mut self.counts.redriven,
             (Some(copy), _) if self.check_copy(id, copy, message, ledger) => {
                 // A later copy in the same read must find this one acknowledged.
                 ledger.acknowledge_range(id..id + 1, now_ms);
@@ -164,8 +183,8 @@ impl Skips {
         let Some(PartitionedId { partition, id: own_id }) = ledger.merge().partitioned(id) else {
             return false;
         };
-        let (SkipRules { filters, replayed, .. }, previous) =
-            (&*self.rules[partition.index()], copy.previous_id);
+        let (filters, replayed, previous) =
+            (self.filters.get(partition), self.replayed.get(partition), copy.previous_id);
         if !replayed.contains(&own_id) || !(replayed.start..own_id).contains(&previous) {
             return false;
         }
@@ -206,8 +225,7 @@ impl Skips {
 
     /// Returns whether message `id` is dead-lettered when its TTL passes, instead of being skipped.
     pub(super) fn dead_letters_for_ttl(&self, id: MessageId, ledger: &Ledger) -> bool {
-        let was_finished =
-            |source: PartitionedId| self.rules[source.partition.index()].finished.contains(source.id.0);
+        let was_finished = |source: PartitionedId| self.finished.get(source.partition).contains(source.id.0);
         ledger.policy().dead_letters_ttl_expired && !ledger.merge().partitioned(id).is_some_and(was_finished)
     }
 

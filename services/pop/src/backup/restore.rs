@@ -42,7 +42,9 @@ use crate::calls::owners::owned_by;
 use crate::calls::validate;
 use crate::consumer_groups::ConsumerGroupServer;
 use crate::error::{PopError, invalid};
-use crate::positions::{CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, SubscriptionKey};
+use crate::positions::{
+    CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, SubscriptionKey, Urgency,
+};
 use crate::shared::Shared;
 use crate::stores::append::Push;
 use crate::stores::sizes::content_bytes;
@@ -171,7 +173,7 @@ impl Restorer {
             holds_messages: false,
             decisions: Default::default(),
         };
-        match self.shared.positions.commit(key, epoch, &progress, false).await {
+        match self.shared.positions.commit(key, epoch, &progress, Urgency::Background).await {
             CommitResult::Committed { .. } => Ok(()),
             CommitResult::Rejected(_) => Err(PopError::Contended),
             CommitResult::Failed(error) => Err(error.into()),

@@ -2,17 +2,18 @@
 //!
 //! A commit waits briefly for each call in flight to its group and then, on a busy server, for the next batching tick.
 //! An urgent commit that follows a pause waits for no tick, and the time since the previous call counts toward its wait.
+//! A commit that [lingers](Urgency::Linger) waits longer, unless another one causes a call.
 //!
 //! The number of calls in flight to a group is limited. After a failed call, the batcher backs off and then
 //! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
 //! the number of dispatchers.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rustc_hash::FxHashMap;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::{Code, Message as _, Status, status};
 use trunkline_cluster::peers::PeerSelector;
@@ -26,6 +27,7 @@ use trunkline_wire::internal::position_service::COMMIT_ALL;
 use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, CommitResponse};
 
 use crate::error::PopError;
+use crate::linger;
 
 /// A batch is full when it reaches this encoded size.
 const CALL_BYTES_MAX: usize = 1 << 20;
@@ -41,15 +43,32 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 
 type CommitReply = Result<CommitResponse, Status>;
 
+/// How soon a commit is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// A client waits for it.
+    Urgent,
+    Background,
+    /// It becomes a background commit at this time.
+    Linger(Instant),
+}
+
+impl Urgency {
+    /// Returns the end of the linger, if there is one.
+    pub(crate) fn linger_end(self) -> Option<Instant> {
+        if let Self::Linger(end) = self { Some(end) } else { None }
+    }
+}
+
 struct PendingCommit {
     commit: CommitRequest,
-    is_urgent: bool,
+    urgency: Urgency,
     caller: oneshot::Sender<CommitReply>,
 }
 
 /// The queue and batching task of one group. Dropping it aborts the task.
 struct GroupQueue {
-    queue: mpsc::Sender<PendingCommit>,
+    queue: Arc<linger::Sender<PendingCommit>>,
     _task: TaskGuard,
 }
 
@@ -65,24 +84,26 @@ impl CommitBatcher {
     }
 
     /// Queues a commit and waits for its result. After a timeout or transport error, the commit may still
-    /// have been applied. `is_urgent` is `false` for a background commit, which no client waits for.
-    pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest, is_urgent: bool) -> CommitReply {
+    /// have been applied.
+    pub(super) async fn commit(
+        &self,
+        group: GroupId,
+        commit: CommitRequest,
+        urgency: Urgency,
+    ) -> CommitReply {
         let (caller, result) = oneshot::channel();
         let queue = self.queue_for(group);
-        queue
-            .send(PendingCommit { commit, is_urgent, caller })
-            .await
-            .map_err(|_| PopError::NoReplicaReachable)?;
+        queue.send(PendingCommit { commit, urgency, caller }, urgency.linger_end().is_some()).await?;
         result.await.map_err(|_| PopError::NoReplicaReachable)?
     }
 
     /// Returns the queue of `group`. Starts its task on first use.
-    fn queue_for(&self, group: GroupId) -> mpsc::Sender<PendingCommit> {
+    fn queue_for(&self, group: GroupId) -> Arc<linger::Sender<PendingCommit>> {
         let mut queues = self.queues.locked();
         let entry = queues.entry(group).or_insert_with(|| {
-            let (queue, waiting) = mpsc::channel(COMMITS_PER_CALL_MAX);
+            let (queue, waiting) = linger::queue(COMMITS_PER_CALL_MAX);
             let task = self.peers.ctx().process.spawn("commits", run(self.peers.clone(), group, waiting));
-            GroupQueue { queue, _task: task.abort_on_drop() }
+            GroupQueue { queue: Arc::new(queue), _task: task.abort_on_drop() }
         });
         entry.queue.clone()
     }
@@ -93,12 +114,15 @@ struct Batch {
     waiting: Vec<PendingCommit>,
     bytes: usize,
     is_urgent: bool,
+    /// Whether all commits linger, and there is at least one.
+    lingers: bool,
 }
 
 impl Batch {
     fn push(&mut self, waiting: PendingCommit) {
         self.bytes += waiting.commit.encoded_len();
-        self.is_urgent |= waiting.is_urgent;
+        self.is_urgent |= waiting.urgency == Urgency::Urgent;
+        self.lingers = waiting.urgency.linger_end().is_some() && (self.lingers || self.waiting.is_empty());
         self.waiting.push(waiting);
     }
 
@@ -108,7 +132,7 @@ impl Batch {
 }
 
 /// Sends the commits from `queue` to `group` in batches, until the queue is closed.
-async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<PendingCommit>) {
+async fn run(peers: PeerSelector, group: GroupId, mut queue: linger::Receiver<PendingCommit>) {
     let batching = &peers.ctx().batching;
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut calls = FuturesUnordered::new();
@@ -129,17 +153,23 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
                     backoff_until = Instant::now() + backoff.next(&peers.ctx().process);
                 }
             }
-            next = queue.recv(), if !batch.is_full() => {
+            next = queue.recv(batch.lingers), if !batch.is_full() => {
                 let Some(next) = next else { return };
                 batching.record_traffic(1);
                 let now = Instant::now();
                 let spacing = SPACING_PER_CALL * u32::try_from(calls.len()).unwrap_or(u32::MAX);
-                if next.is_urgent && !batch.is_urgent && urgent_calls.follows_pause(batching, now) {
-                    send_at = sent_at + spacing;
-                } else if batch.waiting.is_empty() {
-                    send_at = batching.flush_at(now + spacing);
-                }
+                let (urgency, was_urgent, lingered) = (next.urgency, batch.is_urgent, batch.lingers);
                 batch.push(next);
+                // A full batch must not hold up the commits behind it.
+                let linger_end = urgency.linger_end().filter(|_| !batch.is_full());
+                let due = batching.flush_at(linger_end.unwrap_or(now).max(now + spacing));
+                if urgency == Urgency::Urgent && !was_urgent && urgent_calls.follows_pause(batching, now) {
+                    send_at = sent_at + spacing;
+                } else if batch.waiting.len() == 1 {
+                    send_at = due;
+                } else if lingered {
+                    send_at = send_at.min(due);
+                }
             }
             () = wait_until(send_at.max(backoff_until)), if may_send => {
                 sent_at = Instant::now();

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use rustc_hash::FxHashMap;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
@@ -28,35 +28,33 @@ use trunkline_types::limits::{HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_types::{Bucket, MutexExt as _, NodeId};
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
-use crate::error;
+use crate::{error, linger};
 use pending::{PendingReads, QueuedRead};
 
 pub(crate) use pending::{EndsParams, ReadParams, SharedReadResult};
 
 /// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;
-/// Maximum number of reads taken from the queue at once.
-const RECV_BATCH_MAX: usize = 256;
 /// The most batching ticks for which the reads of infrequent Pops wait. Their responses then share socket writes too.
 const LINGER_TICKS: u32 = 4;
 /// A stream without reads for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
-/// A handle to the task that owns the stream to one store. Dropping the last clone aborts the task.
-#[derive(Clone, Debug)]
+/// A handle to the task that owns the stream to one store. Dropping it aborts the task.
+#[derive(Debug)]
 struct ReadLink {
-    reads: mpsc::Sender<QueuedRead>,
+    reads: linger::Sender<QueuedRead>,
     peer: Peer,
-    _task: Arc<TaskGuard>,
+    _task: TaskGuard,
 }
 
 impl ReadLink {
     fn start(peers: &PeerSelector, congestion: &Congestion, node: NodeId, worker: u8, peer: &Peer) -> Self {
-        let (reads, queue) = mpsc::channel(READS_QUEUED_MAX);
+        let (reads, queue) = linger::queue(READS_QUEUED_MAX);
         let session = ReadSession::new(peers.clone(), congestion.clone(), node, worker, peer.clone(), queue);
         let task = peers.ctx().process.spawn_balanced("reads", session.run());
-        Self { reads, peer: peer.clone(), _task: Arc::new(task.abort_on_drop()) }
+        Self { reads, peer: peer.clone(), _task: task.abort_on_drop() }
     }
 }
 
@@ -71,7 +69,7 @@ pub(crate) struct ReadLinks {
 #[derive(Default)]
 struct Links {
     map_version: u64,
-    by_worker: FxHashMap<(NodeId, u8), ReadLink>,
+    by_worker: FxHashMap<(NodeId, u8), Arc<ReadLink>>,
 }
 
 impl ReadLinks {
@@ -91,11 +89,9 @@ impl ReadLinks {
     pub(crate) async fn read(&self, node: NodeId, peer: &Peer, params: ReadParams) -> SharedReadResult {
         let (link, until) = (self.link(node, params.topic.bucket(), peer), params.deadline);
         let (caller, result) = oneshot::channel();
+        let may_linger = params.may_linger;
         let request = async {
-            link.reads
-                .send(QueuedRead { params, caller })
-                .await
-                .map_err(|_| error::PopError::NoReplicaReachable)?;
+            link.reads.send(QueuedRead { params, caller }, may_linger).await?;
             result.await.map_err(|_| error::PopError::NoReplicaReachable)?
         };
         let timed_out = |_| Err(Status::deadline_exceeded("the store did not respond in time"));
@@ -103,7 +99,7 @@ impl ReadLinks {
     }
 
     /// Returns the link that carries `bucket` to `node`. Starts a new one if there is none or the address has changed.
-    fn link(&self, node: NodeId, bucket: Bucket, peer: &Peer) -> ReadLink {
+    fn link(&self, node: NodeId, bucket: Bucket, peer: &Peer) -> Arc<ReadLink> {
         let mut links = self.links.locked();
         let map = self.peers.ctx().map.borrow();
         if links.map_version != map.version {
@@ -115,7 +111,7 @@ impl ReadLinks {
         match links.by_worker.get(&(node, worker)).filter(|link| link.peer == *peer) {
             Some(link) => link.clone(),
             None => {
-                let link = ReadLink::start(&self.peers, &self.congestion, node, worker, peer);
+                let link = Arc::new(ReadLink::start(&self.peers, &self.congestion, node, worker, peer));
                 links.by_worker.insert((node, worker), link.clone());
                 link
             }
@@ -150,7 +146,7 @@ struct ReadSession {
     node: NodeId,
     worker: u8,
     peer: Peer,
-    queue: mpsc::Receiver<QueuedRead>,
+    queue: linger::Receiver<QueuedRead>,
     pending: PendingReads,
 }
 
@@ -161,7 +157,7 @@ impl ReadSession {
         node: NodeId,
         worker: u8,
         peer: Peer,
-        queue: mpsc::Receiver<QueuedRead>,
+        queue: linger::Receiver<QueuedRead>,
     ) -> Self {
         Self {
             ctx: peers.ctx().clone(),
@@ -178,9 +174,9 @@ impl ReadSession {
     /// Serves reads until the link is dropped.
     async fn run(mut self) {
         let mut dialer = Dialer::new(&self.ctx, RECONNECT);
-        while !self.queue.is_closed() {
+        while !self.queue.items().is_closed() {
             if self.pending.is_empty() {
-                let Some(first) = self.queue.recv().await else { return };
+                let Some(first) = self.queue.recv(false).await else { return };
                 self.pending.add(first);
             }
             let ended = self.run_stream(&mut dialer).await;
@@ -197,7 +193,7 @@ impl ReadSession {
                     tracing::debug!(store = %self.node, %error, "read stream failed, backing off");
                     let error = Status::from(error);
                     self.pending.fail(&error);
-                    reject_during(&mut self.queue, dialer.back_off(), |read| read.fail(&error)).await;
+                    reject_during(self.queue.items(), dialer.back_off(), |read| read.fail(&error)).await;
                 }
             }
         }
@@ -215,12 +211,23 @@ impl ReadSession {
         self.serve(outbound, inbound).await
     }
 
+    /// Adds `first`, and the reads that are in the queue now.
+    fn add_queued(&mut self, first: Option<QueuedRead>) {
+        let queue = self.queue.items();
+        let count = usize::from(first.is_some()) + queue.len();
+        if count > 0 {
+            self.ctx.batching.record_traffic(count);
+        }
+        for read in first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())).take(count) {
+            self.pending.add(read);
+        }
+    }
+
     async fn serve(
         &mut self,
         mut outbound: Outbound<ReadsRequest>,
         mut inbound: Inbound<ReadsResponse>,
     ) -> Result<(), StreamError> {
-        let mut reads = Vec::with_capacity(RECV_BATCH_MAX);
         let (mut must_send, mut send_at, mut last_used) = (false, None::<Instant>, Instant::now());
         let (mut schedule, lingering) = (FlushSchedule::default(), self.ctx.batching.slower(LINGER_TICKS));
         let (mut received_at, mut is_disk_stalled) = (Instant::now(), false);
@@ -236,6 +243,7 @@ impl ReadSession {
                         return Err(StreamError::Unresponsive);
                     }
                     ready?;
+                    self.add_queued(None);
                     outbound.send_owned(self.pending.next_message()).await?;
                     must_send = false;
                     if send_at.take().is_some() {
@@ -267,13 +275,10 @@ impl ReadSession {
                         self.pending.complete(result);
                     }
                 }
-                count = self.queue.recv_many(&mut reads, RECV_BATCH_MAX) => {
-                    if count == 0 {
-                        return Ok(());
-                    }
-                    self.ctx.batching.record_traffic(count);
-                    reads.drain(..).for_each(|read| self.pending.add(read));
-                }
+                read = self.queue.recv(send_at.is_some()) => match read {
+                    Some(read) => self.add_queued(Some(read)),
+                    None => return Ok(()),
+                },
                 Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}
             }
             let (now, (due, urgent)) = (Instant::now(), self.pending.due());

@@ -109,7 +109,8 @@ impl DeliveryHandler {
             acks.finish(response.as_ref().err());
         }
         let response = response?;
-        if is_full(meter) && self.release_unsent(subscriber, &response).await {
+        // The rare step is boxed, because it would double the size of this future.
+        if is_full(meter) && Box::pin(self.release_unsent(subscriber, &response)).await {
             return Err(PopError::ConnectionFull);
         }
         if let Some(tracer) = subscriber.tracer(&self.shared.ctx.traces) {

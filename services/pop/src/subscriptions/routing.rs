@@ -76,7 +76,7 @@ impl DispatchRouter {
             if !may_acquire {
                 return Err(Unanswered::Failed(PopError::OwnerTimedOut(ROLE)));
             }
-            if self.context.positions.contact(key).is_cut_off {
+            if self.context.positions.contact(self.context.positions.group(key)).is_cut_off {
                 return Err(Unanswered::Failed(PopError::CutOff));
             }
             Err(Unanswered::Retry(self.acquire(key, topic, seen, principal, until).await?))
@@ -243,7 +243,7 @@ impl DispatchRouter {
             return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
         };
         let (last_change, token_seen) = (self.context.positions.required_index(key), seen.fencing_token);
-        let contact = self.context.positions.contact(key);
+        let contact = self.context.positions.contact(self.context.positions.group(key));
         match self.context.positions.acquire(key, token_seen, until).await {
             Ok(AcquireResult::Acquired(subscription)) => {
                 self.context.metrics.record_acquire("acquired");

@@ -27,6 +27,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1;
@@ -45,7 +46,7 @@ use crate::error::PopError;
 use crate::ownership::Reply;
 use crate::ownership::registry::Registration;
 use crate::positions::{
-    CommitData, CommitResult, OwnerEpoch, SubscriptionChange, SubscriptionKey, policy, principals,
+    CommitData, CommitResult, OwnerEpoch, SubscriptionChange, SubscriptionKey, Urgency, policy, principals,
 };
 use crate::stores::memory::{CachedMessage, MemoryReservation};
 use commands::{Command, Inbox, PendingCalls, WorkerHandle};
@@ -85,7 +86,8 @@ pub(crate) struct Worker {
     /// The rules for partitions that are added. `None` with one partition, because that dispatcher cannot add any.
     added_rules: Option<Box<SkipRules>>,
     commits: Commits,
-    dead_letters: DeadLetters,
+    /// `None` until the subscription has a dead-letter policy, which keeps most workers small.
+    dead_letters: Option<Box<DeadLetters>>,
     ownership: OwnershipTracker,
     renewal: Renewal,
     webhook: WebhookTask,
@@ -107,8 +109,8 @@ impl Worker {
     ) -> Result<Self, PopError> {
         let principal = context.webhooks.access.owner(&acquired.webhook_owner).principal_tag().or(principal);
         let &StoredSubscription { instance, generation, fencing_token: token, .. } = acquired;
-        let subscription =
-            Dispatched { context, key, topic, principal, epoch: OwnerEpoch { instance, generation, token } };
+        let (group, epoch) = (context.positions.group(&key), OwnerEpoch { instance, generation, token });
+        let subscription = Dispatched { context, key, topic, principal, group, epoch };
         let Dispatched { context, key, topic, .. } = &subscription;
         let (ownership, added_rules) = initial_state(&subscription, acquired, partitions.count)?;
         let further = ownership.further_partitions.iter().map(|partition| &partition.skip_rules);
@@ -126,7 +128,7 @@ impl Worker {
             commit_time_ms: None,
             locality: Locality::default(),
             commits: Commits::new(),
-            dead_letters: DeadLetters::new(&subscription, acquired),
+            dead_letters: DeadLetters::if_needed(&subscription, acquired),
             ownership: OwnershipTracker::new(acquired.revision),
             renewal: Renewal::new(acquired),
             webhook: WebhookTask::start(&subscription, acquired, handle),
@@ -179,7 +181,9 @@ impl Worker {
                         self.apply_change(change);
                     }
                 }
-                Some(event) = self.dead_letters.next(&self.subscription, &self.counts.dead_letters) => self.step(event),
+                Some(Some(event)) = OptionFuture::from(
+                    self.dead_letters.as_mut().map(|dead| dead.next(&self.subscription, &self.counts.dead_letters))
+                ) => self.step(event),
                 command = self.inbox.commands.recv() => match command {
                     Some(command) => {
                         if matches!(*command, Command::Pop { .. }) {
@@ -233,6 +237,7 @@ impl Worker {
         // Monitoring must not keep an idle dispatcher alive.
         if !matches!(command, Command::Describe { .. }) {
             self.eviction.record_call();
+            self.dispatcher.set_rarely_called(self.eviction.is_rarely_called);
             self.ownership.record_call();
         }
         match command {
@@ -296,7 +301,8 @@ impl Worker {
     }
 
     fn wording(&self) -> Wording<'_> {
-        let (dead_letter_topic, dead_letter_error) = self.dead_letters.describe();
+        let (dead_letter_topic, dead_letter_error) =
+            self.dead_letters.as_ref().map_or((None, ""), |dead| dead.describe());
         Wording {
             topic: &self.subscription.topic,
             consumer: &self.subscription.key.consumer,
@@ -419,18 +425,21 @@ impl Worker {
         } else {
             0
         });
-        self.dispatcher.set_contact(self.subscription.context.positions.contact(&self.subscription.key));
+        self.dispatcher.set_contact(self.subscription.context.positions.contact(self.subscription.group));
         self.dispatcher.set_server_busy(commits::is_server_busy(&self.subscription));
         while let Some(event) = first.take().or_else(|| events.pop()) {
             let now_ms = self.subscription.now_ms();
             let mut effects = Vec::new();
-            self.dispatcher.limit_dead_letter_bytes(self.dead_letters.bytes_max());
+            self.dispatcher
+                .limit_dead_letter_bytes(self.dead_letters.as_ref().map_or(0, |dead| dead.bytes_max()));
             self.dispatcher.step(now_ms, event, &mut effects);
-            self.dead_letters.reserve(self.dispatcher.dead_letter_bytes());
             for effect in effects {
                 events.extend(self.execute(effect));
             }
-            events.extend(self.dead_letters.start_pushes(&self.subscription, &self.counts.dead_letters));
+            if let Some(dead_letters) = &mut self.dead_letters {
+                dead_letters.reserve(self.dispatcher.dead_letter_bytes());
+                events.extend(dead_letters.start_pushes(&self.subscription, &self.counts.dead_letters));
+            }
         }
     }
 
@@ -453,8 +462,9 @@ impl Worker {
             Effect::Read(request) => self.start_read(request, Vec::new()),
             Effect::ReadRanges(request, further) => self.start_read(request, further),
             Effect::ReadNew(request) => self.reads.start_new(request, self.eviction.is_memory_full()),
-            Effect::Commit { number, acknowledged, counts, released, is_urgent } => {
-                let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
+            Effect::Commit { number, acknowledged, counts, released, is_urgent, linger_until_ms } => {
+                let assign = |dead: &mut DeadLetters| dead.assign_keys(&self.subscription, &self.dispatcher);
+                let dead_letter_keys = self.dead_letters.as_deref_mut().map(assign).unwrap_or_default();
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
                 let errors = self.dispatcher.errors_to_commit(counts.keys().copied());
@@ -469,9 +479,16 @@ impl Worker {
                     holds_messages,
                     decisions: self.dispatcher.decisions_to_commit(),
                 };
-                self.commits.start(&self.subscription, number, progress, is_urgent);
+                let urgency = match linger_until_ms {
+                    Some(until_ms) => Urgency::Linger(self.subscription.instant(until_ms)),
+                    None if is_urgent => Urgency::Urgent,
+                    None => Urgency::Background,
+                };
+                self.commits.start(&self.subscription, number, progress, urgency);
             }
-            Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
+            Effect::DeadLetter(dead) => {
+                self.dead_letters.as_mut().expect("only a dead-letter policy causes one").queue(dead);
+            }
             Effect::Skipped(skipped) => {
                 self.subscription.context.metrics.record_skipped(skipped);
                 self.counts.filtered.inc_by(skipped.filtered);
@@ -547,7 +564,10 @@ impl Worker {
             return self.step(Event::Release);
         }
         self.ownership.record_revision(current.revision);
-        self.dead_letters.configure(&self.subscription, current);
+        match &mut self.dead_letters {
+            Some(dead_letters) => dead_letters.configure(&self.subscription, current),
+            None => self.dead_letters = DeadLetters::if_needed(&self.subscription, current),
+        }
         self.renewal.configure(current);
         // Messages may now be out of attempts.
         self.step(Event::Time);
@@ -557,10 +577,7 @@ impl Worker {
     fn wake_at(&self) -> Instant {
         let idle_at =
             self.eviction.due(&self.subscription.context).max(Instant::now() + HOUSEKEEPING_INTERVAL);
-        let dispatcher_at = self
-            .dispatcher
-            .wake_at()
-            .map(|at_ms| self.subscription.context.clock_origin + Duration::from_millis(at_ms));
+        let dispatcher_at = self.dispatcher.wake_at().map(|at_ms| self.subscription.instant(at_ms));
         let expiry_at = self.reads.expiry_due().filter(|_| self.may_wait_for_expired());
         let renewal_at = self.renewal.due().filter(|_| self.is_in_use());
         let renewal_at = renewal_at.map(|at| at.max(Instant::now() + HOUSEKEEPING_INTERVAL));

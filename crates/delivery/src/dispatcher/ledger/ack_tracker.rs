@@ -74,6 +74,8 @@ struct InFlightCommit {
     number: u64,
     state: CommitState,
     started_ms: u64,
+    /// Whether it has started before it was due, and so may not have been sent yet.
+    lingers: bool,
     /// The IDs that no earlier commit contains.
     acknowledged: IntervalSet,
     counts: BTreeMap<MessageId, AttemptCounts>,
@@ -124,6 +126,7 @@ pub(crate) struct AckTracker {
     /// dispatcher may exist.
     is_urgent: bool,
     is_server_busy: bool,
+    may_start_early: bool,
 }
 
 impl AckTracker {
@@ -149,6 +152,7 @@ impl AckTracker {
             window: CommitWindow::new(),
             is_urgent: false,
             is_server_busy: false,
+            may_start_early: false,
         }
     }
 
@@ -296,6 +300,11 @@ impl AckTracker {
         self.is_server_busy = is_busy;
     }
 
+    /// Sets whether a background commit starts before it is due, and lingers until then.
+    pub(crate) fn set_may_start_early(&mut self, may_start_early: bool) {
+        self.may_start_early = may_start_early;
+    }
+
     /// Requests a commit without waiting for the commit interval.
     pub(crate) fn request_commit(&mut self) {
         self.is_urgent = true;
@@ -355,12 +364,19 @@ impl AckTracker {
 
     /// Starts the next commit if it is due. With `at_once`, it does not wait for the commit interval.
     pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
-        if self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
+        let Some(due_ms) = self.wake_at(at_once) else { return };
+        // Attempt counts do not linger, because they could hold back the next commit.
+        let may_linger = self.may_start_early
+            && self.in_flight.is_empty()
+            && self.counts.is_empty()
+            && self.not_before_ms <= now_ms;
+        let lingers = due_ms > now_ms;
+        if lingers && !may_linger {
             return;
         }
         self.commits += 1;
         let is_requested = std::mem::take(&mut self.is_urgent) || !self.acks.is_empty();
-        let is_urgent = is_requested || at_once || self.window.is_half_full();
+        let is_urgent = is_requested || at_once || self.window.is_half_full() || self.is_committing();
         // The position group rejects a commit with more counts, and would keep only those of the lowest IDs.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
@@ -369,6 +385,7 @@ impl AckTracker {
             number: self.commits,
             state: CommitState::Waiting,
             started_ms: now_ms,
+            lingers,
             acknowledged: std::mem::take(&mut self.uncommitted),
             counts: std::mem::take(&mut self.counts),
             acks: std::mem::take(&mut self.acks),
@@ -381,6 +398,7 @@ impl AckTracker {
             // A dispatcher that withdraws reservations ends if a commit fails, so it never repeats them.
             released: std::mem::take(&mut self.released),
             is_urgent,
+            linger_until_ms: lingers.then_some(due_ms),
         });
         self.in_flight.push_back(commit);
     }
@@ -401,7 +419,9 @@ impl AckTracker {
         if let Some((oldest, newest)) = self.in_flight.front().zip(self.in_flight.back()) {
             let may_start = oldest.number > self.barrier && self.in_flight.len() < COMMITS_IN_FLIGHT_MAX;
             let frees_window = self.window.is_half_full() && self.window.delivered() > newest.delivered;
-            return (may_start && (is_requested || frees_window))
+            let ends_linger =
+                newest.lingers && (at_once || !newest.acks.is_empty() || !self.counts.is_empty());
+            return (may_start && (is_requested || frees_window || ends_linger))
                 .then_some(newest.started_ms + COMMIT_SPACING_MS);
         }
         let is_urgent = is_requested || self.window.is_half_full();

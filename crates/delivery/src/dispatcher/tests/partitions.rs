@@ -649,3 +649,19 @@ fn pop_leaves_the_partitions_that_it_excludes_to_other_clients() {
     assert_eq!(pop_from(&mut world, &[0, 1], 9), ["3"]);
     assert_eq!(pop_from(&mut world, &[0, 1, 2], 1), ["2:2"]);
 }
+
+#[test]
+fn partitions_without_messages_have_no_state() {
+    // The debug form shows all state, including that on the heap.
+    let size = |partitions: usize| {
+        let mut lengths = vec![0; partitions];
+        lengths[3] = 2;
+        let mut world = World::new(&lengths, 1);
+        let popped = world.pop("a", 9);
+        assert_eq!(popped.names(), ["3:1", "3:2"]);
+        assert_eq!(world.ack(&popped.tokens()), Ok(()));
+        world.take_over();
+        format!("{:?}", world.dispatcher).len()
+    };
+    assert!(size(1_000) < size(10) + 10, "{} against {}", size(1_000), size(10));
+}

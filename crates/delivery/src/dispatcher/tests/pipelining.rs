@@ -71,3 +71,47 @@ fn background_commits_are_not_pipelined() {
     }
     assert!(harness.commit.is_some() && harness.later_commits.is_empty());
 }
+
+/// Returns a rarely called dispatcher that has just responded to a Pop with the token of message 1, and that token.
+fn lingering_commit() -> (Harness, Vec<DeliveryToken>) {
+    let mut harness = Harness::new(1, &[], 2);
+    harness.dispatcher.set_rarely_called(true);
+    let delivered = tokens(&harness.pop(named("a"), &[], 1));
+    harness.pop(named("a"), &delivered, 1);
+    assert_eq!(harness.commit, Some((1, [1..2].into_iter().collect())));
+    (harness, delivered)
+}
+
+#[test]
+fn rare_pop_starts_its_commit_without_a_timer() {
+    let (mut harness, _) = lingering_commit();
+    harness.advance(1_000);
+    assert_eq!(harness.later_commits, []);
+    assert_eq!(harness.commit(), [1..2]);
+    assert!(!harness.dispatcher.is_committing());
+}
+
+#[test]
+fn ack_or_release_ends_a_linger_with_another_commit() {
+    for is_release in [false, true] {
+        let (mut harness, delivered) = lingering_commit();
+        if is_release {
+            harness.step(Event::Release);
+        } else {
+            harness.ack(&delivered);
+        }
+        harness.advance(1_000);
+        assert_eq!(harness.later_commits, [(2, [1..2].into_iter().collect())]);
+    }
+}
+
+#[test]
+fn failed_commit_does_not_start_again_before_its_backoff() {
+    let (mut harness, _) = lingering_commit();
+    harness.commit = None;
+    harness.step(Event::CommitFailed { number: 1, retry_ms: 500 });
+    harness.advance(499);
+    assert_eq!(harness.commit, None);
+    harness.advance(1);
+    assert_eq!(harness.commit(), [1..2]);
+}

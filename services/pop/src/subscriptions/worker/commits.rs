@@ -12,7 +12,7 @@ use trunkline_position::idle::renewal_interval_ms;
 use trunkline_wire::internal::StoredSubscription;
 
 use super::context::{Dispatched, RetryDelay};
-use crate::positions::{CommitData, CommitResult};
+use crate::positions::{CommitData, CommitResult, Urgency};
 use crate::stores::memory::CachedMessage;
 
 /// The batching interval from which background commits are less frequent.
@@ -50,7 +50,7 @@ impl Commits {
     }
 
     /// Starts commit `number`. The delays in `progress` are on the state machine's clock.
-    pub(super) fn start(&mut self, of: &Dispatched, number: u64, mut progress: CommitData, is_urgent: bool) {
+    pub(super) fn start(&mut self, of: &Dispatched, number: u64, mut progress: CommitData, urgency: Urgency) {
         if progress.counts.values().any(|counts| counts.delay.is_some()) {
             let now_ms = of.now_ms();
             let commit_time_ms = of.context.topics.client().estimated_commit_time(of.key.topic);
@@ -59,9 +59,9 @@ impl Commits {
             }
         }
         let (positions, key, epoch) = (of.context.positions.clone(), of.key.clone(), of.epoch);
-        let started_at = Instant::now();
+        let started_at = urgency.linger_end().unwrap_or_else(Instant::now);
         self.in_flight.push(Box::pin(async move {
-            let result = positions.commit(&key, epoch, &progress, is_urgent).await;
+            let result = positions.commit(&key, epoch, &progress, urgency).await;
             (number, started_at.elapsed(), result)
         }));
     }

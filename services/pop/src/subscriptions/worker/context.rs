@@ -19,7 +19,7 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_frontend::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Process};
-use trunkline_types::{ConsumerName, MutexExt as _, TopicName, hash64};
+use trunkline_types::{ConsumerName, GroupId, MutexExt as _, TopicName, hash64};
 
 use super::commands::WorkerRegistry;
 use crate::metrics::Metrics;
@@ -97,6 +97,8 @@ pub(super) struct Dispatched {
     /// The owner of the subscription's webhook, or else the principal whose call has acquired the subscription. The
     /// worker's memory and reads count toward its shares.
     pub(super) principal: Option<PrincipalTag>,
+    /// The position group of the subscription.
+    pub(super) group: GroupId,
     pub(super) epoch: OwnerEpoch,
 }
 
@@ -104,6 +106,11 @@ impl Dispatched {
     /// Converts `at` to the state machine's millisecond clock.
     pub(super) fn at_ms(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.context.clock_origin).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Reverses [`Self::at_ms`].
+    pub(super) fn instant(&self, at_ms: u64) -> Instant {
+        self.context.clock_origin + Duration::from_millis(at_ms)
     }
 
     pub(super) fn now_ms(&self) -> u64 {

@@ -65,7 +65,13 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) fn new(of: &Dispatched, acquired: &StoredSubscription) -> Self {
+    /// Returns `None` if the subscription has neither a dead-letter policy nor deduplication keys from an earlier one.
+    pub(super) fn if_needed(of: &Dispatched, current: &StoredSubscription) -> Option<Box<Self>> {
+        let has_policy = current.options.as_ref().is_some_and(|options| options.dead_letter.is_some());
+        (has_policy || !current.dead_letter_keys.is_empty()).then(|| Box::new(Self::new(of, current)))
+    }
+
+    fn new(of: &Dispatched, acquired: &StoredSubscription) -> Self {
         Self {
             to: dead_letter_topic(acquired),
             discards: discards(acquired),

@@ -58,7 +58,7 @@ const UNCOUNTED_MESSAGES_MAX: usize = 2 * WEBHOOK_CONCURRENCY_MAX as usize;
 
 /// The worker's end of its subscription's webhook, if there is one.
 pub(super) struct WebhookTask {
-    running: Option<Running>,
+    running: Option<Box<Running>>,
     /// Whether the subscription has a webhook, in the latest options that the worker has seen.
     is_set: bool,
 }
@@ -101,7 +101,7 @@ impl WebhookTask {
             progress: progress.clone(),
         };
         let task = context.ctx.process.spawn("webhook", sender.run()).abort_on_drop();
-        Self { running: Some(Running { settings, progress, _task: task }), is_set: true }
+        Self { running: Some(Box::new(Running { settings, progress, _task: task })), is_set: true }
     }
 
     pub(super) fn is_set(&self) -> bool {
