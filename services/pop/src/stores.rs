@@ -44,6 +44,7 @@ use trunkline_wire::internal::{
 use crate::error::PopError;
 use crate::metrics::Metrics;
 use batches::{BatchCache, SharedResponse};
+use ends::PartitionLists;
 use lag::{LagTracker, RemoteBudget};
 use read_link::{ReadLinks, ReadParams, SharedReadResult};
 
@@ -229,6 +230,7 @@ pub(crate) struct StoreClient {
     peers: PeerSelector,
     links: ReadLinks,
     decompressed: BatchCache,
+    partition_lists: PartitionLists,
     lag: LagTracker,
     remote_budget: RemoteBudget,
     metrics: Metrics,
@@ -238,7 +240,8 @@ impl StoreClient {
     pub(crate) fn new(peers: PeerSelector, metrics: Metrics) -> Arc<Self> {
         let (links, decompressed) = (ReadLinks::new(peers.clone()), BatchCache::new());
         let (lag, remote_budget) = (LagTracker::default(), RemoteBudget::new());
-        Arc::new(Self { peers, links, decompressed, lag, remote_budget, metrics })
+        let partition_lists = PartitionLists::new();
+        Arc::new(Self { peers, links, decompressed, partition_lists, lag, remote_budget, metrics })
     }
 
     /// Returns the error for a call that has waited for a read until its deadline. If the stores are only slow, it makes the

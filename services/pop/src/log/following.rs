@@ -194,7 +194,7 @@ impl TopicFollower {
                     topic
                 }
             };
-            self.reader = Some(PartitionReader::new(stores.clone(), topics.clone(), first, self.principal));
+            self.reader = Some(PartitionReader::new(stores.clone(), first, self.principal));
         }
         let reader = self.reader.as_mut().expect("it exists or was just created");
         if self.refresh_at <= Instant::now() {

@@ -8,18 +8,22 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::num::NonZeroUsize;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use lru::LruCache;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Code;
 use trunkline_cluster::peers::Candidate;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_types::{Bucket, NodeId, TopicId};
+use trunkline_types::limits::PARTITIONS_MAX;
+use trunkline_types::{Bucket, MutexExt as _, NodeId, TopicId};
 use trunkline_wire::internal::PartitionEnds;
 
 use super::batches::SharedResponse;
@@ -32,6 +36,34 @@ pub(crate) const POLLED_PARTITIONS_MAX: usize = 4;
 pub(super) const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
 /// The pause before a watch waits again at a store that has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The lengths and the number of the lists that [`PartitionLists`] keeps.
+const SHARED_LENGTHS: RangeInclusive<usize> = 16..=PARTITIONS_MAX as usize;
+const SHARED_LISTS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
+
+/// The topic IDs of some partitions, and the caller's index for each.
+type PartitionList = (Arc<[u64]>, Arc<[u32]>);
+
+/// The recent lists of all watches of a server, by their first ID, so that the readers of one topic share them.
+pub(super) struct PartitionLists(Mutex<LruCache<u64, PartitionList>>);
+
+impl PartitionLists {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(LruCache::sparse(SHARED_LISTS_MAX)))
+    }
+
+    fn share(&self, ids: &[u64], indexes: &[u32]) -> PartitionList {
+        if !SHARED_LENGTHS.contains(&ids.len()) {
+            return (ids.into(), indexes.into());
+        }
+        let mut lists = self.0.locked();
+        if let Some(list) = lists.get(&ids[0]).filter(|list| *list.0 == *ids && *list.1 == *indexes) {
+            return list.clone();
+        }
+        let list: PartitionList = (ids.into(), indexes.into());
+        lists.put(ids[0], list.clone());
+        list
+    }
+}
 
 /// The news about one partition.
 #[derive(Clone, Copy, Debug)]
@@ -200,7 +232,8 @@ impl EndWatch {
                 self.groups.push(earlier.swap_remove(position));
                 continue;
             }
-            let (params, indexes) = (EndsParams { digest: 0, partitions: ids.into() }, indexes.into());
+            let (partitions, indexes) = self.stores.partition_lists.share(&ids, &indexes);
+            let params = EndsParams { digest: 0, partitions };
             let mut group = Group { store, params, indexes, has_failed: false, check: None, wait: None };
             group.check = checks_new.then(|| self.request(&group, false));
             self.groups.push(group);
@@ -261,5 +294,18 @@ impl Group {
     fn is_first(&self, stores: &StoreClient) -> bool {
         let bucket = TopicId(self.params.partitions[0]).bucket();
         stores.peers.stores(bucket).first().is_none_or(|first| first.node == self.store.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_equal_lists_are_shared() {
+        let (lists, ids, indexes) = (PartitionLists::new(), Vec::from_iter(0..500), Vec::from_iter(0..500));
+        let (first, second) = (lists.share(&ids, &indexes), lists.share(&ids, &indexes));
+        assert!(Arc::ptr_eq(&first.0, &second.0) && Arc::ptr_eq(&first.1, &second.1));
+        assert_eq!(*lists.share(&ids[..99], &indexes[..99]).0, ids[..99]);
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use trunkline_api::tombstones::TombstoneWatch;
 use trunkline_api::v1;
-use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
+use trunkline_delivery::dispatcher::{Payload as _, PerPartition, pack, unpack};
 use trunkline_position::Filters;
 use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::KeptIds;
@@ -297,25 +297,35 @@ fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
 /// Each range is an ordinary read. Concurrent reads share the frames of the stream to their store.
 impl StoreClient {
     /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`]. `first.from` and
-    /// `further` are packed IDs, which select partitions of `first.topic`. `filters` has an entry for each partition, and
-    /// replaces `first.filter`.
+    /// `further` are packed IDs, which select partitions of `first.topic`. `filters` replaces `first.filter`.
     ///
     /// Stops at about `first.bytes_max` bytes in total, or after a range that is incomplete. An error in a further range
     /// only ends the result, because the caller's next read starts there and reports it.
     pub(crate) async fn read_ranges(
         &self,
         first: ReadRange<'_>,
-        mut further: &[Range<MessageId>],
-        filters: &[Arc<Filters>],
+        further: &[Range<MessageId>],
+        filters: &PerPartition<Arc<Filters>>,
     ) -> Result<ReadBatch, ReadError> {
         // An overrun could reach into the next range.
         let first =
             ReadRange { overrun_max: if further.is_empty() { first.overrun_max } else { 0 }, ..first };
         let first = self.in_partition(first, filters);
-        let mut batch = self.read(first).await?;
+        let batch = self.read(first).await?;
         if further.is_empty() || !batch.covers(first.from..first.from + first.messages_max) {
             return Ok(batch);
         }
+        Ok(Box::pin(self.read_further(batch, first, further, filters)).await)
+    }
+
+    /// Adds the ranges in `further` to `batch`, which is the result of `first`.
+    async fn read_further(
+        &self,
+        mut batch: ReadBatch,
+        first: ReadRange<'_>,
+        mut further: &[Range<MessageId>],
+        filters: &PerPartition<Arc<Filters>>,
+    ) -> ReadBatch {
         let (mut bytes, mut count) = (batch.bytes, batch.read_count());
         loop {
             // Start only as many reads as fit in the limit if their messages have the average size so far.
@@ -326,7 +336,7 @@ impl StoreClient {
             });
             let (round, rest) = further.split_at(totals.take_while(|before| *before < bytes_max).count());
             if round.is_empty() {
-                return Ok(batch);
+                return batch;
             }
             let reads = round.iter().map(|ids| {
                 let (from, messages_max) = (ids.start, ids.end - ids.start);
@@ -336,14 +346,14 @@ impl StoreClient {
             for (ids, result) in round.iter().zip(join_all(reads).await) {
                 let Some(read) = result.ok().filter(|read| pack(read.partition, read.first_id) == ids.start)
                 else {
-                    return Ok(batch);
+                    return batch;
                 };
                 let is_complete = read.covers(read.first_id..read.first_id + (ids.end - ids.start));
                 bytes += read.bytes;
                 count += read.read_count();
                 batch.further.push(read);
                 if !is_complete || bytes >= first.bytes_max {
-                    return Ok(batch);
+                    return batch;
                 }
             }
             further = rest;
@@ -351,10 +361,14 @@ impl StoreClient {
     }
 
     /// Converts a range whose `from` is a packed ID to one within that ID's partition.
-    fn in_partition<'a>(&self, range: ReadRange<'a>, filters: &'a [Arc<Filters>]) -> ReadRange<'a> {
+    fn in_partition<'a>(
+        &self,
+        range: ReadRange<'a>,
+        filters: &'a PerPartition<Arc<Filters>>,
+    ) -> ReadRange<'a> {
         let PartitionedId { partition, id: from } = unpack(range.from);
         let topic = self.peers.ctx().map().partition_layout().partition_id(range.topic, partition);
-        let filter = Some(&*filters[partition.index()]).filter(|filter| !filter.is_empty());
+        let filter = Some(&**filters.get(partition)).filter(|filter| !filter.is_empty());
         ReadRange { topic, from, filter, ..range }
     }
 }

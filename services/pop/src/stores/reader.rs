@@ -21,15 +21,14 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use tracing::debug;
-use trunkline_delivery::dispatcher::Payload as _;
+use trunkline_delivery::dispatcher::{Payload as _, PerPartition};
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_frontend::topics::TopicResolver;
 use trunkline_position::Filters;
 use trunkline_rpc::Backoff;
 use trunkline_types::limits::{
     POP_MESSAGES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX,
 };
-use trunkline_types::{MessageId, Partition, TopicId};
+use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
 
 use super::ends::{End, EndWatch, EndsReport, LONG_POLL_WAIT, POLLED_PARTITIONS_MAX};
 use super::memory::CachedMessage;
@@ -50,16 +49,14 @@ type ReadFuture = BoxFuture<'static, Option<(usize, Result<ReadBatch, ReadError>
 
 /// The step that one partition is at.
 enum State {
-    /// The reader is stopped, or its first check is in flight.
-    Unknown,
+    /// It has no read. Either the reader is stopped, its first check is in flight, or the partition is watched.
+    Idle,
     /// It has messages, and waits for room in the queue.
     Backlog,
     /// A read is in flight, for which the queue has reserved this many bytes.
     Reading(u64),
     /// A small read is in flight, because it is unknown whether there are messages.
     Probing,
-    /// It had no further message, and the watch reports the next one.
-    Watched,
     /// It had no further message, and a long poll is in flight.
     Polling(AbortHandle),
     /// The last read has failed, and a retry is scheduled or in flight.
@@ -68,35 +65,94 @@ enum State {
     Queued,
 }
 
-struct Cursor {
-    /// The topic ID of the partition.
-    topic: TopicId,
-    /// The first ID that the caller has not taken.
-    next: MessageId,
+/// The state of a partition that is being read.
+struct Progress {
     /// The watermark that the watch has reported, or 0 if a read has finished since.
     checked: MessageId,
     /// The highest ID that is known to be ordered.
     indexed: MessageId,
     /// Whether the watch knows the partition's end.
     is_known: bool,
-    filters: Option<Arc<Filters>>,
     state: State,
 }
 
-impl Cursor {
-    /// Returns whether the watch has found no ID from the cursor on.
-    fn is_at_end(&self) -> bool {
-        self.is_known && self.indexed < self.next
+impl Progress {
+    /// Returns whether the watch has found no ID from the cursor `next` on.
+    fn is_at_end(&self, next: MessageId) -> bool {
+        self.is_known && self.indexed < next
     }
 
-    /// Returns the room to reserve for the next read, if messages have about `message_bytes`. More may arrive before it.
-    fn reserved_bytes(&self, message_bytes: u64) -> u64 {
-        match (self.indexed + 1).saturating_since(self.next) {
+    /// Returns the room to reserve for a read from `next`, if messages have about `message_bytes`. More may arrive before it.
+    fn reserved_bytes(&self, next: MessageId, message_bytes: u64) -> u64 {
+        match (self.indexed + 1).saturating_since(next) {
             0 => READ_RESPONSE_BYTES_MAX,
             count => {
                 count.saturating_mul(2 * message_bytes).clamp(RESERVED_BYTES_MIN, READ_RESPONSE_BYTES_MAX)
             }
         }
+    }
+}
+
+/// The state of all partitions of a reader, by index. One that has no read takes nine bytes.
+#[derive(Default)]
+struct Cursors {
+    /// The first ID that the caller has not taken.
+    next: Vec<MessageId>,
+    /// Whether the partition had no further message, and the watch reports the next one. It is then not in `active`.
+    is_watched: Vec<bool>,
+    active: BTreeMap<usize, Progress>,
+}
+
+impl Cursors {
+    fn len(&self) -> usize {
+        self.next.len()
+    }
+
+    fn push(&mut self, next: MessageId) {
+        self.next.push(next);
+        self.is_watched.push(false);
+    }
+
+    fn state(&self, index: usize) -> Option<&State> {
+        self.active.get(&index).map(|progress| &progress.state)
+    }
+
+    /// Makes a partition active. The IDs that the watch has reported for a watched one were below its cursor, and so act like 0.
+    fn activate(&mut self, index: usize) -> &mut Progress {
+        let is_known = std::mem::take(&mut self.is_watched[index]);
+        let idle = Progress { checked: MessageId(0), indexed: MessageId(0), is_known, state: State::Idle };
+        self.active.entry(index).or_insert(idle)
+    }
+
+    /// Leaves a partition to the watch.
+    fn watch(&mut self, index: usize) {
+        self.active.remove(&index);
+        self.is_watched[index] = true;
+    }
+
+    /// Forgets everything except `next`.
+    fn stop(&mut self) {
+        self.active.clear();
+        self.is_watched.fill(false);
+    }
+}
+
+/// The topic IDs of consecutive partitions.
+#[derive(Clone, Copy)]
+struct PartitionIds {
+    layout: PartitionLayout,
+    first: TopicId,
+}
+
+impl PartitionIds {
+    fn get(self, index: usize) -> TopicId {
+        let number = u32::try_from(self.first.partition().index() + index).ok();
+        self.layout.partition_id(self.first, number.and_then(Partition::new).expect("within the limit"))
+    }
+
+    /// Returns the first `count`, each with its index.
+    fn indexed(self, count: usize) -> impl Iterator<Item = (usize, TopicId)> {
+        (0..count).map(move |index| (index, self.get(index)))
     }
 }
 
@@ -123,14 +179,12 @@ impl Queued {
 /// It makes progress only in [`Self::advance`]. Dropping it cancels its reads.
 pub(crate) struct PartitionReader {
     stores: Arc<StoreClient>,
-    topics: Arc<TopicResolver>,
-    /// The topic ID of the first partition to read.
-    first: TopicId,
+    ids: PartitionIds,
     principal: Option<PrincipalTag>,
     /// See [`ReadRange::includes_redriven`].
     includes_redriven: bool,
-    /// One for each partition from `first` on.
-    cursors: Vec<Cursor>,
+    cursors: Cursors,
+    filters: PerPartition<Option<Arc<Filters>>>,
     is_running: bool,
     watch: EndWatch,
     /// Whether the watch must be asked to wait, because it has reported or has not started.
@@ -155,20 +209,15 @@ pub(crate) struct PartitionReader {
 impl PartitionReader {
     /// Creates a stopped reader without partitions. The first one that is added has the topic ID `first`. The reads count
     /// toward the share of `principal`.
-    pub(crate) fn new(
-        stores: Arc<StoreClient>,
-        topics: Arc<TopicResolver>,
-        first: TopicId,
-        principal: Option<PrincipalTag>,
-    ) -> Self {
+    pub(crate) fn new(stores: Arc<StoreClient>, first: TopicId, principal: Option<PrincipalTag>) -> Self {
         Self {
             watch: EndWatch::new(stores.clone(), principal, Isolation::Committed),
+            ids: PartitionIds { layout: stores.peers.ctx().map().partition_layout(), first },
             stores,
-            topics,
-            first,
             principal,
             includes_redriven: false,
-            cursors: Vec::new(),
+            cursors: Cursors::default(),
+            filters: PerPartition::new(None),
             is_running: false,
             is_watch_due: true,
             backoffs: BTreeMap::new(),
@@ -191,23 +240,14 @@ impl PartitionReader {
 
     /// Returns the topic's own ID.
     pub(crate) fn topic(&self) -> TopicId {
-        self.topics.client().layout().topic_of(self.first)
+        self.ids.layout.topic_of(self.ids.first)
     }
 
     /// Adds the topic's next partition, which is read from the ID `from` on. Messages that `filters` exclude are only counted.
     pub(crate) fn add_partition(&mut self, from: MessageId, filters: Option<Arc<Filters>>) {
         let index = self.cursors.len();
-        let number = u32::try_from(self.first.partition().index() + index).ok();
-        let partition = number.and_then(Partition::new).expect("within the limit");
-        self.cursors.push(Cursor {
-            topic: self.topics.client().layout().partition_id(self.topic(), partition),
-            next: from.max(MessageId::FIRST),
-            checked: MessageId(0),
-            indexed: MessageId(0),
-            is_known: false,
-            filters: filters.filter(|filters| !filters.is_empty()),
-            state: State::Unknown,
-        });
+        self.cursors.push(from.max(MessageId::FIRST));
+        self.filters.set_from(self.ids.get(index).partition(), filters.filter(|filters| !filters.is_empty()));
         if self.is_running {
             self.is_watch_due = true;
             self.enter(index, State::Probing);
@@ -229,16 +269,16 @@ impl PartitionReader {
     /// has been taken, or its partition has a result in the queue or a [failure](Self::failure).
     pub(crate) fn check(&mut self) {
         self.is_running = true;
-        if let [Cursor { state: State::Unknown | State::Polling(_), .. }] = self.cursors[..] {
+        if self.cursors.len() == 1 && matches!(self.cursors.state(0), None | Some(State::Polling(_))) {
             self.enter(0, State::Backlog);
             return self.read_backlog();
         }
-        self.watch.check(self.cursors.iter().map(|cursor| cursor.topic).enumerate());
+        self.watch.check(self.ids.indexed(self.cursors.len()));
     }
 
     /// Cancels all reads and drops the queue. The cursors stay.
     pub(crate) fn stop(&mut self) {
-        self.cursors.iter_mut().for_each(|cursor| cursor.state = State::Unknown);
+        self.cursors.stop();
         (self.reads, self.backlog, self.queue) = (FuturesUnordered::new(), VecDeque::new(), VecDeque::new());
         (self.is_running, self.is_watch_due, self.reserved_bytes, self.queued_bytes) = (false, true, 0, 0);
         self.watch.stop();
@@ -255,9 +295,10 @@ impl PartitionReader {
 
     /// Returns whether the last check and the reads that it has caused are complete.
     pub(crate) fn is_settled(&self) -> bool {
-        let is_reading =
-            |cursor: &Cursor| matches!(cursor.state, State::Backlog | State::Reading(_) | State::Probing);
-        !self.is_checking() && !self.cursors.iter().any(is_reading)
+        let is_reading = |progress: &Progress| {
+            matches!(progress.state, State::Backlog | State::Reading(_) | State::Probing)
+        };
+        !self.is_checking() && !self.cursors.active.values().any(is_reading)
     }
 
     /// Returns whether the reader is running and any partition may have messages that have not been taken.
@@ -267,12 +308,17 @@ impl PartitionReader {
 
     /// Returns, for each partition, whether the caller has taken all its messages and the reader waits for more.
     pub(crate) fn caught_up(&self) -> impl Iterator<Item = bool> + '_ {
-        self.cursors.iter().map(|cursor| matches!(cursor.state, State::Watched | State::Polling(_)))
+        let is_polling = move |index| matches!(self.cursors.state(index), Some(State::Polling(_)));
+        self.cursors
+            .is_watched
+            .iter()
+            .enumerate()
+            .map(move |(index, &is_watched)| is_watched || is_polling(index))
     }
 
     /// Returns the error of a partition that cannot be read.
     pub(crate) fn failure(&self) -> Option<ReadError> {
-        self.cursors.iter().find_map(|cursor| match &cursor.state {
+        self.cursors.active.values().find_map(|progress| match &progress.state {
             State::Failing(error) => Some(ReadError::clone(error)),
             _ => None,
         })
@@ -310,7 +356,7 @@ impl PartitionReader {
         let taken = self.queue.pop_front_if(|first| condition(first))?;
         let (index, end) = (taken.index, taken.end());
         self.queued_bytes -= taken.bytes;
-        self.cursors[index].next = end;
+        self.cursors.next[index] = end;
         self.resume(index, taken.batch.watermark);
         self.read_backlog();
         Some(taken)
@@ -326,7 +372,7 @@ impl PartitionReader {
         let bytes = memory_bytes(&first.batch.messages[..count]);
         first.batch.drop_first(count);
         (first.from, first.bytes) = (first.batch.first_id, first.bytes - bytes);
-        self.cursors[first.index].next = first.from;
+        self.cursors.next[first.index] = first.from;
         self.queued_bytes -= bytes;
     }
 
@@ -364,7 +410,7 @@ impl PartitionReader {
     fn continue_watch(&mut self) {
         if self.is_watch_due && self.uses_watch() && self.caught_up().any(|is_idle| is_idle) {
             self.is_watch_due = false;
-            self.watch.wait(self.cursors.iter().map(|cursor| cursor.topic).enumerate());
+            self.watch.wait(self.ids.indexed(self.cursors.len()));
         }
     }
 
@@ -372,33 +418,40 @@ impl PartitionReader {
         self.is_watch_due = true;
         let uses_watch = self.uses_watch();
         for (index, end) in report.partitions() {
-            let cursor = &mut self.cursors[index];
+            let next = self.cursors.next[index];
+            let has_news = match end {
+                End::Unchanged => false,
+                End::Unknown => true,
+                End::Known(ends) => next.0 <= ends.watermark.max(ends.indexed),
+            };
+            if self.cursors.is_watched[index] && !has_news {
+                continue;
+            }
+            let progress = self.cursors.activate(index);
             match end {
                 End::Unchanged => {}
-                End::Unknown => cursor.is_known = false,
+                End::Unknown => progress.is_known = false,
                 End::Known(ends) => {
-                    (cursor.is_known, cursor.checked) = (true, MessageId(ends.watermark));
-                    cursor.indexed = cursor.indexed.max(MessageId(ends.indexed));
+                    (progress.is_known, progress.checked) = (true, MessageId(ends.watermark));
+                    progress.indexed = progress.indexed.max(MessageId(ends.indexed));
                 }
             }
-            let (has_backlog, is_at_end) = (cursor.next <= cursor.checked, cursor.is_at_end());
-            match cursor.state {
+            let (has_backlog, is_at_end) = (next <= progress.checked, progress.is_at_end(next));
+            match progress.state {
                 State::Backlog | State::Reading(_) | State::Probing | State::Failing(_) | State::Queued => {}
                 _ if has_backlog => self.enter(index, State::Backlog),
                 // A read also tries the other stores.
                 _ if report.is_check && !is_at_end => self.enter(index, State::Probing),
                 State::Polling(_) if !(uses_watch && is_at_end) => {}
-                State::Watched if is_at_end => {}
-                State::Unknown | State::Watched | State::Polling(_) => self.await_message(index),
+                State::Idle | State::Polling(_) => self.await_message(index),
             }
         }
         self.read_backlog();
     }
 
     fn on_read(&mut self, index: usize, result: Result<ReadBatch, ReadError>) -> Result<(), ReadError> {
-        let cursor = &self.cursors[index];
-        let from = cursor.next;
-        if let State::Reading(reserved) = cursor.state {
+        let (from, state) = (self.cursors.next[index], self.cursors.state(index));
+        if let Some(State::Reading(reserved)) = state {
             self.reserved_bytes -= reserved;
         }
         if let Some(mean) =
@@ -407,13 +460,13 @@ impl PartitionReader {
             self.message_bytes = mean + MESSAGE_OVERHEAD_BYTES;
         }
         // A successful retry does not show that a long poll is possible.
-        if result.is_ok() && !matches!(cursor.state, State::Failing(_)) {
+        if result.is_ok() && !matches!(state, Some(State::Failing(_))) {
             self.backoffs.remove(&index);
         }
         match result {
             Err(ReadError::Deleted) => return Err(ReadError::Deleted),
             Err(error) => {
-                debug!(topic = %cursor.topic, %error, "read failed, retrying");
+                debug!(topic = %self.ids.get(index), %error, "read failed, retrying");
                 self.enter(index, State::Failing(Box::new(error)));
             }
             Ok(batch) if batch.is_empty(from) => self.resume(index, MessageId(0)),
@@ -434,7 +487,8 @@ impl PartitionReader {
         while self.queued_bytes + self.reserved_bytes < self.bytes_max
             && let Some(index) = self.backlog.pop_front()
         {
-            let reserved = self.cursors[index].reserved_bytes(self.message_bytes);
+            let next = self.cursors.next[index];
+            let reserved = self.cursors.activate(index).reserved_bytes(next, self.message_bytes);
             self.reserved_bytes += reserved;
             self.enter(index, State::Reading(reserved));
         }
@@ -442,10 +496,10 @@ impl PartitionReader {
 
     /// Continues after a read. The partition has a backlog if its cursor has not passed `watermark`, or that of a later check.
     fn resume(&mut self, index: usize, watermark: MessageId) {
-        let cursor = &mut self.cursors[index];
-        let checked = std::mem::take(&mut cursor.checked);
-        cursor.indexed = cursor.indexed.max(watermark);
-        if cursor.next <= watermark.max(checked) {
+        let progress = self.cursors.activate(index);
+        let checked = std::mem::take(&mut progress.checked);
+        progress.indexed = progress.indexed.max(watermark);
+        if self.cursors.next[index] <= watermark.max(checked) {
             self.enter(index, State::Backlog);
         } else {
             self.await_message(index);
@@ -454,8 +508,16 @@ impl PartitionReader {
 
     /// Waits for the next message of a partition. Only a long poll finds one that is ordered, but missing at the first store.
     fn await_message(&mut self, index: usize) {
-        if self.uses_watch() && self.cursors[index].is_at_end() {
-            return self.enter(index, State::Watched);
+        let next = self.cursors.next[index];
+        if self.uses_watch() && self.cursors.activate(index).is_at_end(next) {
+            self.enter(index, State::Idle);
+            self.cursors.watch(index);
+            if self.cursors.active.is_empty() {
+                // A burst in all partitions can have made these large.
+                self.backlog.shrink_to(1);
+                self.queue.shrink_to(1);
+            }
+            return;
         }
         let (poll, handle) = abortable(self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max));
         self.reads.push(poll.map(Result::ok).boxed());
@@ -473,9 +535,9 @@ impl PartitionReader {
                     self.backoffs.entry(index).or_insert(RETRY).next(&self.stores.peers.ctx().process);
                 self.start_read(index, delay, SMALL_READ_BYTES);
             }
-            State::Unknown | State::Watched | State::Polling(_) | State::Queued => {}
+            State::Idle | State::Polling(_) | State::Queued => {}
         }
-        if let State::Polling(previous) = std::mem::replace(&mut self.cursors[index].state, state) {
+        if let State::Polling(previous) = std::mem::replace(&mut self.cursors.activate(index).state, state) {
             previous.abort();
         }
     }
@@ -493,8 +555,8 @@ impl PartitionReader {
         wait: Duration,
         bytes_max: u64,
     ) -> impl Future<Output = (usize, Result<ReadBatch, ReadError>)> + Send + use<> {
-        let cursor = &self.cursors[index];
-        let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
+        let (topic, from) = (self.ids.get(index), self.cursors.next[index]);
+        let filters = self.filters.get(topic.partition()).clone();
         let (stores, principal, messages_max) = (self.stores.clone(), self.principal, self.messages_max);
         let includes_redriven = self.includes_redriven;
         async move {
@@ -521,4 +583,24 @@ fn memory_bytes(messages: &[CachedMessage]) -> u64 {
         .iter()
         .map(|message| message.bytes() + message.overhead() + size_of::<CachedMessage>() as u64)
         .sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watched_partition_keeps_only_its_cursor() {
+        let mut cursors = Cursors::default();
+        for index in 0..1_000 {
+            cursors.push(MessageId(5));
+            assert!(!cursors.activate(index).is_at_end(MessageId(5)), "the watch has not reported it");
+            cursors.watch(index);
+        }
+        let bytes = size_of_val(&cursors.next[..]) + size_of_val(&cursors.is_watched[..]);
+        assert_eq!((bytes, cursors.active.len()), (9_000, 0));
+        assert!(cursors.activate(7).is_at_end(MessageId(5)));
+        cursors.stop();
+        assert!(!cursors.activate(8).is_at_end(MessageId(5)));
+    }
 }

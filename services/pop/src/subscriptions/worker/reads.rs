@@ -15,7 +15,9 @@ use tokio::time::Instant;
 use tracing::debug;
 use trunkline_api::Status;
 use trunkline_api::tombstones::TombstoneWatch;
-use trunkline_delivery::dispatcher::{Dispatcher, Event, NewMessages, StoreRead, pack, with_ids};
+use trunkline_delivery::dispatcher::{
+    Dispatcher, Event, NewMessages, PerPartition, StoreRead, pack, with_ids,
+};
 use trunkline_frontend::topics::{Reach, TopicResolver};
 use trunkline_position::Filters;
 use trunkline_rpc::trace;
@@ -56,12 +58,13 @@ pub(super) struct Reads {
     /// The long poll for new messages.
     long_poll: InFlight<ReadResult>,
     retry: RetryDelay,
-    /// The subscription's filters, by partition. A change needs a new dispatcher.
-    filters: Arc<Vec<Arc<Filters>>>,
+    partition_count: usize,
+    /// The subscription's filters. A change needs a new dispatcher.
+    filters: PerPartition<Arc<Filters>>,
     /// `None` with one partition.
     new_reads: Option<Box<NewReads>>,
     expiry: ExpiryCheck,
-    tombstones: TombstoneWatch,
+    tombstones: Tombstones,
     deletion: DeletionCheck,
 }
 
@@ -76,10 +79,11 @@ impl Reads {
             immediate: InFlight::idle(),
             long_poll: InFlight::idle(),
             retry: RetryDelay::new(),
-            filters: Arc::new(Vec::with_capacity(filters.len())),
+            partition_count: 0,
+            filters: PerPartition::new(filters[0].clone()),
             new_reads: (filters.len() > 1).then(|| Box::new(NewReads::new(of))),
             expiry: ExpiryCheck::new(),
-            tombstones: TombstoneWatch::default(),
+            tombstones: Tombstones::default(),
             deletion: DeletionCheck::new(),
         };
         for (partition, filters) in PartitionCount::MAX.partitions().zip(filters) {
@@ -90,13 +94,11 @@ impl Reads {
 
     /// Reports removed tombstones even to a read from the start, because clients may have received any value before.
     pub(super) fn require_all_tombstones(&mut self) {
-        for partition in PartitionCount::MAX.partitions().take(self.filters.len()) {
-            self.tombstones.on_read(partition.get(), false, 0, 0);
-        }
+        self.tombstones.inherited_partitions = self.partition_count;
     }
 
     pub(super) fn partition_count(&self) -> usize {
-        self.filters.len()
+        self.partition_count
     }
 
     /// Adds the next partition, whose new messages start at the ID `from`.
@@ -104,7 +106,9 @@ impl Reads {
         if let Some(new_reads) = &mut self.new_reads {
             new_reads.add_partition(from, filters.clone());
         }
-        Arc::make_mut(&mut self.filters).push(filters);
+        let partition = PartitionCount::MAX.partitions().nth(self.partition_count).expect("within the limit");
+        self.filters.set_from(partition, filters);
+        self.partition_count += 1;
     }
 
     /// Starts a read of new messages from several partitions, and cancels the previous read of the same kind.
@@ -242,20 +246,37 @@ impl Reads {
     }
 }
 
+/// Detects the gaps in which a subscription may have missed tombstones.
+#[derive(Default)]
+struct Tombstones {
+    watch: TombstoneWatch,
+    /// The number of partitions from which an earlier dispatcher may have delivered.
+    inherited_partitions: usize,
+}
+
+impl Tombstones {
+    /// See [`ReadBatch::into_entries`].
+    fn entries(&mut self, batch: ReadBatch) -> Vec<CachedMessage> {
+        if batch.partition.index() < self.inherited_partitions {
+            self.watch.on_read(batch.partition.get(), false, 0, 0);
+        }
+        batch.into_entries(&mut self.watch)
+    }
+}
+
 /// Like [`NewReads::next`]. Stays pending with one partition.
-async fn next_answer(new_reads: Option<&mut NewReads>, watch: &mut TombstoneWatch) -> Option<Answer> {
+async fn next_answer(new_reads: Option<&mut NewReads>, watch: &mut Tombstones) -> Option<Answer> {
     match new_reads {
         Some(new_reads) => new_reads.next(watch).await,
         None => std::future::pending().await,
     }
 }
 
-fn to_events(number: u64, mut batch: ReadBatch, watch: &mut TombstoneWatch) -> Vec<Event<CachedMessage>> {
+fn to_events(number: u64, mut batch: ReadBatch, watch: &mut Tombstones) -> Vec<Event<CachedMessage>> {
     let further = std::mem::take(&mut batch.further);
     let (first_id, earliest) = (pack(batch.partition, batch.first_id), pack(batch.partition, batch.earliest));
     if !further.is_empty() {
-        let entries =
-            |read: ReadBatch| with_ids(pack(read.partition, read.first_id), read.into_entries(watch));
+        let entries = |read: ReadBatch| with_ids(pack(read.partition, read.first_id), watch.entries(read));
         let messages = std::iter::once(batch).chain(further).flat_map(entries).collect();
         return vec![Event::ReadRanges { number, messages, earliest }];
     }
@@ -265,7 +286,7 @@ fn to_events(number: u64, mut batch: ReadBatch, watch: &mut TombstoneWatch) -> V
         return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id, count }];
     }
     let has_more = batch.next_id() <= batch.watermark;
-    let messages = batch.into_entries(watch);
+    let messages = watch.entries(batch);
     vec![Event::Read { number, first_id, messages, has_more, earliest }]
 }
 
@@ -290,9 +311,7 @@ struct NewReads {
 
 impl NewReads {
     fn new(Dispatched { context, key, principal, .. }: &Dispatched) -> Self {
-        let reader =
-            PartitionReader::new(context.stores.clone(), context.topics.clone(), key.topic, *principal)
-                .with_redriven();
+        let reader = PartitionReader::new(context.stores.clone(), key.topic, *principal).with_redriven();
         Self { reader, long_poll: None, immediate: None, is_checked: false, stop_at: None, taken: Vec::new() }
     }
 
@@ -331,8 +350,8 @@ impl NewReads {
     }
 
     /// Returns the partition and the `compacted_below` of each result in the answers since the last call.
-    fn drain_taken(&mut self) -> impl Iterator<Item = (Partition, MessageId)> + '_ {
-        self.taken.drain(..)
+    fn drain_taken(&mut self) -> impl Iterator<Item = (Partition, MessageId)> + use<> {
+        std::mem::take(&mut self.taken).into_iter()
     }
 
     /// Returns when [`Self::evict`] stops the reader.
@@ -355,7 +374,7 @@ impl NewReads {
     }
 
     /// Waits until the reader has advanced, and returns the answer to a read if there is one. Cancel safe.
-    async fn next(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
+    async fn next(&mut self, watch: &mut Tombstones) -> Option<Answer> {
         if let Some(answer) = self.answer(watch) {
             return Some(answer);
         }
@@ -366,7 +385,7 @@ impl NewReads {
         }
     }
 
-    fn answer(&mut self, watch: &mut TombstoneWatch) -> Option<Answer> {
+    fn answer(&mut self, watch: &mut Tombstones) -> Option<Answer> {
         if let Some(read) = self.immediate.filter(|_| self.can_answer_immediate()) {
             self.immediate = None;
             return Some(match self.reader.failure().filter(|_| self.reader.queue().is_empty()) {
@@ -387,7 +406,7 @@ impl NewReads {
     }
 
     /// Answers `read` with the oldest results. `is_unconfirmed` makes the event report that there may be more.
-    fn take(&mut self, read: StoreRead, is_unconfirmed: bool, watch: &mut TombstoneWatch) -> Answer {
+    fn take(&mut self, read: StoreRead, is_unconfirmed: bool, watch: &mut Tombstones) -> Answer {
         let (mut batches, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
         while let Some(queued) = self.reader.take_if(|next| {
             batches.is_empty()
@@ -407,7 +426,7 @@ impl NewReads {
     }
 }
 
-fn to_new_messages(queued: Queued, watch: &mut TombstoneWatch) -> NewMessages<CachedMessage> {
+fn to_new_messages(queued: Queued, watch: &mut Tombstones) -> NewMessages<CachedMessage> {
     // Report only the last ID of a lost range. The dispatcher reads the earlier ones again.
     let first_id = if queued.batch.lost { queued.end() - 1 } else { queued.batch.first_id };
     let batch = queued.batch;
@@ -415,7 +434,7 @@ fn to_new_messages(queued: Queued, watch: &mut TombstoneWatch) -> NewMessages<Ca
         first_id: pack(batch.partition, first_id),
         is_lost: batch.lost,
         earliest: pack(batch.partition, batch.earliest),
-        messages: batch.into_entries(watch),
+        messages: watch.entries(batch),
     }
 }
 
