@@ -29,7 +29,7 @@ use trunkline_cluster::metrics::collector;
 use trunkline_frontend::topics::TopicClient;
 use trunkline_ports::{NodeContext, Pacer, Resource};
 use trunkline_types::limits::PAGE_SIZE_MAX;
-use trunkline_types::{GroupId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
+use trunkline_types::{GroupId, MessageId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
 use trunkline_wire::internal::{
     ScanConsumerGroupsRequest, StoredConsumerGroup, StoredSubscription, TopicQuery,
 };
@@ -70,6 +70,9 @@ const BUSY_PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_millis(3);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(50);
 /// Multiplies the time for each subscription while the CPU is the bottleneck.
 const OVERLOAD_FACTOR: u32 = 10;
+
+/// From this number of partitions, a scan keeps only those of a subscription that have a backlog.
+const MANY_PARTITIONS: usize = 32;
 
 type Latest = Option<Arc<LagSnapshot>>;
 
@@ -268,6 +271,7 @@ impl LagScanner {
         let paced_until = Instant::now() + PACED_TIME_MAX;
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
         let (filter, mut mean_partitions) = (ListFilter::default(), 1_usize);
+        let mut watermarks = Watermarks { known: BTreeMap::new(), until: paced_until };
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
             let is_paced = self.shared.ctx.batching.has_dense_traffic() && Instant::now() < paced_until;
@@ -280,7 +284,13 @@ impl LagScanner {
             let count = page.subscriptions.len().max(1);
             let partitions: usize = page.subscriptions.iter().map(|stored| stored.partitions.len()).sum();
             mean_partitions = (partitions / count).max(1);
-            entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
+            for stored in page.subscriptions {
+                let mut entry = self.entry(stored);
+                if entry.partitions.len() >= MANY_PARTITIONS {
+                    watermarks.drop_finished(self.shared.topics.client(), &mut entry.partitions).await;
+                }
+                entries.push(entry);
+            }
             if !page.more {
                 return Some((entries, is_current));
             }
@@ -339,6 +349,39 @@ impl LagScanner {
         let undispatched = Stall { reason: StallReason::NoConsumer.into(), ..Stall::default() };
         let reason = self.webhooks.correct_stall(stored, Some(undispatched))?.reason();
         (reason != StallReason::NoConsumer).then_some(reason)
+    }
+}
+
+/// The watermarks that one listing has looked up.
+struct Watermarks {
+    /// By the topic ID of the first partition, an entry for each partition. It is `None` if no store has reported one.
+    known: BTreeMap<TopicId, Vec<Option<MessageId>>>,
+    /// No lookup lasts beyond this time.
+    until: Instant,
+}
+
+impl Watermarks {
+    /// Removes the `partitions` without a backlog. They must be all partitions of one subscription, in order.
+    async fn drop_finished(&mut self, client: &TopicClient, partitions: &mut Vec<PartitionLag>) {
+        let topic = partitions[0].id;
+        if !self.known.contains_key(&topic) && Instant::now() < self.until {
+            let query = |lag: &PartitionLag| TopicQuery { topic_id: lag.id.0, message_id: 0, recipient: 0 };
+            let queries = Vec::from_iter(partitions.iter().map(query));
+            let described = client.describe(&queries, step_deadline(self.until)).await;
+            if described.iter().any(Option::is_none) {
+                // Further lookups could each take until their timeout.
+                self.until = Instant::now();
+            }
+            let usable = described
+                .into_iter()
+                .map(|found| found.filter(|found| !found.topic_deleted && !found.restoring));
+            self.known.insert(topic, usable.map(|found| Some(MessageId(found?.watermark))).collect());
+        }
+        let mut watermarks = self.known.get(&topic).into_iter().flatten();
+        partitions.retain(|lag| {
+            watermarks.next().copied().flatten().is_none_or(|watermark| lag.position < watermark)
+        });
+        partitions.shrink_to_fit();
     }
 }
 
